@@ -44,9 +44,10 @@ class ConfigState(Struct, frozen=True, kw_only=True):
 
 
 def supersedes(record: ConfigRecord, current: ConfigRecord | None) -> bool:
-    """Return whether a node that uses `current` must switch to the record from ZooKeeper.
+    """Return whether the configuration in ZooKeeper (`record`) must replace the one in use.
 
-    An older revision is never applied. `current` is None if the node has never applied a record.
+    An older revision is never applied. `current` is the configuration in use, or None if the node
+    has never applied one from ZooKeeper.
     """
     if current is None or record.revision > current.revision:
         return True
@@ -64,20 +65,21 @@ def must_publish(state: ConfigState, record: ConfigRecord | None, current: Confi
 
 
 def must_notify_engine(state: ConfigState, refused_digest: str = "") -> bool:
-    """Return whether the engine needs a ConfigurationApplied event although its spec is unchanged.
+    """Return whether the engine must be sent ConfigurationApplied for an unchanged configuration.
 
-    A new engine starts no replica or clone until it knows that its configuration is current. The
-    engine also reports a refused configuration to its peers, so it must learn of every change in
-    `refused_digest`.
+    A new engine starts no replica or clone until this event confirms that its configuration is
+    current. The event also tells the engine which configuration this node has rejected
+    (`refused_digest`), so that heartbeats can report it.
     """
     return not state.is_config_checked or state.refused_digest != refused_digest
 
 
 def lagging_successors(state: ConfigState, spec: ClusterSpec, digest: str) -> list[NodeName]:
-    """Return the nodes to wait for before switching to the configuration `spec` with `digest`.
+    """Return the nodes that must switch to the new configuration `spec` before this node does.
 
-    These are the successors of locally active groups that `spec` removes, as long as they report
-    another configuration. Such a successor would briefly take the group over when it stops here.
+    These are the failover targets of groups that run here and that `spec` removes, as long as they
+    report a configuration other than `digest`. Such a node would briefly take the group over when
+    it stops here.
     """
     planned = state.plan.groups if state.plan is not None else {}
     digests = dict(state.peer_digests)

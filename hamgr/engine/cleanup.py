@@ -16,10 +16,11 @@ _CLEANUP_ACTIONS = (ServiceAction.PROBE, ServiceAction.DEMOTE, ServiceAction.STO
 
 
 def target_role(group: GroupSpec, service: ServiceSpec, *, is_orphan: bool = False) -> Role | None:
-    """Return the highest role that a service may keep, or None if cleanup must not touch it.
+    """Return the highest role that a service may keep during the agent's startup cleanup.
 
-    Clones and replicas need no grant and keep running. An orphan (a service that only a former
-    configuration names) is always stopped.
+    None means that the service is left alone, as in a clone. Replicas keep running too, because
+    they need no permission from the leader. A service that was removed from the configuration
+    (`is_orphan`) is always stopped.
     """
     if is_orphan:
         return Role.STOPPED

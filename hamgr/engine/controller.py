@@ -84,7 +84,7 @@ class GroupController:
     # Queries
 
     def has_exclusive_groups(self) -> bool:
-        """Return whether a group is active that must stop when the lease expires."""
+        """Return whether this node runs a group that must stop if the node's lease expires."""
         return any(
             group.local.is_active and not group.maintenance.is_on for group in self.groups.values()
         )
@@ -99,16 +99,20 @@ class GroupController:
         )
 
     def may_end_generation(self) -> bool:
-        """Return whether this node has a lease that no active group depends on (rule 19)."""
+        """Return whether this node can give up its lease harmlessly: it has one but runs no group.
+
+        Replicas and clones need no lease and do not count (protocol rule 19).
+        """
         return self._lease_manager.state in LEASED_STATES and not any(
             group.local.is_active for group in self.groups.values()
         )
 
     def may_acquire_zk_lease(self) -> bool:
-        """Return whether the node may switch to a ZooKeeper lease within its current generation.
+        """Return whether this node may go back to renewing its current lease through ZooKeeper.
 
-        The plan must have begun a generation bump for the node, and the node's groups must have no
-        successors or revoked grants (rule 19).
+        The leader must have begun to renumber this node's lease, which clears the voters' outdated
+        suspicions that the node has failed. No other node may be prepared to take over this node's
+        groups, and no withdrawn permission to run them may be outstanding (protocol rule 19).
         """
         plan = self._view.plan
         if plan is None or plan.generation_bump != self._view.node:
@@ -139,7 +143,11 @@ class GroupController:
         return wake
 
     def _plan(self, name: GroupName) -> GroupPlan | None:
-        """Return a group's plan, or None if no plan has been read or it may not be used yet."""
+        """Return the leader's node assignment for a group.
+
+        Returns None until the assignments have been read and the local configuration has been
+        checked.
+        """
         plan = self._view.plan
         return plan.groups.get(name, UNPLANNED) if plan and self.is_config_checked else None
 
@@ -159,7 +167,10 @@ class GroupController:
         ]
 
     def adopt(self, in_place: Mapping[GroupName, Epoch], now: Instant) -> None:
-        """Take over the groups that a previous agent left running in maintenance (rule 22.6)."""
+        """Resume control of the groups that the previous agent process left running in maintenance.
+
+        `in_place` maps each group to the fencing token under which it runs (protocol rule 22.6).
+        """
         for name, epoch in in_place.items():
             if name in self.groups:
                 self.groups[name].local.adopt(epoch, now)
@@ -167,10 +178,10 @@ class GroupController:
                     self.groups[name].maintenance.adopt()
 
     def configure(self, now: Instant) -> None:
-        """Apply the configuration in the view.
+        """Update the local groups to match the current cluster configuration.
 
         A group that is no longer configured for this node is stopped normally. Its state is kept,
-        because its epochs still matter if it is configured again.
+        because its past fencing tokens still matter if it is configured again.
         """
         cluster = self._view.spec
         specs = {spec.name: spec for spec in cluster.groups if self._view.node in spec.nodes}
@@ -266,7 +277,10 @@ class GroupController:
     # Decisions
 
     def act(self, now: Instant, shutting_down: bool) -> list[Effect]:
-        """Start, stop and release groups, and fence nodes, as the current view requires."""
+        """Start and stop local groups and fence peers as the known cluster state requires.
+
+        Returns the actions for the agent to perform.
+        """
         self._adopt_generation_bump()
         self._add_unconfigured_groups()
         self._intents = {}
@@ -318,8 +332,10 @@ class GroupController:
         return effects
 
     def _announce_changes(self, group: ManagedGroup, plan: GroupPlan | None, now: Instant) -> None:
-        """Release stopped grants, and request a heartbeat if peers are waiting for a change.
+        """Request an immediate heartbeat if a group has changed in a way that peers wait for.
 
+        That is a change in this node's eligibility, in whether a group that others start after is
+        up, or the return of the permission to run a stopped group, which is also recorded here.
         Other changes wait for the next regular heartbeat. Otherwise starting a thousand groups
         would send a thousand heartbeats.
         """
@@ -335,7 +351,7 @@ class GroupController:
     def _update_mode(
         self, group: ManagedGroup, plan: GroupPlan | None, now: Instant, shutting_down: bool
     ) -> None:
-        """Decide whether the non-exclusive services of a group are managed, and should run."""
+        """Decide whether hamgr manages a group's replicas or clone here, and whether they run."""
         local = group.local
         must_stop = must_stop_nonexclusive(
             group, self.groups, self._view, now, shutting_down=shutting_down
@@ -349,7 +365,10 @@ class GroupController:
         local.set_mode(mode, hosting=not (must_stop or local.is_unconfigured))
 
     def _update_backoff(self, group: ManagedGroup, now: Instant) -> None:
-        """Let this node retry a failed group early while the group is up nowhere (rule 12.11)."""
+        """Decide whether to retry a group that failed here before the waiting period has ended.
+
+        An early retry is allowed only while the group is up on no node (protocol rule 12.11).
+        """
         backoff, view = group.backoff, self._view
         backoff.end_if_recovered(now)
         in_backoff = now < backoff.until
@@ -380,10 +399,10 @@ class GroupController:
         backoff.schedule_retry(now)
 
     def _is_retry_acceptable(self, group: ManagedGroup, now: Instant) -> bool:
-        """Return whether an early retry on this node would leave running groups undisturbed.
+        """Return whether retrying a failed group here early would leave running groups undisturbed.
 
-        As an exception, the group's own dependents may be moved for one retry, once the failures
-        have expired.
+        As an exception, the groups that must run with this group may be moved for one retry, once
+        its failures have expired.
         """
         spec, view = group.local.spec, self._view
         if start_wait_reason(spec, self.groups, view, now):
@@ -398,7 +417,7 @@ class GroupController:
         )
 
     def _start_if_granted(self, group: ManagedGroup, plan: GroupPlan, now: Instant) -> list[Effect]:
-        """Start an inactive group if this node has a usable grant and nothing delays the start."""
+        """Start a stopped group if this node has permission to run it and nothing delays it."""
         view, spec = self._view, group.local.spec
         activation = group.grants.find_activation(plan, view, self._lease_manager, now)
         if activation is None:
@@ -434,7 +453,10 @@ class GroupController:
     def _keep_or_stop(
         self, group: ManagedGroup, plan: GroupPlan | None, now: Instant, shutting_down: bool
     ) -> list[Effect]:
-        """Stop an active group if it must stop (rule 11) or should step down (rule 12)."""
+        """Stop a running group if it may no longer run here or should move to a healthier node.
+
+        See protocol rules 11 and 12.
+        """
         reason = self._stop_reason(group, plan, now, shutting_down)
         if reason is None:
             return self._step_down_if_needed(group, plan, now) if plan is not None else []
@@ -470,10 +492,11 @@ class GroupController:
     def _step_down_if_needed(
         self, group: ManagedGroup, plan: GroupPlan, now: Instant
     ) -> list[Effect]:
-        """Hand a group to its successor without waiting for the leader (rule 12.4).
+        """Stop a group that is unhealthy here, so that its designated failover node takes over.
 
-        A dependent leaves only after the group that it is colocated with. For its own failures it
-        relies on the leader, which moves both groups (rule 12.8).
+        The leader is not involved (protocol rule 12.4). A group that is colocated with another
+        leaves only after that other group. For its own failures it relies on the leader, which
+        moves both groups (protocol rule 12.8).
         """
         if group.maintenance.is_on:
             return []
@@ -510,7 +533,11 @@ class GroupController:
         return group.local.stop(Cause(reason, planned, self._view.node, target), now)
 
     def _fence(self, now: Instant, own_stop_failed: bool) -> list[Effect]:
-        """Advance fencing. Without a valid lease, or if evicted, cancel it instead (rule 13.9)."""
+        """Start or continue the fencing of peers that this node must perform.
+
+        If this node has no valid lease, or the voters consider it failed, cancel the fencing
+        instead (protocol rule 13.9).
+        """
         view, lease = self._view, self._lease_manager
         if lease.is_valid(now) and not own_eviction(view, lease, now):
             request_as_voter(
@@ -533,10 +560,10 @@ class GroupController:
         return None
 
     def _clear_failures(self, now: Instant) -> list[Effect]:
-        """Execute each `clear` request for this node once.
+        """Reset the failure history of local groups, once for each `hamgr clear` request.
 
-        This includes requests that are already done, because the leader waits only for the nodes
-        that report being ineligible.
+        This includes requests that the leader has already marked as done, because it waits only for
+        the nodes that report being unable to run the group.
         """
         effects: list[Effect] = []
         for name, (request, _) in self._view.requests.items():
@@ -552,10 +579,10 @@ class GroupController:
         return effects
 
     def _add_unconfigured_groups(self) -> None:
-        """Add placeholders for groups that are granted to this node but not configured on it.
+        """Add placeholders for groups that the leader assigned to this node but that it lacks.
 
-        A leader with a different configuration can issue such grants. The placeholder releases
-        them, so that the leader can choose another node.
+        This happens if the leader has a different configuration. The placeholder gives the
+        assignment back, so that the leader can choose another node.
         """
         for name, plan in self._view.planned.items():
             if name not in self.groups and own_grants(self._view, plan):
@@ -563,7 +590,11 @@ class GroupController:
                 self.groups[name] = ManagedGroup(LocalGroup(spec, self._next_id))
 
     def _adopt_generation_bump(self) -> None:
-        """Switch to the new generation once the member record and the plan have it (rule 19)."""
+        """Switch to the new lease number (generation) that the leader has given this node.
+
+        The switch waits until ZooKeeper shows the new number both in this node's membership record
+        and in its group assignments (protocol rule 19).
+        """
         lease, plan = self._lease_manager, self._view.plan
         generation = lease.bumped_generation() if lease.state is LeaseState.ZK_LEASE else 0
         if not generation or plan is None:

@@ -65,10 +65,10 @@ def _may_run_here(group: ManagedGroup) -> bool:
 
 
 def would_wait(spec: GroupSpec, groups: Groups, cluster: ClusterSpec) -> bool:
-    """Return whether a constraint would keep this node from starting a group as its successor.
+    """Return whether a constraint would keep this node from starting a group in a failover.
 
-    That is the case if an anti-colocated group runs here or a colocated clone does not. The holder
-    does not step down to such a successor (rule 12.5).
+    That is the case if an anti-colocated group runs here or a colocated clone does not. The node
+    that runs the group then does not hand it to this node voluntarily (protocol rule 12.5).
     """
     for name in cluster.anti_colocated.get(spec.name, ()):
         if name in groups and (groups[name].local.is_active or groups[name].local.is_up()):
@@ -80,10 +80,10 @@ def would_wait(spec: GroupSpec, groups: Groups, cluster: ClusterSpec) -> bool:
 
 
 def may_step_down(group: ManagedGroup, plan: GroupPlan, view: ClusterView, now: Instant) -> bool:
-    """Return whether this node, as the holder, may step down now (rules 12.4 to 12.6).
+    """Return whether this node may stop a group now so that another node takes it over.
 
-    A ready successor is required. A holder that has missed a plan does not know its successor, and
-    accepts any eligible node.
+    The node chosen in advance to take over must be ready. If this node could not read the leader's
+    latest choice, any node that can run the group is enough (protocol rules 12.4 to 12.6).
     """
     if plan.holder is None or plan.holder.epoch != group.local.epoch:
         return False
@@ -111,8 +111,9 @@ def colocation_step_down_reason(
 ) -> Reason | None:
     """Return why a healthy group must leave this node because of a colocation, or None.
 
-    A dependent follows the group that it is colocated with (rule 12.8). If the leader cannot order
-    a move, a group also leaves for a failing dependent or a missing clone (rule 12.9).
+    A group leaves when the group that it must run with has left (protocol rule 12.8). If no leader
+    can order a move, it also leaves when a group that must run with it is failing, or when a clone
+    that it needs cannot run here (protocol rule 12.9).
     """
     cluster, spec = view.spec, group.local.spec
     has_leader = (
@@ -254,9 +255,10 @@ def _is_last_instance(spec: GroupSpec, view: ClusterView, now: Instant) -> bool:
 
 
 def _is_assigned_here(name: GroupName, groups: Groups, view: ClusterView) -> bool:
-    """Return whether a group is active on this node, or is about to start here as the holder.
+    """Return whether a group runs on this node, or the leader has assigned it to this node.
 
-    An abandoned grant does not count, because without ZooKeeper the plan may be outdated.
+    An assignment that this node has given up does not count, because without ZooKeeper the local
+    copy of the assignments may be outdated.
     """
     group, holder = groups.get(name), view.planned.get(name, UNPLANNED).holder
     if group is None:

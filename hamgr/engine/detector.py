@@ -31,7 +31,10 @@ class Quorum(NamedTuple):
         return majority(self.names)
 
     def acks_needed(self, node: NodeName) -> int:
-        """Return how many other voters must ack a node. A voter counts itself (rule 4.1)."""
+        """Return how many other voters must acknowledge a node's heartbeats to renew its lease.
+
+        A node that is a voter counts toward its own majority (protocol rule 4.1).
+        """
         return self.majority - (node in self.names)
 
     def is_majority(self, nodes: Collection[NodeName]) -> bool:
@@ -39,9 +42,11 @@ class Quorum(NamedTuple):
         return sum(voter in nodes for voter in self.names) >= self.majority
 
     def evicts(self, node: NodeName, suspecters: Collection[NodeName]) -> bool:
-        """Return whether too few voters remain to give `node` a majority of acks (rule 9.1).
+        """Return whether so many voters consider `node` failed that it cannot renew its lease.
 
-        While the voter set changes, this must hold in both sets (rule 23.5).
+        Renewal needs heartbeat acknowledgements from a majority, and the `suspecters` refuse them
+        (protocol rule 9.1). While the voter set changes, this must hold in both the old and the new
+        set (protocol rule 23.5).
         """
         sets = (self.names, self.outgoing) if self.outgoing else (self.names,)
         return all(_evicts(voters, node, suspecters) for voters in sets)
@@ -96,7 +101,7 @@ class Peer:
 
     @property
     def is_suspected(self) -> bool:
-        """Whether this node suspects the peer's highest known lease ID."""
+        """Whether this node considers the peer failed and refuses to renew its latest lease."""
         return self.suspected >= self.known and self.suspected != NO_LEASE_ID
 
     def is_newer(self, heartbeat: Heartbeat) -> bool:
@@ -109,13 +114,16 @@ class Peer:
         return (heartbeat.incarnation, heartbeat.sequence) > (last.incarnation, last.sequence)
 
     def echo_for(self, incarnation: int) -> Echo | None:
-        """Return the echo in the peer's newest heartbeat if it names this local incarnation."""
+        """Return the peer's latest receipt (echo) for a heartbeat from this node, or None.
+
+        A receipt counts only if it refers to the given run (`incarnation`) of the local agent.
+        """
         echo = self.heartbeat.echo if self.heartbeat is not None else None
         return echo if echo is not None and echo.incarnation == incarnation else None
 
 
 class FailureDetector:
-    """Tracks all peers of one incarnation of this node."""
+    """Tracks which peers are reachable and which are considered failed, for one agent run."""
 
     def __init__(
         self,
@@ -170,7 +178,10 @@ class FailureDetector:
         return True
 
     def _receive_again(self, peer: Peer, heartbeat: Heartbeat, ring: int, now: Instant) -> bool:
-        """Process a heartbeat that is not newer. Return True if it is a missing fragment."""
+        """Process a heartbeat that is no newer than the last one from the same peer.
+
+        Returns True if it supplies a missing fragment of that last heartbeat.
+        """
         last = peer.heartbeat
         if (
             last is None
@@ -186,9 +197,10 @@ class FailureDetector:
         return True
 
     def _receive_late(self, peer: Peer, heartbeat: Heartbeat, now: Instant) -> None:
-        """Use the send time of a regular heartbeat that a reply has overtaken (rule 3.2).
+        """Restart a peer's failure timeout for a periodic heartbeat that arrived out of order.
 
-        A peer sends both at almost the same time when its heartbeats are synchronized with ours.
+        The peer can send a periodic heartbeat and a reply almost simultaneously, and the reply,
+        which does not restart the timeout, may arrive first (protocol rule 3.2).
         """
         last, echo = peer.heartbeat, peer.echo
         if (
@@ -216,9 +228,10 @@ class FailureDetector:
         self.extend_timeouts(max(0, increase))
 
     def learn(self, node: NodeName, lease_id: LeaseId, now: Instant) -> None:
-        """Record a peer's lease ID. A higher ID gets a full `failure_timeout` (rule 8.2).
+        """Record the ID of a peer's lease. For a newer lease, restart the peer's failure timeout.
 
-        A rejoining node's member record can arrive shortly before its first heartbeat.
+        A rejoining node's membership record in ZooKeeper can arrive shortly before its first
+        heartbeat (protocol rule 8.2).
         """
         peer = self.peers.get(node)
         if peer is not None and lease_id > peer.known:
@@ -226,7 +239,11 @@ class FailureDetector:
             peer.suspect_at = max(peer.suspect_at, now + self.timing.failure_timeout)
 
     def begin_voting(self, now: Instant) -> None:
-        """Delay acks and suspicions when this node becomes a voter (rules 2.3, 8.2)."""
+        """Restart the per-peer waiting periods when this node becomes a voter.
+
+        Until they end, this node neither acknowledges a peer's heartbeats nor considers it failed
+        (protocol rules 2.3, 8.2).
+        """
         for peer in self.peers.values():
             peer.first_seen_at = now
             peer.suspect_at = max(peer.suspect_at, now + self.timing.failure_timeout)
@@ -237,7 +254,11 @@ class FailureDetector:
             peer.suspect_at += delay
 
     def suspect_unreachable(self, now: Instant) -> list[Suspicion]:
-        """Suspect every peer whose timeout has ended, and return the new suspicions (rule 8.1)."""
+        """Mark the peers whose heartbeats have timed out as suspected of failure (protocol rule
+        8.1).
+
+        Returns an entry for each newly suspected peer.
+        """
         suspicions = []
         for peer in self.peers.values():
             if peer.suspect_at <= now and not peer.is_suspected and peer.known != NO_LEASE_ID:
@@ -246,7 +267,7 @@ class FailureDetector:
         return suspicions
 
     def timeouts(self) -> list[Instant]:
-        """Return the time at which each unsuspected peer would be suspected."""
+        """Return when each peer not yet considered failed will time out if it stays silent."""
         return [
             peer.suspect_at
             for peer in self.peers.values()
@@ -256,14 +277,16 @@ class FailureDetector:
     def evaluation_interval(self) -> Duration:
         """Return how often the engine evaluates its state when nothing changes.
 
-        The result is `interval` while any suspicion exists, and `failure_timeout` otherwise.
+        The result is the heartbeat interval while any node is suspected of failure, and
+        `failure_timeout` otherwise.
         """
         if self._suspecting or any(peer.is_suspected for peer in self.peers.values()):
             return self.timing.interval
         return self.timing.failure_timeout
 
     def is_stale(self, peer: Peer, now: Instant) -> bool:
-        """Return whether a peer is unreachable or its suspicions are not fresh.
+        """Return whether a peer is unreachable, or its reports of failed nodes are too old to
+        count.
 
         The next heartbeat of such a peer can affect decisions even if its content is unchanged.
         """
@@ -272,9 +295,10 @@ class FailureDetector:
         )
 
     def may_ack(self, peer: Peer, now: Instant) -> bool:
-        """Return whether this voter has known a peer's incarnation long enough to ack it.
+        """Return whether this voter has heard a peer long enough to acknowledge its heartbeats.
 
-        An earlier incarnation of this voter may have suspected the peer (rule 2.3).
+        The wait begins again when either agent restarts. Before its own restart, this voter may
+        have promised not to renew the peer's lease (protocol rule 2.3).
         """
         heartbeat = peer.heartbeat
         return heartbeat is not None and (
@@ -320,9 +344,10 @@ class FailureDetector:
         )
 
     def suspecters(self, node: NodeName, lease_id: LeaseId, now: Instant) -> tuple[NodeName, ...]:
-        """Return the nodes, including this one, that suspect a lease ID of `node`.
+        """Return the nodes, including this one, that consider `node` failed under the given lease.
 
-        A peer's suspicion counts only while it is fresh (rule 9.2).
+        A peer counts only if it has confirmed a recent heartbeat from this node, which proves that
+        its report is current (protocol rule 9.2).
         """
         target = self.peers.get(node)
         suspecters = [self.node] if target is not None and target.suspected >= lease_id else []
@@ -338,6 +363,9 @@ class FailureDetector:
         )
 
     def is_fresh(self, peer: Peer, now: Instant) -> bool:
-        """Return whether a peer echoes a heartbeat sent within `failure_timeout` (rule 9.2)."""
+        """Return whether a peer has confirmed receiving a recent heartbeat from this node.
+
+        The heartbeat must have been sent within the last `failure_timeout` (protocol rule 9.2).
+        """
         echo = peer.echo_for(self.incarnation)
         return echo is not None and 0 <= now - echo.sent <= self.timing.failure_timeout

@@ -24,10 +24,11 @@ MAX_BACKOFF_DOUBLINGS = 6
 
 
 class Backoff:
-    """Keeps a group away from this node after it failed here, and limits the rate of step-downs.
+    """Keeps a group away from this node for a while after it failed here.
 
-    During a backoff, the node is only a last resort. If the group is up nowhere, the nodes retry
-    in turn without waiting for their backoffs to end (rule 12.11).
+    During this backoff, the node is only a last resort. If the group is up nowhere, the nodes retry
+    in turn without waiting for their backoffs to end (protocol rule 12.11). The class also limits
+    how often the node gives the group up voluntarily.
     """
 
     def __init__(self, local: LocalGroup) -> None:
@@ -45,26 +46,29 @@ class Backoff:
         """The times of the latest step-downs, newest first."""
 
     def ineligibility(self, now: Instant) -> Reason | None:
-        """Return the reason for the backoff if it makes the node ineligible now, or None."""
+        """Return the recent failure that still bars this node from running the group, or None."""
         return self.reason if now < self.until and not self.may_retry else None
 
     def is_step_down_limit_reached(self, now: Instant) -> bool:
-        """Return whether another step-down would exceed MAX_STEP_DOWNS (rule 12.4)."""
+        """Return whether this node has given the group up too often recently to do so again.
+
+        The limit is MAX_STEP_DOWNS per STEP_DOWN_WINDOW (protocol rule 12.4).
+        """
         return self._recent_step_downs(now) >= MAX_STEP_DOWNS
 
     def _recent_step_downs(self, now: Instant) -> int:
         return sum(now - at < STEP_DOWN_WINDOW for at in self._step_downs)
 
     def record_step_down(self, now: Instant) -> None:
-        """Count a step-down toward the rate limit."""
+        """Record that this node gave the group up voluntarily, which is rate-limited."""
         self._step_downs = [now, *self._step_downs][:MAX_STEP_DOWNS]
 
     def start(self, reason: Reason, now: Instant, *, is_constrained: bool) -> None:
-        """Begin or extend a backoff that lasts at least until the service failures have expired.
+        """Keep the group away from this node at least until its service failures have expired.
 
-        After a service failure, the longer exponential backoff applies if a move back would cause
-        an interruption. That is the case with failback, and if the group `is_constrained` by a
-        mandatory colocation or anti-colocation.
+        After a service failure, a longer period that doubles with each failure applies if a move
+        back would cause an interruption. That is the case with failback, and if the group
+        `is_constrained` by a mandatory colocation or anti-colocation.
         """
         local = self._local
         until = local.failures_expire_at()
@@ -80,7 +84,11 @@ class Backoff:
         self.until = max(self.until, until)
 
     def end_if_recovered(self, now: Instant) -> None:
-        """End the backoff if the group is up here, and reset the doubling after BACKOFF_BASE."""
+        """Stop avoiding this node after a failure if the group is fully started here again.
+
+        Once the group has been up for BACKOFF_BASE, past failures no longer lengthen the next
+        backoff.
+        """
         if self._local.state is Lifecycle.ACTIVE:
             self.until = 0
             if now >= self._local.active_since + BACKOFF_BASE:
@@ -93,15 +101,16 @@ class Backoff:
         self._step_downs.clear()
 
     def schedule_retry(self, now: Instant) -> None:
-        """Schedule the next decision on an early retry, unless one is scheduled sooner.
+        """Schedule the next check of whether to retry the failed group before its backoff ends.
 
-        A node that has stepped down more often waits longer, so that other nodes get their turn.
+        An earlier scheduled check is kept. A node that has given the group up more often waits
+        longer, so that other nodes get their turn.
         """
         delay = RESTART_PAUSE * max(self._recent_step_downs(now), 1)
         self.retry_at = min(self.retry_at, now + delay)
 
     def set_retry(self, allowed: bool) -> None:
-        """Allow or forbid an early retry, and cancel the scheduled decision."""
+        """Allow or forbid retrying the failed group early, and cancel the next check."""
         self.may_retry = allowed
         self.retry_at = NEVER
 
@@ -151,9 +160,10 @@ class Eligibility:
         return self.node_failure or self.service_ineligibility() or self._backoff.ineligibility(now)
 
     def start_refusal(self, *, has_successor: bool) -> Reason | None:
-        """Return why this node does not start the group despite a usable grant, or None.
+        """Return why this node declines to start a group that it is permitted to run, or None.
 
-        If the plan has no successor, only a negative score prevents the start (rules 10.4, 10.5).
+        If no other node is designated to take over (`has_successor` is false), only a negative
+        promotion score prevents the start (protocol rules 10.4, 10.5).
         """
         if not has_successor:
             return self._negative_score()
@@ -166,7 +176,10 @@ class Eligibility:
         return reason or (self._negative_score() if local.is_active else None)
 
     def service_ineligibility(self) -> Reason | None:
-        """Return why a non-exclusive service or a negative score excludes this node, or None."""
+        """Return why a local service makes this node unfit to run the group, or None.
+
+        The cause is a replica or clone instance that is not ready, or a negative promotion score.
+        """
         if not self._local.is_active:
             for service in self._local.services:
                 if reason := self._inactive_service_ineligibility(service):
@@ -217,9 +230,10 @@ class Eligibility:
         return required
 
     def is_last_resort_only(self, now: Instant) -> bool:
-        """Return whether the group fails here, or a past failure is the only obstacle to it.
+        """Return whether this node should run the group only if no other node can.
 
-        The leader may still choose such a node if no other node can run the group.
+        That is the case if the group is failing here, or if a past failure here is the only reason
+        not to choose this node.
         """
         local = self._local
         if local.is_active and local.failure_reason:
@@ -231,7 +245,10 @@ class Eligibility:
         return now < self._backoff.until and not self.service_ineligibility()
 
     def is_replica_starting(self) -> bool:
-        """Return whether the only obstacle is a replica that is starting and has not failed."""
+        """Return whether this node cannot run the group yet only because a replica is starting.
+
+        A replica that has failed does not count as starting.
+        """
         services = self._local.services
         if self._local.is_active or self.node_failure:
             return False

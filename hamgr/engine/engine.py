@@ -49,7 +49,7 @@ LOSSY_HEARTBEATS = 3
 
 
 class Engine:
-    """The state machine of one incarnation of a node."""
+    """A node's decision logic for one run of its agent: turns events into actions, without I/O."""
 
     def __init__(
         self,
@@ -65,11 +65,12 @@ class Engine:
         version: str = "",
         fresh_cluster_id: str = "",
     ) -> None:
-        """Create the engine. `incarnation` must be positive and higher than any used before.
+        """Create the engine. `incarnation` numbers this agent run, and must exceed all earlier
+        ones.
 
         `known_cluster` and `known_revision` are the values of the last `SaveClusterState`.
-        `in_place` gives the epoch of each group that still runs here in maintenance (rule 22.6).
-        `fresh_cluster_id` is used if this node initializes the cluster.
+        `in_place` gives the fencing token of each group that still runs here in maintenance
+        (protocol rule 22.6). `fresh_cluster_id` is used if this node initializes the cluster.
         """
         assert incarnation > 0
         self.node, self.incarnation = node, incarnation
@@ -110,7 +111,7 @@ class Engine:
         self._saved_state = (known_cluster, known_revision)
 
     def handle(self, event: ev.Event, now: Instant) -> list[fx.Effect]:
-        """Process an event and return the effects to perform, in order."""
+        """Process an event. Return the actions for the agent to perform, in order."""
         if self._ended:
             return []
         self._now = max(self._now, now)
@@ -139,7 +140,7 @@ class Engine:
         return effects
 
     def deadline(self) -> Instant:
-        """Return when the engine needs a `Tick`, or NEVER once this incarnation has ended."""
+        """Return when the engine next needs a timer event, or NEVER once it has finished."""
         if self._ended:
             return NEVER
         return min(self._timer.next, self._next_extra, self._wake_at)
@@ -171,7 +172,10 @@ class Engine:
         )
 
     def _check_lease(self, now: Instant, effects: list[fx.Effect]) -> None:
-        """End the generation if the lease has expired or this node was fenced (rules 4.2, 13.20)."""
+        """Give up this node's lease for good if it has expired or the node was fenced.
+
+        See protocol rules 4.2 and 13.20.
+        """
         lease_manager = self.lease_manager
         fenced = self.view.is_fenced(self.node, lease_manager.lease_id)
         if lease_manager.state in LEASED_STATES and (fenced or now >= lease_manager.deadline):
@@ -211,7 +215,7 @@ class Engine:
                 effects += self.controller.handle(event, now)
 
     def _decide(self, now: Instant, effects: list[fx.Effect]) -> None:
-        """Evaluate the whole state: suspicions, local groups, the lease, and then the plan."""
+        """Make all due decisions: on failed peers, local groups, the lease and group placement."""
         view, lease_manager = self.view, self.lease_manager
         if view.is_voter:
             self._suspect_unreachable(now, effects)
@@ -243,7 +247,7 @@ class Engine:
             self._plan(now, effects)
 
     def _plan(self, now: Instant, effects: list[fx.Effect]) -> None:
-        """Run the leader logic after a change, and otherwise once per interval."""
+        """Run leader election and group placement after a change, or else once per interval."""
         if self._changed or now >= self._plan_by or now >= self.leadership.wake():
             self._changed, self._plan_by = False, now + self.view.timing.interval
             effects += self.leadership.act(self.heartbeats.own, self.lease_manager, now)
@@ -263,7 +267,10 @@ class Engine:
             self._next_extra = now + interval // LOSSY_HEARTBEATS if lossy else NEVER
 
     def _update_deadman(self, effects: list[fx.Effect]) -> None:
-        """Pass a changed lease deadline to the deadman (rule 4.2)."""
+        """Send a changed lease expiry time to the deadman process (protocol rule 4.2).
+
+        The deadman removes the VIPs and kills the services when that time passes.
+        """
         deadline, before = self.lease_manager.deadline, self._deadline_sent
         if deadline == before:
             return
@@ -326,7 +333,10 @@ class Engine:
         return True
 
     def _reply(self, heartbeat: Heartbeat, now: Instant, effects: list[fx.Effect]) -> None:
-        """Reply to a heartbeat if its sender needs an immediate ack (rules 1.6, 1.7)."""
+        """Acknowledge a heartbeat at once if its sender needs that to keep its lease.
+
+        See protocol rules 1.6 and 1.7.
+        """
         view, sender, lossless = self.view, heartbeat.sender, self._next_extra == NEVER
         plan = view.records.plan
         if not (
@@ -370,7 +380,11 @@ class Engine:
         self._save_cluster_state(effects)
 
     def _on_new_plan(self, now: Instant) -> None:
-        """Adopt the plan's lease length. If this node has a grant, announce the new revision."""
+        """Adopt the lease length from the group assignments that the leader has just written.
+
+        If the assignments name this node, also send a heartbeat at once to show that it has read
+        them.
+        """
         timing = self.view.timing
         if timing.lease != self.lease_manager.lease.length:
             self.lease_manager.lease.set_length(timing.lease, now)
@@ -424,7 +438,7 @@ class Engine:
         effects.append(self._report(Code.ZOOKEEPER_UP() if connected else Code.ZOOKEEPER_DOWN()))
 
     def _suspect_unreachable(self, now: Instant, effects: list[fx.Effect]) -> None:
-        """Suspect peers whose timeout has ended, and notify all peers immediately (rule 8.3)."""
+        """Mark timed-out peers as suspected of failure, and tell all peers (protocol rule 8.3)."""
         detector = self.view.detector
         for suspicion in detector.suspect_unreachable(now):
             self._send_now = self._changed = True
@@ -445,10 +459,11 @@ class Engine:
             )
 
     def _end_generation_if_stale(self, now: Instant, effects: list[fx.Effect]) -> None:
-        """End an inactive node's generation if that is needed and safe.
+        """Give up the lease of a node that runs no groups, if that is needed and safe.
 
-        This refutes a stale suspicion (rule 19.2), or ends grants that an unreadable plan may
-        contain (rule 18.13).
+        A new lease clears a voter's outdated suspicion that the node has failed (protocol rule
+        19.2). Ending the lease also voids any group assignments that the node cannot read from
+        ZooKeeper (protocol rule 18.13).
         """
         suspecters = self.heartbeats.stale_suspicions(now)
         if self._rejoin.may_refute(suspecters, now):
@@ -476,10 +491,10 @@ class Engine:
             self._stop_by = now + SHUTDOWN_TIMEOUT
 
     def _shut_down(self, now: Instant, effects: list[fx.Effect]) -> None:
-        """Advance a clean shutdown (rules 21.5, 21.6).
+        """Advance a clean shutdown (protocol rules 21.5, 21.6).
 
-        The node stops its exclusive groups, waits until no peer needs its acks, writes `left`,
-        stops replicas and clones, and exits.
+        The node stops its groups, waits until no peer needs its heartbeat acknowledgements, records
+        its departure in ZooKeeper, stops replicas and clones, and exits.
         """
         lease_manager = self.lease_manager
         if self.controller.has_exclusive_groups():
@@ -501,7 +516,7 @@ class Engine:
             effects += [self._report(Code.LEFT(detail=self.stopping)), fx.Exit()]
 
     def _number(self) -> int:
-        """Return a new ID for a write, a run or a deadline."""
+        """Return a unique ID for a ZooKeeper write, service or fence action, or deadline."""
         self._numbers += 1
         return self._numbers
 

@@ -32,7 +32,7 @@ from hamgr.model.types import (
 
 
 class UncleanGrants:
-    """Delays the start of a group until the nodes with unclean grants have certainly stopped it."""
+    """Delays a group's start until it is certainly stopped on nodes that never confirmed a stop."""
 
     def __init__(self) -> None:
         self._since: dict[Epoch, Instant] = {}
@@ -48,8 +48,9 @@ class UncleanGrants:
         intents: FenceIntents,
         now: Instant,
     ) -> tuple[list[Effect], Reason | None]:
-        """Wait for `stop_within` or request fencing, as each of the `unclean` grants requires.
+        """Decide whether a group's start must wait for former nodes that have not confirmed a stop.
 
+        For each such node in `unclean`, request fencing or wait for the group's `stop_within` time.
         Returns the messages to log and the reason to keep waiting, which is None once the group may
         start.
         """
@@ -85,7 +86,10 @@ class UncleanGrants:
 
 
 def _wait_start(grant: Grant, view: ClusterView, now: Instant) -> Instant:
-    """Return when the grant's node was first seen to be declared dead, or `now` (rule 14.5)."""
+    """Return the time from which to wait for a group to stop on the node that ran it.
+
+    This is when that node was first seen to be declared dead, or else `now` (protocol rule 14.5).
+    """
     member = view.members.get(grant.node)
     if (
         member is not None
@@ -97,9 +101,10 @@ def _wait_start(grant: Grant, view: ClusterView, now: Instant) -> Instant:
 
 
 def _is_still_stopping(grant: Grant, group: GroupName, view: ClusterView, now: Instant) -> bool:
-    """Return whether the grant's node is reachable and still reports the group as active.
+    """Return whether the node that ran a group is reachable and has not finished stopping it.
 
-    Such a node will report either a release or a failed stop, so it is not fenced yet (rule 13.2).
+    Such a node will report either a completed or a failed stop, so it is not fenced yet (protocol
+    rule 13.2).
     """
     report = view.report(grant, group)
     return (
@@ -163,10 +168,10 @@ def _stop_failure_delay(
 
 
 def _may_be_losing_power(grant: Grant, fencing: Fencing, view: ClusterView, now: Instant) -> bool:
-    """Return whether this node's own fence job may be why the grant's node became unreachable.
+    """Return whether a peer may have gone silent because this node is powering it off.
 
-    The job must continue in that case. The node must be evicted, or have been unreachable too
-    briefly for the other voters to notice.
+    The fencing must continue in that case. The voters must agree that the peer has failed, or it
+    must have been unreachable too briefly for them to notice.
     """
     if grant.node not in fencing.jobs:
         return False
@@ -183,9 +188,10 @@ def request_as_voter(
     *,
     own_stop_failed: bool,
 ) -> None:
-    """Request the fences that any voter may perform: for operators, and on behalf of other nodes.
+    """If this node is a voter, add to `intents` the nodes that any voter may fence.
 
-    A node whose own stop has failed performs only the former.
+    These are the nodes that an operator wants fenced, and those that a peer needs fenced to take
+    over a group. The latter are left out if a stop has failed on this node.
     """
     if view.node in view.voters.names:
         _request_for_operator(intents, view, now)
@@ -226,10 +232,10 @@ def _request_for_operator(intents: FenceIntents, view: ClusterView, now: Instant
 def _request_as_fallback(
     intents: FenceIntents, view: ClusterView, fencing: Fencing, now: Instant
 ) -> None:
-    """Request the fences that other nodes are waiting for (rule 13.13).
+    """Add to `intents` the nodes that must be fenced before a peer can take over a group.
 
-    The next holder normally fences, but it may be unable to reach the devices. The voters then get
-    their turns.
+    That peer normally does the fencing, but it may be unable to reach the fence devices. The voters
+    then try in turn (protocol rule 13.13).
     """
     if view.plan is None:
         return
@@ -261,7 +267,7 @@ def _keeps_group_down(
     fencing: Fencing,
     now: Instant,
 ) -> bool:
-    """Return whether the group cannot run elsewhere until the grant's node has been fenced."""
+    """Return whether the group cannot run elsewhere until `grant.node` has been fenced."""
     if is_stop_confirmed(grant, spec.name, view):
         return False
     if not view.detector.is_reachable(grant.node, now):
@@ -291,7 +297,7 @@ def _add_intent(
     view: ClusterView,
     now: Instant,
 ) -> None:
-    """Add an intent to fence the grant's node, or merge it into the existing one."""
+    """Record in `intents` that `grant.node` must be fenced, merging with an existing entry."""
     is_first = is_first_fencer(grant.node, view, now)
     intent = intents.setdefault(grant.node, FenceIntent(grant.lease_id, is_first, reason, delay))
     intent.lease_id = max(intent.lease_id, grant.lease_id)
@@ -300,9 +306,9 @@ def _add_intent(
 
 
 def is_first_fencer(target: NodeName, view: ClusterView, now: Instant) -> bool:
-    """Return whether this node is the first in line to fence `target` (rule 13.12).
+    """Return whether this node is the first in line to fence `target` (protocol rule 13.12).
 
-    The nodes that take over from the target are ordered as their groups are in the plan. In a large
+    The nodes that take over groups from `target` line up in the order of those groups. In a large
     cluster they may not exchange heartbeats, so the first reachable voter is chosen instead.
     """
     if view.spec.is_sparse:

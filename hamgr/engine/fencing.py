@@ -50,7 +50,7 @@ OBSTACLES = {
 
 
 class FenceIntent(Struct):
-    """The need to fence a node. It must be repeated in every call of `Fencing.act`."""
+    """A request to fence a node. Fencing is cancelled unless each `Fencing.act` call repeats it."""
 
     lease_id: LeaseId
     """The lease ID of the target that must be ended."""
@@ -126,9 +126,10 @@ class Fencing:
         return sorted(devices, key=lambda device: device.level)
 
     def reports(self) -> tuple[FenceReport, ...]:
-        """Return at most FENCES_MAX heartbeat entries, in order of importance.
+        """Return this node's fencing activity as at most FENCES_MAX entries for its heartbeat.
 
-        Fences in progress come first, then power-ons, then confirmations that the plan lacks.
+        Fences in progress come first, then power-ons, then completed fences that the leader has not
+        yet recorded in ZooKeeper.
         """
         plan, fenced = self._view.plan, self._view.fenced
         recorded = plan.fences if plan is not None else {}
@@ -158,17 +159,20 @@ class Fencing:
         return self.jobs[node].last_error if node in self.jobs else None
 
     def with_obstacle(self, wait: Reason | None) -> Reason | None:
-        """Return an UNFENCED reason with the obstacle as its cause, and other reasons unchanged."""
+        """Extend a "waiting for a node to be fenced" reason with why this node cannot fence it.
+
+        Any other reason, or None, is returned unchanged.
+        """
         if wait is None or wait.code is not Code.UNFENCED:
             return wait
         node = str(wait.fields["node"])
         return Code.UNFENCED(node=node, cause=self.obstacle(node))
 
     def would_halt_cluster(self, node: NodeName, now: Instant) -> bool:
-        """Return whether no node could keep a lease without `node` (rule 13.16).
+        """Return whether fencing `node` would leave no node able to renew its lease.
 
-        That is the case if the acks of `node` are needed for a majority, and ZooKeeper is unusable
-        or would lose its quorum.
+        That is the case if the voters have no majority without `node`, and ZooKeeper, the other
+        means of renewal, is unusable or would lose its quorum (protocol rule 13.16).
         """
         view, voters = self._view, self._effective_voters(now)
         if node not in voters or view.quorum.is_majority({*voters} - {node}):
@@ -183,16 +187,16 @@ class Fencing:
         return bool(servers) and remaining <= len(servers) // 2
 
     def _is_needed_voter(self, node: NodeName, now: Instant) -> bool:
-        """Return whether fewer than half of the voters would remain without `node` (rule 13.15).
+        """Return whether fewer than half of the voters would remain without `node`.
 
-        They could not declare it dead. One of only two voters is not needed, because the other
-        continues with a ZooKeeper lease.
+        They could not declare it dead (protocol rule 13.15). One of only two voters is not needed,
+        because the other can renew its lease through ZooKeeper.
         """
         total, voters = len(self._view.remaining_voters(now)), self._effective_voters(now)
         return total > 2 and node in voters and len(voters) - 1 < (total + 1) // 2
 
     def _effective_voters(self, now: Instant) -> list[NodeName]:
-        """Return the voters that can be relied on for acks.
+        """Return the voters that can be relied on to keep acknowledging heartbeats.
 
         This excludes voters that are unreachable, fenced or being fenced. While ZooKeeper is
         unusable, it also excludes voters without a lease, because they cannot get a new one.
@@ -227,11 +231,15 @@ class Fencing:
         return changed
 
     def answered(self, event: DeviceAnswered) -> None:
-        """Queue a device's result for the next `act`, which knows whether it is still needed."""
+        """Queue the result of a fence device command, to be processed by the next call of `act`."""
         self._results.append(event)
 
     def act(self, intents: FenceIntents, now: Instant) -> list[Effect]:
-        """Cancel the jobs without an intent, process device results, and begin due attempts."""
+        """Advance the fencing of the nodes in `intents`, and cancel the fencing of all others.
+
+        Processes the queued device results, and returns the device commands and log messages to
+        issue.
+        """
         view = self._view
         self.wake = NEVER
         intents = {
@@ -311,7 +319,10 @@ class Fencing:
     def _due_at(
         self, node: NodeName, intent: FenceIntent, turn: FenceTurn, now: Instant
     ) -> Instant:
-        """Return when this node may begin. Each node ahead of it gets one `failure_timeout`."""
+        """Return when this node may begin to fence `node`.
+
+        Each node that is ahead of this one in line first gets one `failure_timeout` to try.
+        """
         if turn.last_fencer:
             ahead = fencing_rank(node, self._view, now, turn.last_fencer)
         elif intent.is_first:
@@ -340,7 +351,7 @@ class Fencing:
     def _attempt_failed(
         self, node: NodeName, job: FenceJob, now: Instant, error: Reason
     ) -> list[Effect]:
-        """Schedule a new attempt, and give the other voters their turn first."""
+        """Schedule a retry after all fence devices have failed, letting other voters try first."""
         job.level = 0
         job.last_error = error
         job.retry_at = now + FENCE_RETRY
@@ -354,7 +365,7 @@ class Fencing:
     def _send_command(
         self, node: NodeName, job: FenceJob, device: DeviceSpec, action: DeviceAction
     ) -> Effect:
-        """Issue a command. The device's configured delay applies only to its first power-off."""
+        """Send a fence device a command. Only the first power-off gets the configured delay."""
         is_delayed = action is DeviceAction.OFF and device.name not in job.failures
         run = self._next_run()
         job.pending[run] = DeviceCommand(device, action, job.attempt)
@@ -408,7 +419,7 @@ class Fencing:
         return self._next_level(node, job, now, error)
 
     def _device_confirmed(self, node: NodeName, job: FenceJob, device: DeviceSpec) -> list[Effect]:
-        """Record a device's success. The node is fenced once a whole level has succeeded."""
+        """Record a device's power-off. The node is fenced once all devices of a level succeed."""
         job.confirmed.append(device.name)
         names = job.level_devices.get(device.level, [])
         if not names or not all(name in job.confirmed for name in names):
@@ -429,11 +440,11 @@ class Fencing:
         ]
 
     def _finish_cancelled(self, node: NodeName, job: FenceJob) -> list[Effect]:
-        """End a cancelled job as soon as it has no pending commands."""
+        """End a cancelled fence operation once all its device commands have returned."""
         return [] if job.pending else self._start_power_on(node, job)
 
     def _start_power_on(self, node: NodeName, job: FenceJob) -> list[Effect]:
-        """End the job, and power the node on with the devices that are configured to do so."""
+        """End the fencing of a node, and power it on with the devices configured to reboot it."""
         del self.jobs[node]
         lease_id = max(job.lease_id, self._view.fenced.ended.get(node, job.lease_id))
         commands = [
@@ -444,7 +455,7 @@ class Fencing:
         return self._power_on.begin(node, lease_id, job.pending, commands)
 
     def _next_run(self) -> int:
-        """Return a run ID that is unique across incarnations, since a command can outlive one."""
+        """Return an ID for a fence device command, unique even across restarts of the agent."""
         return (self._view.incarnation << 32) + self._next_id()
 
     def _log_obstacle(self, node: NodeName, reason: Reason) -> list[Effect]:

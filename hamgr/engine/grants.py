@@ -25,7 +25,7 @@ from hamgr.model.types import (
 
 
 class Activation(NamedTuple):
-    """A grant that this node may use now, and how to start the group under it."""
+    """A permission to run a group that this node may use now, and how to start the group."""
 
     grant: Grant
     cause: Cause
@@ -35,9 +35,11 @@ class Activation(NamedTuple):
 
 
 class GrantState:
-    """The highest epochs of one group that this incarnation has abandoned and released.
+    """Tracks which permissions to run one group this node has given up since the agent started.
 
-    Both values only increase, and each covers all lower epochs.
+    Permissions are numbered by epoch (a fencing token). Those up to `abandoned` will not be used
+    again. For those up to `released`, the group is also verified to be stopped. Both values only
+    increase.
     """
 
     def __init__(self, local: LocalGroup) -> None:
@@ -46,15 +48,17 @@ class GrantState:
         self.released: Epoch = 0
 
     def abandon(self, epoch: Epoch) -> None:
-        """Never use a grant up to and including `epoch` again."""
+        """Give up all permissions to run the group whose fencing token is `epoch` or lower."""
         self.abandoned = max(self.abandoned, epoch)
 
     def abandon_unusable(
         self, plan: GroupPlan, view: ClusterView, lease: LeaseManager, *, condition_failed: bool
     ) -> None:
-        """Abandon grants of ended lease IDs, and unused grants that others wait for (rule 11.3).
+        """Give up the permissions to run the group that this node cannot or should not use.
 
-        `condition_failed` means that a local precondition of the group, such as carrier, is unmet.
+        These are permissions tied to a lease that has ended, and unused ones that other nodes are
+        waiting to get back (protocol rule 11.3). `condition_failed` means that a local precondition
+        of the group, such as carrier, is unmet.
         """
         local, holder = self._local, plan.holder
         if plan.maintenance is Maintenance.ON:
@@ -81,7 +85,12 @@ class GrantState:
                 self.abandon(grant.epoch)
 
     def release_abandoned(self, successor: Grant | None, view: ClusterView, now: Instant) -> bool:
-        """Release the abandoned grants that are not in use, and return whether any was released."""
+        """Hand back the permissions to run the group that this node has given up and no longer
+        uses.
+
+        Heartbeats then tell the other nodes that they may take over. Returns whether any permission
+        was handed back.
+        """
         epoch = self.abandoned
         if self._local.is_active:
             # A release covers all lower epochs, so it must stay below the epoch in use.
@@ -94,7 +103,11 @@ class GrantState:
     def find_activation(
         self, plan: GroupPlan, view: ClusterView, lease: LeaseManager, now: Instant
     ) -> Activation | None:
-        """Return the grant under which this node may start the group now, or None (rule 10)."""
+        """Return the permission under which this node may start the group now, or None.
+
+        Either the leader has assigned the group to this node, or this node was chosen in advance to
+        take over and the previous node has stopped the group or failed (protocol rule 10).
+        """
         if plan.maintenance in (Maintenance.ON, Maintenance.ENDING):
             return None
         holder, successor, group = plan.holder, plan.successor, self._local.spec.name
@@ -130,7 +143,10 @@ class GrantState:
         return None
 
     def _is_usable(self, grant: Grant, view: ClusterView) -> bool:
-        """Return whether a grant is neither given up nor known to be superseded (rule 10.1)."""
+        """Return whether a permission to run the group is still good (protocol rule 10.1).
+
+        It is not if this node has given it up, or if a newer permission is known to have been used.
+        """
         group = self._local.spec.name
         return (
             grant.epoch > max(self.released, self.abandoned)
@@ -143,7 +159,7 @@ class GrantState:
 
 
 def own_grants(view: ClusterView, plan: GroupPlan) -> list[Grant]:
-    """Return the grants in a group's plan that name this node's current incarnation."""
+    """Return the permissions to run a group that were issued to this node's current agent run."""
     return [
         grant
         for grant in plan.grants
@@ -156,10 +172,11 @@ def _names_own_lease(grant: Grant, view: ClusterView, lease: LeaseManager) -> bo
 
 
 def own_eviction(view: ClusterView, lease: LeaseManager, now: Instant) -> tuple[NodeName, ...]:
-    """Return the voters that have evicted this node, or an empty tuple.
+    """Return the voters that consider this node failed, if they suffice to end its lease.
 
-    Eviction does not affect a node with a ZooKeeper lease, because such a node has no successors
-    that could act on it (rule 19).
+    Otherwise the tuple is empty. It is also empty while the node renews its lease through
+    ZooKeeper, because no peer may then take over its groups on the voters' verdict (protocol rule
+    19).
     """
     if lease.state is LeaseState.ZK_LEASE:
         return ()
@@ -198,7 +215,10 @@ def stop_reason(
 
 
 def is_successor_ready(successor: Grant, group: GroupName, view: ClusterView, now: Instant) -> bool:
-    """Return whether the successor reports that it would start the group at once (rule 12.5)."""
+    """Return whether the node chosen to take over a group reports that it could start it at once.
+
+    See protocol rule 12.5.
+    """
     report = view.report(successor, group)
     heartbeat = view.detector.last_heartbeat(successor.node, now)
     return (
@@ -213,10 +233,11 @@ def is_successor_ready(successor: Grant, group: GroupName, view: ClusterView, no
 
 
 def is_stranded(successor: Grant, view: ClusterView, now: Instant) -> bool:
-    """Return whether a successor misses heartbeats and needs this node's acks for its lease.
+    """Return whether a group's failover node is late with heartbeats and depends on this node.
 
-    Such a successor gets no release and is not made holder until it is reachable or declared dead.
-    It then cannot have started the group, and does not have to be fenced (rule 13.8).
+    It depends on this node if it cannot renew its lease without this node's vote. The group is not
+    handed to such a node until it is reachable or declared dead. It then cannot have started the
+    group, and does not have to be fenced (protocol rule 13.8).
     """
     peer = view.detector.peers.get(successor.node)
     is_late = peer is not None and now - (peer.last_seen_at or 0) > 3 * view.timing.interval // 2

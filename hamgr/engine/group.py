@@ -149,7 +149,7 @@ ADDRESS_TRANSITIONS = {
 
 
 class Mode(Enum):
-    """How far the services of an inactive group may be managed. The plan determines the mode."""
+    """Whether hamgr may start, stop or probe the services of a group that is not active here."""
 
     MANAGED = False, False
     FROZEN = True, False
@@ -170,7 +170,10 @@ _DOWNWARD = (Lifecycle.RECOVERING, Lifecycle.STOPPING)
 
 
 class LocalGroup:
-    """One group on this node. Methods that return effects expect them to be executed in order."""
+    """Starts, monitors and stops the services and VIPs of one group on this node.
+
+    Methods return the actions for the agent to perform, in order.
+    """
 
     def __init__(self, spec: GroupSpec, next_id: Callable[[], int]) -> None:
         """Create an inactive group. `next_id` returns a unique ID for each service action."""
@@ -214,7 +217,7 @@ class LocalGroup:
 
     @property
     def is_active(self) -> bool:
-        """True from the first start action until the last stop has been verified."""
+        """Whether the group is starting, running or stopping here, until its stop is verified."""
         return self.state is not Lifecycle.INACTIVE
 
     @property
@@ -259,7 +262,10 @@ class LocalGroup:
     # Commands from the controller
 
     def start(self, epoch: Epoch, cause: Cause, probe: ProbeMode, now: Instant) -> list[fx.Effect]:
-        """Arm the deadman and begin to start an inactive group under `epoch`."""
+        """Begin to start a stopped group, with `epoch` as its fencing token.
+
+        First arms the deadman, the process that kills the group if this node's lease expires.
+        """
         assert epoch > 0
         self._change_state(LifecycleEvent.START)
         self.epoch = epoch
@@ -277,7 +283,10 @@ class LocalGroup:
         ]
 
     def adopt(self, epoch: Epoch, now: Instant) -> None:
-        """Treat a group that maintenance left running as active, without actions (rule 22.6)."""
+        """Mark a group that the previous agent left running in maintenance as active.
+
+        No service action is run (protocol rule 22.6).
+        """
         self._change_state(LifecycleEvent.ADOPT)
         self.epoch = epoch
         if self.spec.has_addresses:
@@ -311,7 +320,10 @@ class LocalGroup:
                 self._monitors.schedule(service, now)
 
     def set_mode(self, mode: Mode, hosting: bool) -> None:
-        """Set how the services are managed while the group is inactive."""
+        """Set how services are managed while the group is not active on this node.
+
+        `hosting` says whether the group's replicas or clone instance should run here.
+        """
         previous, self.mode = self.mode, mode
         self.hosting = hosting
         if mode is previous:
@@ -326,8 +338,9 @@ class LocalGroup:
                 service.require_probe()
 
     def arm(self) -> list[fx.Effect]:
-        """Arm the deadman, before a start or at the end of maintenance (rules 14.2 and 22.8).
+        """Have the deadman process kill this group if the node's lease expires.
 
+        This is done before a start and at the end of maintenance (protocol rules 14.2 and 22.8).
         All services are then monitored once, because failures during maintenance were ignored.
         """
         self.armed = True
@@ -336,7 +349,10 @@ class LocalGroup:
         return [fx.ArmDeadman(group=self.spec.name)]
 
     def disarm(self) -> list[fx.Effect]:
-        """Disarm the deadman, after a stop or for maintenance, and discard running monitors."""
+        """Stop the deadman process from killing this group when the node's lease expires.
+
+        This is done after a stop and for maintenance. Results of running monitors are discarded.
+        """
         self.armed = False
         self._monitors.repeat_running()
         return [fx.DisarmDeadman(group=self.spec.name)]
@@ -369,12 +385,12 @@ class LocalGroup:
         self.failure_reason = None
 
     def allow_starts(self, now: Instant) -> None:
-        """Let suspended services start now instead of after their full delay (rule 12.11)."""
+        """Let failed services whose restart was postponed start now (protocol rule 12.11)."""
         for service in self.services:
             service.allow_start(now)
 
     def tick(self, now: Instant) -> list[fx.Effect]:
-        """Issue the retries and monitors that are due, and manage non-exclusive services."""
+        """Issue the retries and monitors that are due, and start or stop replicas and clones."""
         effects: list[fx.Effect] = []
         if now >= self._retry_at or not self.is_active:
             self._retry_at = NEVER
@@ -389,7 +405,7 @@ class LocalGroup:
         return effects
 
     def track_progress(self, now: Instant) -> None:
-        """Update `step_since` if a start or stop has moved on since the previous call."""
+        """Record the time in `step_since` whenever a group's start or stop reaches a new action."""
         step: tuple[object, ...] = ()
         if not self.is_steady:
             step = (self.phase, self.addresses, *(service.action for service in self.services))
@@ -423,7 +439,7 @@ class LocalGroup:
         return self._record_stop_failure(failure, "the VIPs", event.reason)
 
     def service_answered(self, event: ServiceAnswered, now: Instant) -> list[fx.Effect]:
-        """Handle the result of a service action. Results of unknown runs are ignored."""
+        """Handle the result of a service action. Results that are no longer awaited are ignored."""
         monitored = self._monitors.end(event.run)
         if monitored is not None:
             effects = self._monitor_returned(monitored, event, now)
@@ -462,13 +478,16 @@ class LocalGroup:
     # Steps
 
     def _advance(self, now: Instant) -> list[fx.Effect]:
-        """Take the next step for the current state."""
+        """Issue the next service or VIP action that the group needs in its current state."""
         if self.state is Lifecycle.INACTIVE:
             return self._advance_inactive(now)
         return self._advance_stop(now) if self.state in _DOWNWARD else self._advance_start(now)
 
     def _advance_start(self, now: Instant) -> list[fx.Effect]:
-        """Take the next step of a start. In state ACTIVE, this applies configuration changes."""
+        """Issue the next action that starts the group: services in order, and then the VIPs.
+
+        If the group is already running, this applies configuration changes instead.
+        """
         assert self.state in _UPWARD
         if self._run is not None or self.addresses in (AddressState.ADDING, AddressState.REMOVING):
             return []
@@ -500,7 +519,10 @@ class LocalGroup:
         self._monitors.restart(self.services, now)
 
     def _advance_stop(self, now: Instant) -> list[fx.Effect]:
-        """Take the next step of a stop or recovery."""
+        """Issue the next action that stops the group: VIPs first, then services in reverse order.
+
+        To recover a failed service, only that service and those after it are stopped.
+        """
         assert self.state in _DOWNWARD
         if self.addresses in (AddressState.ADDING, AddressState.PRESENT):
             return self._remove_addresses()
@@ -522,7 +544,7 @@ class LocalGroup:
         return self.services
 
     def _finish_stop(self, now: Instant) -> list[fx.Effect]:
-        """Become inactive, or start again if the stop was part of a recovery."""
+        """Mark the group as stopped, or start it again if it was stopped to recover a service."""
         self._change_state(LifecycleEvent.ALL_DOWN)
         self.stop_failure = None
         if self.state is Lifecycle.STARTING:
@@ -541,7 +563,11 @@ class LocalGroup:
         return [*self.disarm(), log]
 
     def _advance_inactive(self, now: Instant) -> list[fx.Effect]:
-        """Take the next step toward the roles that the services have in an inactive group."""
+        """Issue the next service action for a group that is not active on this node.
+
+        Replicas and clone instances are started or stopped as needed. All other services are
+        stopped.
+        """
         self._drop_stopped_orphans()
         if self._run is not None:
             return []
@@ -558,13 +584,19 @@ class LocalGroup:
         return [self._begin_action(service, action)]
 
     def _is_probed_while_frozen(self, service: LocalService) -> bool:
-        """Return whether a service needs a probe that is allowed although the group is frozen."""
+        """Return whether a service must be probed even though hamgr is not managing its group now.
+
+        A group is unmanaged in maintenance, and until the leader's assignments have been read.
+        """
         return not service.is_probed and (
             self.spec.clone or (self.mode is Mode.VERIFYING and service.spec.has_status)
         )
 
     def _inactive_role(self, service: LocalService) -> Role:
-        """Return a service's target role. In a clone, a failure also stops the later services."""
+        """Return the role that a service should have while its group is not active on this node.
+
+        In a clone, a failed service and all services after it should be stopped.
+        """
         hosting = self.hosting
         if hosting and self.spec.clone:
             up_to_service = self.services[: self.services.index(service) + 1]
@@ -626,7 +658,7 @@ class LocalGroup:
         return [log, *self._handle_failure(service, event, now)]
 
     def _stop_failed(self, service: LocalService, detail: str, now: Instant) -> list[fx.Effect]:
-        """Schedule the retry of a failed stop, or of a demotion that no stop can replace."""
+        """Schedule a retry of a failed stop, or a failed demotion if no stop action exists."""
         effects: list[fx.Effect] = []
         if self.state in _DOWNWARD or not service.retry_at:
             failure = Code.NO_STOP(service=service.spec.name, detail=detail)
@@ -647,7 +679,11 @@ class LocalGroup:
         return [self._log(Code.STOP_FAILED(resource=resource, detail=detail))]
 
     def _drop_obsolete_stop_failure(self) -> None:
-        """Withdraw the request for fencing if no stop is in progress and no service requires it."""
+        """Withdraw this node's request to be fenced if its cause is gone.
+
+        The request remains while the group is stopping, or a service with `on_failure = "fence"` is
+        still failed.
+        """
         requires_fencing = any(
             service.blocked and service.spec.on_failure is OnFailure.FENCE and not service.is_orphan
             for service in self.services

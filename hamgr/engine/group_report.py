@@ -20,7 +20,8 @@ def build_report(
 ) -> GroupReport | None:
     """Return the heartbeat entry for a group, or None if there is nothing to report.
 
-    Peers read a missing entry as: inactive, eligible, and without scores or grants.
+    Peers read a missing entry as: this node could run the group, but does not, has no permission
+    to, and has no scores for it.
     """
     local, eligibility = group.local, group.eligibility
     plan = view.planned.get(group.name, UNPLANNED)
@@ -84,9 +85,10 @@ def _has_orphans(local: LocalGroup) -> bool:
 
 
 def _unexpected_instance(local: LocalGroup) -> Reason | None:
-    """Return a reason if a service stays in a role that needs a grant, in an inactive group.
+    """Return a reason if a service is running or promoted here although its group is not active.
 
-    Either a probe found the service at the end of maintenance (rule 22.7), or its stop is failing.
+    Either a probe found the service at the end of maintenance (protocol rule 22.7), or its stop is
+    failing. Replicas and clones are expected to run, and yield None.
     """
     if local.is_active or local.spec.clone:
         return None
@@ -103,9 +105,10 @@ def _unexpected_instance(local: LocalGroup) -> Reason | None:
 
 
 def _is_probe_pending(local: LocalGroup) -> bool:
-    """Return whether probes have yet to rule out an instance started by hand (rule 22.7).
+    """Return whether this node has yet to verify that no service was started here by hand.
 
-    Services whose drivers cannot report their state are not considered.
+    This check precedes the end of a group's maintenance (protocol rule 22.7). Services whose
+    drivers cannot report their state are not considered.
     """
     if not local.mode.is_frozen or local.spec.clone:
         return False
@@ -152,7 +155,7 @@ def _service_problem(service: LocalService, local: LocalGroup) -> Reason:
 
 
 def _slow_step(local: LocalGroup, now: Instant) -> Reason | None:
-    """Return a reason if the current step of a start or stop has taken at least a second."""
+    """Return a message if one action of a group's start or stop has run for a second or more."""
     elapsed = now - local.step_since
     seconds = max((limit for limit in SLOW_SECONDS if elapsed >= limit * SECOND), default=0)
     if not seconds:

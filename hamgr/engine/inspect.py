@@ -360,7 +360,10 @@ def _headline(
     view: ClusterView,
     heartbeat_of: HeartbeatLookup,
 ) -> str:
-    """Return the summary line. An outage or a handover takes precedence over the placement."""
+    """Return the summary line of `hamgr explain` for a group.
+
+    An outage or a move in progress is reported in preference to the placement result.
+    """
     if (
         decision.clone
         and not decision.assignment.nodes
@@ -391,10 +394,11 @@ def _successors(
     view: ClusterView,
     heartbeat_of: HeartbeatLookup,
 ) -> tuple[NodeName, ...]:
-    """Return the nodes that would take over the group, in order.
+    """Return the nodes that would take over the group after a failure, in order.
 
-    The plan's successor comes first if it would start and keep its lease without the holder. While
-    planning is halted, no other node can take over.
+    The node that the leader chose in advance comes first if it would start the group and could keep
+    its lease without the current node. While the leader cannot change assignments, no other node
+    can take over.
     """
     heartbeat, ranked = heartbeat_of(successor), decision.assignment.successors
     would_start = (
@@ -413,7 +417,10 @@ def _successors(
 
 
 def _excluded_successors(decision: Decision, view: ClusterView, placer: Placer) -> Iterator[Reason]:
-    """Yield a line for each unbanned node that an anti-colocation keeps from being successor."""
+    """Yield a message for each node that only an anti-colocation keeps from taking a group over.
+
+    Nothing is yielded if the group has a node to fail over to.
+    """
     assignment = decision.assignment
     if decision.clone or not assignment.node or assignment.successors:
         return
@@ -431,7 +438,10 @@ def _excluded_successors(decision: Decision, view: ClusterView, placer: Placer) 
 
 
 def _would_take_over(group: GroupName, heartbeat: Heartbeat) -> bool:
-    """Return whether a successor's own report shows that it would use its grant (rule 10)."""
+    """Return whether a designated failover node's heartbeat shows that it would start the group.
+
+    See protocol rule 10.
+    """
     report = heartbeat.report(group)
     waits = report is not None and report.waiting
     return not waits and (not reported_ineligibility(report) or is_last_resort(report))
@@ -454,7 +464,7 @@ def _decision(engine: Engine, placer: Placer, group: GroupName, now: Instant) ->
 
 
 def _eligible_long_enough(engine: Engine, now: Instant) -> EligibleSince:
-    """Return eligibility times at which the failback delay of every group has just passed."""
+    """Return made-up "eligible since" times, as if every group's failback delay had just passed."""
     return {
         (spec.name, node): now - (spec.failback or 0)
         for spec in engine.view.spec.groups
@@ -463,7 +473,7 @@ def _eligible_long_enough(engine: Engine, now: Instant) -> EligibleSince:
 
 
 def _holder_problem(group: GroupName, planned: GroupPlan, heartbeat_of: HeartbeatLookup) -> str:
-    """Return the problem that the holder reports for a running group, or an empty string."""
+    """Return the problem that the node running a group reports for it, or an empty string."""
     heartbeat = heartbeat_of(planned.holder.node) if planned.holder is not None else None
     return reported_problem(heartbeat.report(group) if heartbeat is not None else None)
 
@@ -471,7 +481,11 @@ def _holder_problem(group: GroupName, planned: GroupPlan, heartbeat_of: Heartbea
 def _failback(
     engine: Engine, placer: Placer, group: GroupName, node: NodeName, now: Instant
 ) -> tuple[NodeName, float | None]:
-    """Return `Explanation.goes_back` and `failback_s` for a move of the group to `node`."""
+    """Predict the failback that would follow a move of the group to `node`.
+
+    Returns the node to which the group would go back (empty if it would stay), and the failback
+    delay in seconds (None if failback does not apply).
+    """
     spec = engine.view.spec.group(group)
     if spec is None or spec.failback is None or not node:
         return "", None
@@ -495,9 +509,10 @@ def _transition_problem(group: GroupName, heartbeat: Heartbeat | None) -> Reason
 def _replica_waits(
     engine: Engine, group: GroupName, heartbeat_of: HeartbeatLookup
 ) -> Iterator[Reason]:
-    """Yield the starting replicas for which a group without a holder waits (rule 18.5).
+    """Yield messages naming the starting replicas that the leader awaits before placing a group.
 
-    This includes the replicas of groups linked to it by a mandatory constraint.
+    This includes the replicas of groups linked to it by a mandatory constraint (protocol rule
+    18.5).
     """
     cluster, plan = engine.view.spec, engine.view.plan
     own_spec = cluster.group(group)
@@ -531,7 +546,7 @@ def _node_lines(problems: dict[NodeName, Reason]) -> list[str]:
 def _handover_answer(
     decision: Decision, planned: GroupPlan, node: NodeName, heartbeat_of: HeartbeatLookup
 ) -> Reason | None:
-    """Explain why a group is not on `node` during a handover, or return None."""
+    """Explain why a group is not on `node` while the leader is moving the group, or return None."""
     holder, successor = planned.holder, planned.successor
     if holder is None or successor is None or not planned.handover:
         return None
@@ -544,7 +559,11 @@ def _handover_answer(
 
 
 def _handover_status(group: GroupName, holder: NodeName, heartbeat_of: HeartbeatLookup) -> Reason:
-    """Return whether the holder is carrying out a handover or cannot have read about it."""
+    """Return a message on a move that the leader has ordered for a group.
+
+    It says that the node running the group is either stopping it, or cannot have read
+    the order because it has no access to ZooKeeper.
+    """
     heartbeat = heartbeat_of(holder)
     report = heartbeat.report(group) if heartbeat is not None else None
     if heartbeat is None or heartbeat.zk_usable or (report is not None and not report.up):
@@ -553,7 +572,7 @@ def _handover_status(group: GroupName, holder: NodeName, heartbeat_of: Heartbeat
 
 
 def _halt_reason(engine: Engine, heartbeat_of: HeartbeatLookup, now: Instant) -> Reason | None:
-    """Return why no node can change the plan at present, or None."""
+    """Return why the cluster cannot assign groups to nodes now, such as lost quorum, or None."""
     view, delay = engine.view, engine.priority_delay
     if delay.peer:
         seconds = f"{(delay.until - now) / SECOND:.1f}"
@@ -579,7 +598,7 @@ def _staleness_warnings(engine: Engine, heartbeat_of: HeartbeatLookup) -> Iterat
 
 
 def _has_lost_group(holder: Grant, group: GroupName, heartbeat_of: HeartbeatLookup) -> bool:
-    """Return whether a group in maintenance no longer runs because its holder has rebooted."""
+    """Return whether a group in maintenance no longer runs because its node has rebooted."""
     heartbeat = heartbeat_of(holder.node)
     report = heartbeat.report(group) if heartbeat is not None else None
     return (
@@ -592,7 +611,7 @@ def _has_lost_group(holder: Grant, group: GroupName, heartbeat_of: HeartbeatLook
 def _current_state(
     group: GroupName, planned: GroupPlan, heartbeat_of: HeartbeatLookup
 ) -> Iterator[Reason]:
-    """Yield lines on maintenance, pending stops, a handover and the last change of the plan."""
+    """Yield messages on a group's maintenance, unconfirmed stops, move and last reassignment."""
     holder, successor = planned.holder, planned.successor
     if planned.maintenance is not Maintenance.OFF:
         if planned.maintenance is Maintenance.ENTERING:
@@ -619,7 +638,7 @@ def _current_state(
 
 
 def config_state(engine: Engine) -> ConfigState:
-    """Return the state that the functions in `hamgr.engine.apply` decide on."""
+    """Return the engine state needed to decide when to switch to a new configuration."""
     view, groups = engine.view, engine.controller.groups
     return ConfigState(
         spec=view.spec,
@@ -679,7 +698,7 @@ def is_peer(engine: Engine, node: NodeName) -> bool:
 
 
 def is_fenced(engine: Engine, node: NodeName, lease_id: LeaseId) -> bool:
-    """Return whether a fence device has confirmed that `node` was powered off under `lease_id`."""
+    """Return whether `node` is known to have been fenced during or after the given lease."""
     return engine.view.is_fenced(node, lease_id)
 
 
@@ -722,10 +741,11 @@ def cluster_topology(engine: Engine, now: Instant) -> ClusterTopology:
 
 
 def _is_online(view: ClusterView, node: NodeName, now: Instant) -> bool:
-    """Return whether a node is reachable, or is still a member that has not been evicted or fenced.
+    """Return whether service drivers should see a node as online.
 
-    A single broken link must not make the primary look offline, or its replicas would elect
-    another primary.
+    It is online if it is reachable, or if it is still a cluster member that the voters do not
+    consider failed and that has not been fenced. A single broken link must not make the primary
+    look offline, or its replicas would elect another primary.
     """
     if view.detector.is_reachable(node, now):
         return True
@@ -741,7 +761,10 @@ def _is_online(view: ClusterView, node: NodeName, now: Instant) -> bool:
 def _service_locations(
     engine: Engine, name: GroupName, service: ServiceName, now: Instant
 ) -> ServiceLocations:
-    """Return where a service runs, from heartbeats and, for unreachable nodes, from the plan."""
+    """Return the nodes on which a service runs, by role.
+
+    This is taken from heartbeats and, for unreachable nodes, from the leader's assignments.
+    """
     view = engine.view
     group = view.spec.group(name)
     if group is None:
@@ -769,7 +792,10 @@ def _service_locations(
 def _epoch_and_eligibility(
     engine: Engine, node: NodeName, group: GroupName, now: Instant
 ) -> tuple[Epoch, bool]:
-    """Return the epoch under which a node runs a group (0 if none), and whether it is eligible."""
+    """Return the fencing token under which a node runs a group, and whether it is fit to run it.
+
+    The token is 0 if the node does not run the group.
+    """
     view = engine.view
     if node == engine.node:
         managed = engine.controller.groups.get(group)

@@ -41,7 +41,11 @@ STABLE_INTERVALS = 10
 
 
 class Lease:
-    """The acks and the ZooKeeper lease of the current generation, and the resulting deadline."""
+    """Computes when this node's lease, its time-limited right to run groups, expires.
+
+    The lease is extended by heartbeat acknowledgements from a majority of the voters, or by writes
+    to ZooKeeper.
+    """
 
     def __init__(self, length: Duration) -> None:
         self.length = length
@@ -61,15 +65,16 @@ class Lease:
         self._lengths.append((now, length))
 
     def reset(self) -> None:
-        """Discard all acks and the ZooKeeper lease, which are valid for one generation only."""
+        """Forget all heartbeat acknowledgements and ZooKeeper renewals of an ended lease."""
         self._acks.clear()
         self.zk_deadline = 0
         self._cached = None
 
     def add_ack(self, voter: NodeName, sent: Instant) -> None:
-        """Record a voter's ack of the heartbeat that this node sent at `sent`.
+        """Record that a voter acknowledged the heartbeat that this node sent at `sent`.
 
-        The ack lasts for the lease length announced in that heartbeat (rule 24.1).
+        The acknowledgement lasts for the lease length announced in that heartbeat (protocol rule
+        24.1).
         """
         expiry = sent + next(length for since, length in reversed(self._lengths) if sent >= since)
         if expiry > self._acks.get(voter, 0):
@@ -77,17 +82,18 @@ class Lease:
             self._cached = None
 
     def extend_zk_lease(self, until: Instant) -> None:
-        """Extend the ZooKeeper lease. A late response to an earlier write never shortens it."""
+        """Extend the lease after a ZooKeeper write. A late response never shortens it."""
         self.zk_deadline = max(self.zk_deadline, until)
 
     def drop_zk_lease(self) -> None:
-        """Rely on acks alone from now on (rule 7.2)."""
+        """Renew the lease by heartbeats alone, no longer through ZooKeeper (protocol rule 7.2)."""
         self.zk_deadline = 0
 
     def ack_deadline(self, quorum: Quorum, node: NodeName) -> Instant:
-        """Return until when `node` has acks from a majority, counting itself if it votes.
+        """Return until when `node` has valid heartbeat acknowledgements from a majority of voters.
 
-        The result is NEVER if the node alone is a majority, and 0 if too few voters have acked.
+        The node counts itself if it votes. The result is NEVER if the node alone is a majority, and
+        0 if too few voters have acknowledged.
         """
         if self._cached is None or self._cached[0] is not quorum:
             self._cached = (quorum, self._compute(quorum, node))
@@ -103,16 +109,20 @@ class Lease:
         return expiries[needed - 1] if len(expiries) >= needed else 0
 
     def deadline(self, quorum: Quorum, node: NodeName) -> Instant:
-        """Return the later of the ack deadline and the end of the ZooKeeper lease (rule 4.1)."""
+        """Return when the lease expires (protocol rule 4.1).
+
+        This is the later of the times secured by heartbeat acknowledgements and by ZooKeeper
+        writes.
+        """
         return max(self.zk_deadline, self.ack_deadline(quorum, node))
 
     def ackers(self, now: Instant) -> tuple[NodeName, ...]:
-        """Return the voters whose acks have not expired."""
+        """Return the voters whose acknowledgements of this node's heartbeats have not expired."""
         return tuple(voter for voter, expiry in self._acks.items() if expiry > now)
 
 
 class WriteKind(str, Enum):
-    """The purpose of a write to this node's member record."""
+    """The purpose of a write to this node's membership record in ZooKeeper."""
 
     ACQUIRE = "acquire"
     """Acquire a ZooKeeper lease in a new generation (rule 5)."""
@@ -129,7 +139,7 @@ class WriteKind(str, Enum):
 
 
 class PendingWrite(NamedTuple):
-    """A write to the member record for which no response has arrived yet."""
+    """A write to this node's membership record that ZooKeeper has not answered yet."""
 
     write: int
     kind: WriteKind
@@ -138,7 +148,7 @@ class PendingWrite(NamedTuple):
 
 
 class LeaseManager:
-    """Owns this node's lease state and generation, and writes its member record."""
+    """Acquires, renews and ends this node's lease, and writes its ZooKeeper membership record."""
 
     def __init__(self, view: ClusterView, number: Callable[[], int]) -> None:
         """Start in state JOINING. `number` returns a unique ID for each write."""
@@ -169,7 +179,7 @@ class LeaseManager:
 
     @property
     def lease_id(self) -> LeaseId:
-        """This node's incarnation and `generation`."""
+        """The ID of this node's latest lease: (agent run number, lease number within that run)."""
         return LeaseId(self._view.incarnation, self.generation)
 
     @property
@@ -185,7 +195,10 @@ class LeaseManager:
         return now < self.deadline
 
     def is_online(self) -> bool:
-        """Return whether the member record is confirmed `online` in this generation (rule 10.2)."""
+        """Return whether ZooKeeper has recorded this node as `online` under its current lease.
+
+        An online node renews its lease through heartbeats alone (protocol rule 10.2).
+        """
         return self.state is LeaseState.ONLINE
 
     def has_ended(self, lease_id: LeaseId) -> bool:
@@ -197,7 +210,7 @@ class LeaseManager:
         )
 
     def expire(self) -> None:
-        """End the current generation permanently (rule 4.4)."""
+        """End the current lease for good, so that the node must rejoin (protocol rule 4.4)."""
         assert self.state in LEASED_STATES
         self.state = LeaseState.EXPIRED
         self.lease.reset()
@@ -205,12 +218,15 @@ class LeaseManager:
         self._stable_intervals = 0
 
     def stopped(self) -> None:
-        """Allow the node to rejoin, now that all its exclusive groups have stopped (rule 5.2)."""
+        """Allow a new lease, now that this node's groups have stopped (protocol rule 5.2)."""
         assert self.state is LeaseState.EXPIRED
         self.state = LeaseState.JOINING
 
     def leave(self, reason: str) -> None:
-        """Give up the lease for a clean shutdown. `act` then writes `left` (rule 21.5)."""
+        """Give up the lease for a clean shutdown (protocol rule 21.5).
+
+        The next call of `act` records the departure in ZooKeeper.
+        """
         self.state = LeaseState.LEFT
         self.lease.reset()
         self._leave_reason = reason
@@ -221,15 +237,21 @@ class LeaseManager:
         self._next_write = 0
 
     def forget(self) -> None:
-        """Discard the member record's version after ZooKeeper's data was replaced (rule 25)."""
+        """Discard the cached version of this node's membership record, so that it is read again.
+
+        This is needed after ZooKeeper's data was replaced (protocol rule 25).
+        """
         self._version = None
 
     def is_past(self, version: int) -> bool:
-        """Return whether the member record has had a later version, which reveals restored data."""
+        """Return whether `version` of this node's membership record is older than one seen before.
+
+        That reveals that ZooKeeper was restored from a backup.
+        """
         return self._version is not None and 0 <= version < self._version
 
     def on_member_record(self, now: Instant) -> None:
-        """Update the state from this node's member record in the view."""
+        """Update the lease state from this node's membership record in ZooKeeper."""
         member = self._view.members.get(self._view.node)
         if member is None:
             self._version, self.record = -1, None
@@ -272,11 +294,12 @@ class LeaseManager:
             self.end_reason, self.end_incarnation = reason, incarnation
 
     def bumped_generation(self) -> int:
-        """Return the generation to which the leader has bumped the member record, or 0 (rule 19.4).
+        """Return the new number (generation) that the leader has given this node's lease, or 0.
 
-        Only a bump writes a later generation while this node has a lease. If the bump arrives in
-        state SETTLING, the node renews the ZooKeeper lease before it adopts the generation. The
-        acks of the old generation cover that time.
+        The leader renumbers a lease in the node's ZooKeeper record to clear outdated suspicions of
+        failure without stopping groups (protocol rule 19.4). In state SETTLING, the node first
+        renews its lease through ZooKeeper and then adopts the number. The heartbeat
+        acknowledgements for the old number cover that time.
         """
         record = self.record
         if record is None or self.state not in (LeaseState.ZK_LEASE, LeaseState.SETTLING):
@@ -288,7 +311,10 @@ class LeaseManager:
         return record.generation if is_bumped else 0
 
     def adopt(self, generation: int) -> None:
-        """Continue in the bumped generation, keeping the ZooKeeper lease but no acks."""
+        """Continue this node's lease under the new number (`generation`) that the leader gave it.
+
+        Time secured by ZooKeeper writes is kept, but heartbeat acknowledgements are discarded.
+        """
         assert self.state is LeaseState.ZK_LEASE and generation == self.generation + 1
         until = self.lease.zk_deadline
         self.lease.reset()
@@ -297,7 +323,11 @@ class LeaseManager:
         self._stable_intervals = 0
 
     def interval_passed(self, now: Instant) -> None:
-        """Count consecutive heartbeat intervals in which the acks left a margin (rule 7.1)."""
+        """Count the consecutive intervals in which heartbeats alone would have sustained the lease.
+
+        After enough of them, the node stops renewing its lease through ZooKeeper (protocol rule
+        7.1).
+        """
         if self.state is not LeaseState.ZK_LEASE:
             return
         view = self._view
@@ -325,7 +355,7 @@ class LeaseManager:
         return True
 
     def _written(self, pending: PendingWrite, version: int) -> None:
-        """Apply the state change of a successful write."""
+        """Update the lease after ZooKeeper confirms a write to this node's membership record."""
         kind, generation = pending.kind, pending.record.generation
         if self._version is None or version > self._version:
             self._version, self.record = version, pending.record
@@ -354,7 +384,10 @@ class LeaseManager:
             self.has_left = True
 
     def deadline_set(self, serial: int) -> None:
-        """Record the deadman's confirmation of a deadline, which allows `online` (rule 7.2)."""
+        """Record that the deadman process, which enforces lease expiry, has the new expiry time.
+
+        Only then may the node record itself as `online` in ZooKeeper (protocol rule 7.2).
+        """
         if serial == self._unconfirmed_serial:
             self._unconfirmed_serial = 0
 
@@ -367,11 +400,13 @@ class LeaseManager:
         resign: Op | None,
         serial: Callable[[], int],
     ) -> list[Effect]:
-        """Return the next read, write or deadline change that the member record needs, if any.
+        """Return the next ZooKeeper operation or expiry update that this node's lease needs, if
+        any.
 
-        `may_acquire` allows a ZooKeeper lease in a new generation (rule 5.2), and `may_reacquire`
-        allows it in the current generation (rule 19.4). `resign` vacates the leader record and is
-        written together with `left`. `serial` returns a unique serial for a `SetDeadline`.
+        `may_acquire` allows getting a new lease through ZooKeeper (protocol rule 5.2).
+        `may_reacquire` allows going back to renewing the current lease through ZooKeeper (protocol
+        rule 19.4). `resign` vacates the leader record and is written together with the node's
+        departure. `serial` returns a unique serial for a `SetDeadline`.
         """
         is_stable = self._stable_intervals >= STABLE_INTERVALS
         if self.state is LeaseState.ZK_LEASE and is_stable and not self.bumped_generation():
@@ -418,7 +453,10 @@ class LeaseManager:
         return self._next_write or NEVER
 
     def _renew_at(self) -> Instant:
-        """Return the time `lease_ttl / 4` after the last confirmed write was sent (rule 6.1)."""
+        """Return when to renew the lease in ZooKeeper (protocol rule 6.1).
+
+        This is `lease_ttl / 4` after the last confirmed write was sent.
+        """
         timing = self._view.timing
         return self.lease.zk_deadline - timing.zk_lease_validity + timing.lease_ttl // 4
 

@@ -91,7 +91,7 @@ class LocalMaintenance:
     def advance(
         self, plan: GroupPlan | None, view: ClusterView, lease: LeaseManager, now: Instant
     ) -> list[Effect]:
-        """Begin to enter or leave maintenance if the plan requires it."""
+        """Begin to put the group into maintenance, or take it out, as the leader has ordered."""
         local = self._local
         if plan is None or not local.is_active or self.is_changing:
             return []
@@ -124,18 +124,25 @@ class LocalMaintenance:
         return [*local.arm(), SaveMaintenance(group=local.spec.name, epoch=local.epoch, on=False)]
 
     def is_unpin_result(self, event: AddressesAdded) -> bool:
-        """Return whether the event is the result of `UnpinAddresses`, not of `AddAddresses`."""
+        """Return whether the event reports that the VIPs expire again because maintenance is
+        ending.
+
+        The same event type also reports that VIPs were added for a normal start.
+        """
         return self.state is MaintenanceState.LEAVING and event.epoch == self._local.epoch
 
     def on_addresses_unpinned(self, event: AddressesAdded) -> list[Effect]:
-        """Erase the maintenance record. Abandon the grant if the VIPs could not be unpinned."""
+        """Erase the on-disk maintenance marker after the attempt to make the VIPs expire again.
+
+        If that attempt failed, this node also gives up the group.
+        """
         local = self._local
         if not event.ok:
             self._grants.abandon(local.epoch)
         return [SaveMaintenance(group=local.spec.name, epoch=local.epoch, on=False)]
 
     def on_saved(self, event: MaintenanceSaved) -> list[Effect]:
-        """Continue after the maintenance record has been written or erased."""
+        """Finish entering or leaving maintenance once its on-disk marker is written or erased."""
         if not self.is_changing:
             return []
         local, group = self._local, self._local.spec.name
@@ -155,7 +162,7 @@ class LocalMaintenance:
 
 
 def is_end_requested(spec: GroupSpec, plan: GroupPlan | None, view: ClusterView) -> bool:
-    """Return whether an open request asks to end the maintenance of an exclusive group."""
+    """Return whether an operator's pending request asks to end a non-clone group's maintenance."""
     if plan is None or plan.maintenance is not Maintenance.ON or spec.clone:
         return False
     return any(

@@ -52,7 +52,11 @@ class PowerOn:
         left_over: dict[int, DeviceCommand],
         commands: Iterable[DeviceCommand],
     ) -> list[Effect]:
-        """Issue power-on `commands`, and track the fence's `left_over` commands by run ID."""
+        """Send the `commands` that power a fenced node on again.
+
+        `left_over` holds the fencing commands that have not returned yet, by ID. Their results are
+        handled here too.
+        """
         self.nodes[node] = lease_id
         self._pending |= {run: (node, command) for run, command in left_over.items()}
         effects = [effect for command in commands for effect in self._send(node, command)]
@@ -60,11 +64,11 @@ class PowerOn:
         return effects
 
     def is_pending(self, run: int) -> bool:
-        """Return whether a run ID belongs to a command that this object tracks."""
+        """Return whether the fence device command with this ID is awaited as part of a power-on."""
         return run in self._pending
 
     def answered(self, event: DeviceAnswered) -> list[Effect]:
-        """Handle the result of a pending command."""
+        """Handle a device's result: retry a failed power-on, or undo a late power-off."""
         node, command = self._pending.pop(event.run)
         device = command.device
         effects: list[Effect] = []
@@ -80,7 +84,10 @@ class PowerOn:
         return effects
 
     def take_over(self, being_fenced: Collection[NodeName], now: Instant) -> list[Effect]:
-        """Power on the nodes whose fencer is gone, once it is this node's turn (rule 13.22)."""
+        """Power on fenced nodes that were left off because the node that fenced them has failed.
+
+        The remaining nodes take turns at this (protocol rule 13.22).
+        """
         view = self._view
         orphaned = {
             node: operation
@@ -142,7 +149,10 @@ class PowerOn:
 
 
 def pending_power_ons(view: ClusterView, now: Instant) -> dict[NodeName, FenceOperation]:
-    """Return the unfinished fence operations by target node, from the plan and from heartbeats."""
+    """Return, by target node, the fence operations whose final power-on is not known to be done.
+
+    They are collected from ZooKeeper and from heartbeats.
+    """
     records = view.plan.fences if view.plan is not None else {}
     operations = {
         node: FenceOperation(record.by, record.by_incarnation, record.lease_id)
@@ -167,7 +177,7 @@ def pending_power_ons(view: ClusterView, now: Instant) -> dict[NodeName, FenceOp
 def _is_reported_done(
     node: NodeName, operation: FenceOperation, view: ClusterView, now: Instant
 ) -> bool:
-    """Return whether the fencer is reachable and no longer reports the operation on `node`."""
+    """Return whether the peer that fenced `node` is reachable and has finished with it."""
     heartbeat = view.detector.last_heartbeat(operation.by, now)
     return (
         heartbeat is not None
@@ -177,7 +187,7 @@ def _is_reported_done(
 
 
 def _orphaned_power_ons(view: ClusterView, now: Instant) -> dict[NodeName, FenceOperation]:
-    """Return the unfinished operations whose fencer is unreachable or has a new incarnation."""
+    """Return the unfinished power-ons whose responsible node is unreachable or has restarted."""
     # A node without ZooKeeper could miss a manual confirmation, so it defers to nodes that have it.
     if view.zk_problem() and any(
         heartbeat.zk_usable for heartbeat in view.detector.reachable_heartbeats(now)

@@ -18,7 +18,7 @@ from hamgr.model.types import Instant, NodeName
 
 
 class KnownMember(NamedTuple):
-    """A member record, its ZooKeeper version, and the time at which that version was first read."""
+    """A node's membership record, its ZooKeeper version, and when that version was first read."""
 
     record: rec.MemberRecord
     version: int
@@ -26,7 +26,7 @@ class KnownMember(NamedTuple):
 
 
 class Applied(NamedTuple):
-    """The result of `RecordCache.apply`."""
+    """The result of offering a ZooKeeper record to the cache: whether it was stored and is new."""
 
     changed: bool = False
     """The cache now differs in a way that can affect decisions."""
@@ -38,7 +38,7 @@ class RecordCache:
     """The newest trusted version of each record. Version -1 means that a record does not exist."""
 
     def __init__(self, cluster_id: str, revision: int) -> None:
-        """Start with the cluster ID and plan revision that the node has stored on disk."""
+        """Start with the cluster ID and the version of the group assignments last saved on disk."""
         self.connected = False
         self.cluster_id = cluster_id
         self.revision = revision
@@ -104,7 +104,10 @@ class RecordCache:
         self._conflicted |= {op.path for op in ops}
 
     def invalidate(self) -> None:
-        """Forget all versions and request a full reread. The plan stays until another is read."""
+        """Forget the cached ZooKeeper versions, and request that all records be read again.
+
+        The leader's group assignments are kept until others are read.
+        """
         self.leader, self.leader_version, self.plan_version = None, -1, -1
         self._leader_read = self._plan_read = False
         self.members.clear()
@@ -117,7 +120,7 @@ class RecordCache:
         return needed
 
     def apply(self, path: str, record: rec.Record | None, version: int, now: Instant) -> Applied:
-        """Store a record that was read or written, unless it is outdated or foreign.
+        """Cache a ZooKeeper record, unless it is outdated or belongs to another cluster.
 
         `record` is None if the path does not exist.
         """
@@ -210,9 +213,10 @@ class RecordCache:
 
 
 def _unsafe(plan: rec.Plan | None) -> Reason | None:
-    """Return why a plan's timing is unsafe, or None (rule 24.6).
+    """Return why the timeouts in the leader's ZooKeeper record are unsafe, or None.
 
-    Agents never write such a plan, so something else has changed the record.
+    Agents never write unsafe timeouts, so something else has changed the record (protocol rule
+    24.6).
     """
     violations = timing_violations(plan.times) if plan is not None else []
     return Code.ZK_UNSAFE_TIMING(detail=violations[0][1]) if violations else None

@@ -17,7 +17,7 @@ REJOIN_PAUSE_TIMEOUTS = 10
 
 
 class RejoinPolicy:
-    """Decides when an inactive node may end its generation although its lease is valid."""
+    """Decides when a node that runs no groups may voluntarily give up its valid lease."""
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
@@ -25,11 +25,13 @@ class RejoinPolicy:
         self._not_before: Instant = 0
 
     def may_refute(self, suspecters: tuple[NodeName, ...], now: Instant) -> bool:
-        """Return whether to rejoin now to refute the stale suspicions of these voters.
+        """Return whether to rejoin with a new lease now, so that `suspecters` trust this node
+        again.
 
-        One network fault often leaves several voters with stale suspicions. They rejoin in the
-        order of the voter list. Each waits at most one `failure_timeout` per predecessor, because
-        a predecessor may be unable to rejoin. A True result starts the pause of rule 19.2.
+        These voters still consider this node failed although they hear it again. One network fault
+        often leaves several voters in this position, and they rejoin in the order of the voter
+        list. Each waits at most one `failure_timeout` per predecessor, because a predecessor may be
+        unable to rejoin. A True result starts a pause before the next rejoin (protocol rule 19.2).
         """
         if not suspecters:
             self._suspected_since = NEVER
@@ -50,7 +52,7 @@ class RejoinPolicy:
         return True
 
     def _needs_to_refute(self, node: NodeName, now: Instant) -> bool:
-        """Return whether a peer is reachable, inactive and suspected."""
+        """Return whether a peer is reachable and runs no groups, but is suspected of failure."""
         detector = self._view.detector
         heartbeat = detector.last_heartbeat(node, now)
         return (
@@ -60,11 +62,11 @@ class RejoinPolicy:
         )
 
     def may_expire_without_rejoining(self, now: Instant) -> bool:
-        """Return whether a node without ZooKeeper may end its generation (rule 18.13).
+        """Return whether a node without ZooKeeper may give up its lease (protocol rule 18.13).
 
-        The node cannot rejoin, so the other voters must keep a majority even after one more
-        failure. If a group has long been down or peers use a newer voter set, it is enough that no
-        active node needs this node's acks.
+        The node cannot get a new lease and stops voting, so the other voters must keep a majority
+        even after one more failure. If a group has long been down or peers use a newer voter set,
+        it is enough that no node that runs a group needs this node's vote.
         """
         view = self._view
         if view.plan_lag.blocks_group or any(
@@ -82,7 +84,10 @@ class RejoinPolicy:
         return len(voters_with_lease) > view.quorum.majority
 
     def are_acks_dispensable(self, now: Instant) -> bool:
-        """Return whether every active peer that relies on acks has a majority without this node."""
+        """Return whether every peer that runs a group can keep its lease without this node's vote.
+
+        A vote is an acknowledgement of the peer's heartbeats.
+        """
         view = self._view
         return not view.is_voter or all(
             view.quorum.is_majority(self._other_ackers(heartbeat))
@@ -93,7 +98,11 @@ class RejoinPolicy:
         )
 
     def _other_ackers(self, heartbeat: Heartbeat) -> set[NodeName]:
-        """Return the sender and those of its ackers, except this node, that will keep acking."""
+        """Return the nodes that would still support the lease of a heartbeat's sender.
+
+        These are the sender and the voters that acknowledge its heartbeats, except this node and
+        voters that have lost their own lease or are shutting down.
+        """
         ackers = {heartbeat.sender}
         for name in heartbeat.ackers:
             peer = self._view.detector.peers.get(name)
@@ -120,9 +129,10 @@ class PriorityDelay:
         self.until: Instant = NEVER
 
     def update(self, joining: bool, now: Instant) -> list[Log]:
-        """Start, continue or end the delay. Return a log entry when it starts.
+        """Start, continue or end the wait that lets a higher-priority peer get a new lease first.
 
-        `joining` is true if this node has no lease and is ready to acquire one.
+        Returns a log entry when the wait starts. `joining` is true if this node has no lease and is
+        ready to acquire one.
         """
         other = self._other_voter() if joining else ""
         if not other or self._needs_no_delay(other, now) or not self._has_higher_priority(other):

@@ -21,7 +21,11 @@ class ReplicaNotifier:
         self._primary: Grant | None = None
 
     def take_notifications(self, view: ClusterView) -> list[NotifyReplicas]:
-        """Return the notifications that are due. They are held back until all replicas run."""
+        """Return the due notifications that tell local replicas of a promotion or demotion
+        elsewhere.
+
+        They are held back until all of the group's local replicas run.
+        """
         local, group = self._local, self._local.spec.name
         if group not in view.planned or not local.hosting or local.mode.is_frozen:
             return []

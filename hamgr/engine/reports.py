@@ -9,10 +9,10 @@ from hamgr.model.types import NEVER, NO_LEASE_ID, Epoch, GroupName, LeaseId, Nod
 
 
 class GroupTracker:
-    """The newest report of each node on each group, with the epochs in use and released.
+    """Keeps each node's newest report on each group, and the fencing tokens used and given back.
 
-    The tracker ignores groups that no configuration or plan has named, and epochs that cannot have
-    been granted, so that a faulty peer cannot fill memory or block a group (rule 3.4).
+    The tracker ignores unknown groups, and tokens (epochs) that the leader cannot have issued, so
+    that a faulty peer cannot fill memory or block a group (protocol rule 3.4).
     """
 
     def __init__(self, groups: Iterable[GroupName]) -> None:
@@ -30,7 +30,11 @@ class GroupTracker:
         self._known.update(groups)
 
     def apply_plan(self, plan: Plan) -> None:
-        """Update the known groups, plausible epochs and cleared stop failures from a new plan."""
+        """Update the tracker from the leader's new group assignments.
+
+        They show which groups exist, which fencing tokens are plausible, and which failed stops
+        have been resolved.
+        """
         previous = self._plan.groups if self._plan is not None else {}
         for name in previous.keys() | plan.groups.keys():
             before = previous.get(name, UNPLANNED).stop_failed
@@ -62,30 +66,41 @@ class GroupTracker:
         self.add_release(node, incarnation, group, report.released)
 
     def observe_epoch(self, group: GroupName, epoch: Epoch) -> None:
-        """Record that an epoch is in use on some node, unless the epoch is implausibly high."""
+        """Record that a group runs with fencing token `epoch`, if that token is plausible."""
         if group in self._known and self.epochs.get(group, 0) < epoch <= self._max_epoch(group):
             self.epochs[group] = epoch
 
     def add_release(self, node: NodeName, incarnation: int, group: GroupName, epoch: Epoch) -> None:
-        """Record that an incarnation has released all its grants for a group up to `epoch`."""
+        """Record that a node has given back its permissions to run a group, up to token `epoch`.
+
+        `incarnation` identifies the run of the node's agent that did so.
+        """
         if group in self._known:
             key = (node, group)
             self._released[key] = max(self._released.get(key, (0, 0)), (incarnation, epoch))
 
     def released(self, node: NodeName, group: GroupName) -> tuple[int, Epoch]:
-        """Return the node's latest release for a group as (incarnation, epoch), or (0, 0)."""
+        """Return the latest permission to run a group that a node has given back.
+
+        The result is (number of the agent run, fencing token), or (0, 0) if there is none.
+        """
         return self._released.get((node, group), (0, 0))
 
     def is_stop_failure_cleared(self, group: GroupName, epoch: Epoch) -> bool:
-        """Return whether a stop under this epoch failed and has since succeeded (rule 13.6).
+        """Return whether a group's stop failed under fencing token `epoch` but has since succeeded.
 
-        The stored report and the plan can each be older than the other. The source that last
-        cleared the failure therefore wins, until a source reports the failure again.
+        The node's heartbeat and the leader's record can each be older than the other. The source
+        that last cleared the failure therefore wins, until a source reports the failure again
+        (protocol rule 13.6).
         """
         return epoch in self._cleared_stop_failures.get(group, ())
 
     def _max_epoch(self, group: GroupName) -> Epoch:
-        """Return the highest plausible epoch: that of the local plan, plus two rebuilds."""
+        """Return the highest fencing token that a peer can plausibly report for a group.
+
+        This is the highest token known to be issued, plus the numbers that two rebuilds of the
+        ZooKeeper data would skip.
+        """
         granted = self._plan.groups.get(group, UNPLANNED).max_epoch if self._plan else NEVER
         return granted + 2 * EPOCHS_SKIPPED
 
@@ -103,7 +118,7 @@ class FenceOperation(NamedTuple):
 
 
 class FenceTracker:
-    """Fence operations and confirmations, including those not yet in the plan (rule 13)."""
+    """Tracks ongoing and completed fencing, even before it is in ZooKeeper (protocol rule 13)."""
 
     def __init__(self) -> None:
         self.ended: dict[NodeName, LeaseId] = {}
@@ -132,9 +147,9 @@ class FenceTracker:
         self.operations[node] = operation._replace(finished=True)
 
     def confirm(self, node: NodeName, lease_id: LeaseId) -> None:
-        """Record that a device has fenced a node, which ends this and all earlier lease IDs."""
+        """Record that a node was fenced, which ends the given lease and its earlier ones."""
         self.ended[node] = max(self.ended.get(node, lease_id), lease_id)
 
     def has_ended(self, node: NodeName, lease_id: LeaseId) -> bool:
-        """Return whether a confirmed fence covers this lease ID."""
+        """Return whether a node is known to have been fenced during or after the given lease."""
         return self.ended.get(node, NO_LEASE_ID) >= lease_id

@@ -35,7 +35,10 @@ def recipients(view: ClusterView) -> list[NodeName]:
 
 
 def partners(view: ClusterView) -> set[NodeName]:
-    """Return the nodes with grants in this node's groups or in groups linked by `start_after`."""
+    """Return the nodes that share a group with this node, as its current or failover node.
+
+    The nodes of groups that are linked to this node's groups by `start_after` are included.
+    """
     planned = view.planned
     own_groups = [name for name, group in planned.items() if own_grants(view, group)]
     related = dict.fromkeys(own_groups)
@@ -48,7 +51,10 @@ def partners(view: ClusterView) -> set[NodeName]:
 
 
 def is_awaited(view: ClusterView, now: Instant) -> bool:
-    """Return whether a reachable successor has yet to take over from this node (rule 21.6)."""
+    """Return whether a reachable peer has yet to take over a group from this node.
+
+    A clean shutdown waits for that (protocol rule 21.6).
+    """
     for name, group in view.planned.items():
         holder, successor = group.holder, group.successor
         if holder is None or successor is None or holder not in own_grants(view, group):
@@ -62,10 +68,11 @@ def is_awaited(view: ClusterView, now: Instant) -> bool:
 
 
 def needs_every_acker(view: ClusterView, peer: Heartbeat, now: Instant) -> bool:
-    """Return whether a peer would lose its majority if one more acker failed (rule 1.6).
+    """Return whether a peer would lose its lease if one more voter stopped acknowledging it.
 
-    The check counts both the ackers that the peer reports and the voters reachable from this node.
-    The report alone lags too much: at a 20 ms interval, leases expired needlessly.
+    The check counts both the acknowledging voters that the peer reports and the voters reachable
+    from this node (protocol rule 1.6). The report alone lags too much: at a 20 ms interval, leases
+    expired needlessly.
     """
     names, ackers = view.quorum.names, (peer.sender, *peer.ackers)
     reachable = sum(view.detector.is_reachable(name, now) for name in names)
@@ -76,12 +83,12 @@ ZK_LEASE_STATES = (LeaseState.ZK_LEASE.value, LeaseState.SETTLING.value)
 
 
 class HeartbeatTimer:
-    """Schedules this node's regular heartbeats and synchronizes them with a holder's (rule 1.7).
+    """Schedules this node's periodic heartbeats in step with those of a peer that runs a group.
 
-    A voter must reply to a holder's heartbeat immediately. If the voter's regular heartbeat is sent
-    at that moment, it replaces the reply, which saves a datagram and a wake-up on both nodes. The
-    voter schedules its next heartbeat slightly after the holder's, so that the holder's arrives
-    first. Regular heartbeats stay at least half an interval apart.
+    A voter must reply to that peer's heartbeat immediately. If the voter's periodic heartbeat is
+    sent at that moment, it replaces the reply, which saves a datagram and a wake-up on both nodes.
+    The voter schedules its next heartbeat slightly after the peer's, so that the peer's arrives
+    first. Periodic heartbeats stay at least half an interval apart (protocol rule 1.7).
     """
 
     def __init__(self, now: Instant) -> None:
@@ -90,7 +97,10 @@ class HeartbeatTimer:
         self._offset: Duration = 0
 
     def synchronize(self, now: Instant, interval: Duration) -> bool:
-        """Adjust the schedule to a holder's heartbeat. Return True if a heartbeat is now due."""
+        """Align this node's heartbeat schedule with a peer's heartbeat that has just arrived.
+
+        Returns True if this node's own heartbeat is now due.
+        """
         elapsed = now - self._last
         is_due = elapsed >= interval // 2
         if is_due:
@@ -109,11 +119,13 @@ class HeartbeatTimer:
 
 
 def needs_reply(heartbeat: Heartbeat, plan: Plan | None, own: NodeName) -> bool:
-    """Return whether the sender has a grant or a ZooKeeper lease, and so needs a reply (rule 1.6).
+    """Return whether a heartbeat must be acknowledged immediately (protocol rule 1.6).
 
-    Immediate acks are what makes a lease of under three intervals workable. A successor gets no
-    reply from its holder, because it must keep its lease without the holder. `own` is this node's
-    name, or empty to disable that exception during packet loss.
+    That is the case if its sender is assigned a group, is a group's failover node, or still renews
+    its lease through ZooKeeper. Immediate replies make a lease of under three intervals workable. A
+    failover node gets no reply from the node that it would replace, because it must keep its lease
+    without that node. `own` is this node's name, or empty to disable that exception during packet
+    loss.
     """
     pairs = (
         (group.holder and group.holder.node, group.successor and group.successor.node)
@@ -126,13 +138,16 @@ def needs_reply(heartbeat: Heartbeat, plan: Plan | None, own: NodeName) -> bool:
 
 
 def is_timing_source(node: NodeName, plan: Plan | None) -> bool:
-    """Return whether a node is the first holder by name, which voters synchronize with."""
+    """Return whether the voters align their heartbeat schedules with this node's.
+
+    Of the nodes that are assigned a group, they use the first by name.
+    """
     holders = [group.holder.node for group in plan.groups.values() if group.holder] if plan else []
     return node == min(holders, default="")
 
 
 class HeartbeatBuilder:
-    """Builds this node's heartbeats and decides which of its peers' heartbeats it acks."""
+    """Builds this node's heartbeats and decides which peers' heartbeats they acknowledge."""
 
     def __init__(
         self,
@@ -162,7 +177,11 @@ class HeartbeatBuilder:
         return (self._view.node, *self._view.detector.peers)
 
     def acks_heartbeat(self, peer: Peer, now: Instant) -> bool:
-        """Return whether this node acks a peer's newest heartbeat (rule 2)."""
+        """Return whether this node acknowledges a peer's newest heartbeat, extending the peer's
+        lease.
+
+        See protocol rule 2.
+        """
         heartbeat = peer.heartbeat
         if (
             heartbeat is None
@@ -192,9 +211,10 @@ class HeartbeatBuilder:
     def build(
         self, to: list[NodeName], now: Instant, *, is_reply: bool = False
     ) -> list[SendHeartbeat]:
-        """Return the next heartbeat for each of these peers, each with its own echo.
+        """Return the actions that send the next heartbeat to each peer in `to`.
 
-        A reply only needs to deliver the echo, so it consists of the first fragment.
+        Each heartbeat carries a receipt for the last one from that peer. A reply only needs to
+        deliver this receipt, so it consists of the first fragment.
         """
         ackers, detector = self._lease_manager.lease.ackers(now), self._view.detector
         if not self._for_voters or self._for_voters[0].ackers != ackers:
@@ -275,9 +295,10 @@ class HeartbeatBuilder:
         return tuple(report for report in reports if report is not None)
 
     def _epochs(self) -> tuple[tuple[GroupName, Epoch], ...]:
-        """Return the epochs in use, which a restarted voter needs for rule 2.5.
+        """Return the highest fencing token seen in use for each group, for a voter's heartbeat.
 
-        Epochs that this node uses itself are omitted, because its group reports contain them.
+        A restarted voter needs them to recognize outdated tokens (protocol rule 2.5). Tokens that
+        this node uses itself are omitted, because its group reports contain them.
         """
         groups = self._groups
         epochs = self._view.groups.epochs.items() if self._view.is_voter else ()
@@ -288,7 +309,10 @@ class HeartbeatBuilder:
         )
 
     def stale_suspicions(self, now: Instant) -> tuple[NodeName, ...]:
-        """Return the voters that suspect this node although they receive it (rule 19.1)."""
+        """Return the voters that still consider this node failed although they hear it again.
+
+        See protocol rule 19.1.
+        """
         view = self._view
         if self._lease_manager.state not in LEASED_STATES:
             return ()
@@ -297,7 +321,7 @@ class HeartbeatBuilder:
 
 
 def current_suspicions(detector: FailureDetector) -> tuple[Suspicion, ...]:
-    """Return this node's suspicions that cover a peer's highest known lease ID."""
+    """Return a heartbeat entry for each peer that this node considers failed and not rejoined."""
     return tuple(
         Suspicion(peer.node, *peer.suspected)
         for peer in detector.peers.values()

@@ -107,7 +107,7 @@ SERVICE_TRANSITIONS = {
 
 
 class Observation(Enum):
-    """How well the `ServiceState` is backed by a probe or monitor."""
+    """Whether a service has been probed, and whether it has been monitored since it started."""
 
     UNPROBED = auto()
     """The service may have been started or stopped outside of this agent and must be probed."""
@@ -293,7 +293,7 @@ class LocalService:
 
     @property
     def is_optional(self) -> bool:
-        """Whether the group runs without this service, because it is new or an orphan."""
+        """Whether the group can run without this service: it is new or no longer configured."""
         return self.requirement is not Requirement.REQUIRED
 
     @property
@@ -333,14 +333,14 @@ class LocalService:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the service is a started replica that has been able to report its score."""
+        """Whether the service is a started replica that could report its promotion score."""
         return self.is_in(Role.STARTED) and (
             self.observation is Observation.MONITORED or not self.spec.monitor_interval
         )
 
     @property
     def is_removable(self) -> bool:
-        """Whether the service is an orphan whose stop has been verified."""
+        """Whether the service was removed from the configuration and is verified to be stopped."""
         return self.is_orphan and self.is_in(Role.STOPPED)
 
     def failures(self, now: Instant) -> int:
@@ -379,12 +379,15 @@ class LocalService:
 
     @property
     def awaits_cleanup(self) -> bool:
-        """Whether a failure left the service unconfirmed, and its next action has not begun."""
+        """Whether a failure left the service's state uncertain, and no cleanup has begun."""
         return self.is_probed and not (self.is_confirmed or self.action or self.blocked)
 
     @property
     def needs_recovery(self) -> bool:
-        """Whether the service is unconfirmed, so the later services of a clone must be stopped."""
+        """Whether a required service is not known to work, and hamgr is able to restart it.
+
+        In a clone, the services after it must then be stopped.
+        """
         return (
             self.is_probed
             and not (self.is_confirmed or self.is_optional or self.blocked)
@@ -393,19 +396,20 @@ class LocalService:
 
     @property
     def is_suspended(self) -> bool:
-        """Whether a failure is already known and the service is not restarted immediately."""
+        """Whether the service has failed and its restart has been postponed."""
         return self.start_at > 0
 
     @property
     def _awaits_external_start(self) -> bool:
-        """Whether the service is suspended and hamgr has no action that would start it."""
+        """Whether the service has failed and hamgr, which only monitors it, cannot start it."""
         return self.is_suspended and not self._start_action
 
     def is_unmanaged(self, target: Role) -> bool:
-        """Return whether the service must be left as it is instead of being moved to `target`.
+        """Return whether the service must be left as it is instead of being brought to role
+        `target`.
 
-        This applies to blocked services and to failed services that hamgr only monitors. Both are
-        still stopped when required.
+        This applies to failed services that are blocked until `hamgr clear`, or that hamgr only
+        monitors. Both are still stopped when required.
         """
         return (self.blocked or self._awaits_external_start) and target is not Role.STOPPED
 
@@ -454,7 +458,11 @@ class LocalService:
     # Commands
 
     def skip_missing_actions(self, target: Role) -> None:
-        """Complete the steps toward `target` for which the driver has no action."""
+        """Move the service toward role `target` past any actions that its driver does not
+        implement.
+
+        Such actions count as having succeeded.
+        """
         while self.is_probed:
             action = self.next_action(target)
             if not action or action in self.spec.actions:
@@ -510,7 +518,10 @@ class LocalService:
             self._not_installed_for = None
 
     def _confirm(self, role: Role, works: bool = False) -> None:
-        """Enter `role`. `works` means that the service came up, as opposed to going down."""
+        """Record that the service is verified to be in `role`.
+
+        `works` means that it got there by coming up, as opposed to being demoted or stopped.
+        """
         self._change_state(_CONFIRM_EVENT[role])
         self._demote_failed = False
         self.retry_at = 0
@@ -587,7 +598,7 @@ class LocalService:
         self.start_at = until
 
     def allow_start(self, now: Instant) -> None:
-        """Let a suspended service start now instead of after its full delay."""
+        """Let a service whose restart was postponed after failures start now."""
         self.start_at = min(self.start_at, now)
 
     def on_group_start(self) -> None:
@@ -608,7 +619,7 @@ class LocalService:
         self.retry_at = self.start_at = 0
 
     def update_requirement(self, event: RequirementEvent) -> None:
-        """Apply an event to the `Requirement` machine."""
+        """Update whether the service is required, optional or removed after `event`."""
         self.requirement = next_state(REQUIREMENT_TRANSITIONS, self.requirement, event)
 
     def _change_state(self, event: ServiceEvent) -> None:
@@ -623,14 +634,14 @@ def advance_services(
     target_of: Callable[[LocalService], Role],
     is_due: Callable[[LocalService, ServiceAction], bool],
 ) -> tuple[LocalService, ServiceAction] | None:
-    """Complete the steps that need no action, and return the next (service, action) to run.
+    """Return the next (service, action) that brings a group's services to their desired roles.
 
     Services that must stop come first, in reverse order. The others follow in configuration order.
-    Returns None if no action is due.
+    Actions that a driver does not implement count as done. Returns None if no action is due.
 
     A required service whose action is not due delays all services after it. An optional service
-    delays only other optional ones. A new service thus waits until the orphans have stopped, which
-    matters if it is an orphan under a new name.
+    delays only other optional ones. A new service thus waits until the services removed from the
+    configuration have stopped, which matters if it is one of them under a new name.
     """
     stopping = [service for service in reversed(services) if target_of(service) is Role.STOPPED]
     optional_must_wait = False
@@ -723,7 +734,7 @@ class MonitorSchedule:
             self._due[service.spec.name] = now + interval
 
     def schedule_if_missing(self, service: LocalService, now: Instant) -> None:
-        """Schedule a service that has no entry, for example because it came up without actions."""
+        """Schedule a service's next monitor unless one is already scheduled or running."""
         if service.spec.name not in self._due:
             self.schedule(service, now)
 
@@ -733,7 +744,7 @@ class MonitorSchedule:
             self._due[service.spec.name] = 0
 
     def restart(self, services: Iterable[LocalService], now: Instant) -> None:
-        """Discard the schedule and all pending results, and schedule `services`."""
+        """Discard all scheduled and running monitors, and schedule new ones for `services`."""
         self.clear()
         for service in services:
             self.schedule(service, now)

@@ -40,10 +40,10 @@ PLAN_LAG_TIMEOUTS = 10
 
 
 class PlanLag:
-    """Tracks whether peers have read a newer plan while this node cannot use ZooKeeper.
+    """Tracks whether peers have read newer group assignments while this node lacks ZooKeeper.
 
-    That plan may have revoked this node's grants or given it new ones, and other nodes may be
-    waiting for it to release them (rules 18.12, 18.13).
+    The leader may have withdrawn this node's permissions to run groups or issued new ones, and
+    other nodes may be waiting for this node to give them back (protocol rules 18.12, 18.13).
     """
 
     def __init__(self) -> None:
@@ -57,7 +57,10 @@ class PlanLag:
         self._group_down_since: Instant = NEVER
 
     def update(self, missed: bool, group_down: bool, timing: Timing, now: Instant) -> None:
-        """Record the current conditions. `group_down` is true only together with `missed`."""
+        """Track how long this node has been unable to read the newest group assignments (`missed`).
+
+        `group_down` means that, in addition, some group runs nowhere.
+        """
         limit = PLAN_LAG_TIMEOUTS * timing.failure_timeout
         self._missed_since = min(self._missed_since, now) if missed else NEVER
         self._group_down_since = min(self._group_down_since, now) if group_down else NEVER
@@ -67,7 +70,7 @@ class PlanLag:
 
 
 class ClusterView:
-    """The configuration, records and peer reports known to one incarnation of a node."""
+    """What this node knows of the cluster: configuration, ZooKeeper records and peers' reports."""
 
     def __init__(
         self,
@@ -143,7 +146,7 @@ class ClusterView:
         return True
 
     def update_plan_lag(self, now: Instant) -> None:
-        """Recompute `plan_lag` from the peers' current heartbeats."""
+        """Check in the peers' heartbeats whether this node is missing newer group assignments."""
         missed = bool(self.records.zk_problem()) and any(
             heartbeat.zk_usable and heartbeat.revision > self.records.revision
             for heartbeat in self.detector.reachable_heartbeats(now)
@@ -169,7 +172,7 @@ class ClusterView:
             self.detector.learn(grant.node, grant.lease_id, now)
 
     def _update_peers(self, now: Instant) -> None:
-        """Make every configured node, voter and grantee a peer (rule 8.5)."""
+        """Monitor every node that is configured, votes or may run a group (protocol rule 8.5)."""
         names = (
             *(node.name for node in self.spec.nodes),
             *self.voters.voting,
@@ -198,12 +201,12 @@ class ClusterView:
 
     @property
     def plan(self) -> Plan | None:
-        """The newest plan that was read, or None."""
+        """The leader's newest assignment of groups to nodes that this node has read, or None."""
         return self.records.plan
 
     @property
     def planned(self) -> dict[GroupName, rec.GroupPlan]:
-        """The plan's entry for each group. Empty if no plan has been read."""
+        """The leader's node assignment for each group. Empty until read from ZooKeeper."""
         plan = self.records.plan
         return plan.groups if plan is not None else {}
 
@@ -214,7 +217,7 @@ class ClusterView:
 
     @property
     def members(self) -> Mapping[NodeName, KnownMember]:
-        """The member record of each node that has one."""
+        """The ZooKeeper membership record of each node that has one."""
         return self.records.members
 
     @property
@@ -234,12 +237,12 @@ class ClusterView:
         return self.node in self.voters.voting
 
     def is_standby(self) -> bool:
-        """Return whether this node is in standby. Until it has read a plan, it assumes so."""
+        """Return whether this node is in standby, as is assumed until ZooKeeper is read."""
         plan = self.records.plan
         return plan is None or self.node in plan.standby
 
     def is_fenced(self, node: NodeName, lease_id: LeaseId) -> bool:
-        """Return whether the plan or a heartbeat confirms a fence that covers this lease ID."""
+        """Return whether `node` is known to have been fenced during or after the given lease."""
         plan = self.records.plan
         fence = plan.fences.get(node) if plan is not None else None
         if fence is not None and fence.lease_id >= lease_id:
@@ -247,12 +250,16 @@ class ClusterView:
         return self.fenced.has_ended(node, lease_id)
 
     def evicted_by(self, node: NodeName, lease_id: LeaseId, now: Instant) -> tuple[NodeName, ...]:
-        """Return the nodes that suspect a lease ID if it is evicted (rule 9), otherwise ()."""
+        """Return the nodes that consider `node` failed, if they suffice to end the given lease.
+
+        They do if the other voters form no majority to renew it. Otherwise the tuple is empty
+        (protocol rule 9).
+        """
         suspecters = self.detector.suspecters(node, lease_id, now)
         return suspecters if self.quorum.evicts(node, suspecters) else ()
 
     def is_gone(self, node: NodeName, now: Instant) -> bool:
-        """Return whether a member record has been `dead` or `left` for `failure_timeout`."""
+        """Return whether ZooKeeper has shown a node as dead or shut down for `failure_timeout`."""
         member = self.records.members.get(node)
         return (
             member is not None
@@ -261,18 +268,26 @@ class ClusterView:
         )
 
     def remaining_voters(self, now: Instant) -> list[NodeName]:
-        """Return the current voters for which `is_gone` is false."""
+        """Return the voters, except those recorded as dead or shut down for `failure_timeout`."""
         return [name for name in self.voters.names if not self.is_gone(name, now)]
 
     # Grants
 
     def report(self, grant: Grant, group: GroupName) -> GroupReport | None:
-        """Return the grantee's newest report on a group, if the grant's incarnation sent it."""
+        """Return the newest report on a group from the node that `grant` permits to run it.
+
+        Returns None unless the report comes from the same agent run that got the permission.
+        """
         incarnation, report = self.groups.reports.get(group, {}).get(grant.node, (0, None))
         return report if incarnation == grant.incarnation else None
 
     def relays(self) -> tuple[Relay, ...]:
-        """Return the releases of other nodes' grants that are still in the plan (rule 12.1)."""
+        """Return the peers' notices of having given up a group, to forward in this node's
+        heartbeat.
+
+        A notice is forwarded while the leader still lists the peer's permission to run the group
+        (protocol rule 12.1).
+        """
         relays = []
         for name, group in self.planned.items():
             for grant in group.grants:
@@ -286,11 +301,11 @@ class ClusterView:
         return tuple(relays)
 
     def has_released(self, grant: Grant, group: GroupName, explicit: bool = False) -> bool:
-        """Return whether heartbeats show that a grant is released (rule 17.1).
+        """Return whether heartbeats show that a node has given back its permission to run a group.
 
-        A heartbeat from a later incarnation counts as a release, because an agent cleans up before
-        its first heartbeat (rule 21.1). An expired lease with the group inactive also counts,
-        unless `explicit` is true.
+        The group is then stopped there (protocol rule 17.1). A heartbeat from a restarted agent
+        also counts, because an agent cleans up before its first heartbeat (protocol rule 21.1). So
+        does a report of an expired lease with the group stopped, unless `explicit` is true.
         """
         peer = self.detector.peers.get(grant.node)
         if peer is not None and peer.heartbeat is not None:
@@ -302,10 +317,11 @@ class ClusterView:
         return incarnation == grant.incarnation and released >= grant.epoch
 
     def is_stopped_by_member_record(self, grant: Grant) -> bool:
-        """Return whether the grantee's member record proves that the group has stopped there.
+        """Return whether ZooKeeper proves that a group has stopped on the node permitted to run it.
 
-        A node starts a new generation (rule 5.2) or incarnation (rule 21.1), or writes `left`, only
-        after all its exclusive groups have stopped.
+        It does if the node's membership record shows a newer lease, an agent restart or a clean
+        shutdown. The node records these only after its groups have stopped (protocol rules 5.2,
+        21.1).
         """
         member = self.records.members.get(grant.node)
         return member is not None and (
@@ -317,9 +333,9 @@ class ClusterView:
 
 
 def _is_expired_and_inactive(peer: Peer, grant: Grant, group: GroupName) -> bool:
-    """Return whether the grantee reports the grant's lease as expired and the group as inactive.
+    """Return whether a peer permitted to run a group reports it stopped and its lease expired.
 
-    Expiry also ends grants that the node has not read yet (rule 4.3).
+    Expiry also ends permissions that the peer has not read yet (protocol rule 4.3).
     """
     heartbeat = peer.heartbeat
     if heartbeat is None or not heartbeat.expired or heartbeat.lease_id != grant.lease_id:
@@ -329,7 +345,10 @@ def _is_expired_and_inactive(peer: Peer, grant: Grant, group: GroupName) -> bool
 
 
 def is_stop_confirmed(grant: Grant, group: GroupName, view: ClusterView) -> bool:
-    """Return whether a release, a member record or a fence shows that a grant is not in use."""
+    """Return whether a group is known to have stopped on the node that was permitted to run it.
+
+    The node reported the stop, rejoined or left the cluster, or was fenced.
+    """
     return (
         view.has_released(grant, group)
         or view.is_stopped_by_member_record(grant)
@@ -338,7 +357,11 @@ def is_stop_confirmed(grant: Grant, group: GroupName, view: ClusterView) -> bool
 
 
 def is_stop_failed(grant: Grant, group: GroupName, view: ClusterView) -> bool:
-    """Return whether the grantee's last report or the plan marks a grant `stop_failed`."""
+    """Return whether a group failed to stop on the node that was permitted to run it.
+
+    The source is that node's last heartbeat or the leader's record. A failure that has since been
+    resolved does not count.
+    """
     if view.groups.is_stop_failure_cleared(group, grant.epoch):
         return False
     report = view.report(grant, group)
@@ -350,9 +373,10 @@ def is_stop_failed(grant: Grant, group: GroupName, view: ClusterView) -> bool:
 def is_confirmed_down(
     node: NodeName, lease_id: LeaseId, view: ClusterView, *, done: bool = False
 ) -> bool:
-    """Return whether an operator has confirmed a lease ID as down with `hamgr fence --confirm`.
+    """Return whether an operator has declared a node down with `hamgr fence --confirm`.
 
-    If `done` is true, the confirmation counts only once the leader has accepted it (rule 13.25).
+    The declaration must cover the node's lease `lease_id`. If `done` is true, it counts only once
+    the leader has accepted it (protocol rule 13.25).
     """
     for request, _ in view.requests.values():
         if (
@@ -373,11 +397,12 @@ def is_confirmed_down(
 
 
 def unplanned_stop_failures(group: GroupName, view: ClusterView, now: Instant) -> tuple[Grant, ...]:
-    """Return grants that are no longer in the plan although their nodes report `stop_failed`.
+    """Return the former permissions of nodes that failed to stop a group unnoticed by the leader.
 
-    The leader may have missed the report of a node that is now unreachable. Such a report counts
-    until a higher epoch has been in use, because the node that used that epoch has already waited
-    for the stop (rules 13.4, 13.6).
+    The leader no longer lists these permissions, and may have missed the report of a node that is
+    now unreachable. Such a report counts until the group has run under a higher fencing token,
+    because the node that used that token has already waited for the stop (protocol rules 13.4,
+    13.6).
     """
     plan = view.planned.get(group, UNPLANNED)
     grants = []
