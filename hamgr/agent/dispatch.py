@@ -89,7 +89,7 @@ class Dispatcher:
         *,
         ended: Callable[[BeginNewIncarnation | Exit], None],
     ) -> None:
-        """Create the dispatcher. It calls `ended` when the engine asks to be replaced or to exit."""
+        """Create the dispatcher. `ended` is called when the engine asks to restart or exit."""
         self._ports, self._disk, self._post, self._ended = ports, disk, post, ended
         self.outstanding = Outstanding()
 
