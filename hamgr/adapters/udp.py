@@ -294,7 +294,7 @@ def _endpoint(address: str, port: int) -> tuple[socket.AddressFamily, tuple[str,
     except socket.gaierror as error:
         raise ValueError(f"{address!r} is not a numeric address: {error.strerror}") from error
     family, _, _, _, end = found[0]
-    # type: ignore[return-value]  # the extra IPv6 fields are passed through unchanged
+    # The extra IPv6 fields are passed through unchanged.
     return family, end  # type: ignore[return-value]
 
 

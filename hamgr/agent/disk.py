@@ -59,7 +59,7 @@ class DiskWorker:
             self._worker = spawn(self._work())
 
     async def call(self, description: str, run: Callable[[], T]) -> T:
-        """Queue `run` and return its result. An OSError from `run` is raised here without a retry."""
+        """Queue `run` and return its result. An OSError from `run` is raised without a retry."""
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         outcome: list[T | OSError] = []
 

@@ -54,17 +54,17 @@ def load_startup_config(
     """Load the configuration that was last applied on this node, or else the local file.
 
     The local file also takes precedence if it changes a setting that needs a cluster restart,
-    because that is the only way to change such a setting. If `files` is true, the files that the
-    local file refers to are checked too.
+    because that is the only way to change such a setting. If `files` is true, the files and drivers
+    that the local file refers to must exist.
 
-    A placeholder stands in for each missing or broken driver, so that the node can still clean up
-    all other services and its VIPs.
+    Otherwise, and in saved configurations, a placeholder replaces each missing or broken driver, so
+    that the node can still clean up all other services and its VIPs.
 
     Raises ConfigError if neither configuration is valid, and OSError if the saved one cannot be
     read.
     """
     saved = load_configuration(state_dir)
-    local = read(config_file, files=files, placeholders=True)
+    local = read(config_file, files=files, placeholders=not files)
     applied = parse(saved.document, placeholders=True) if saved.revision else local
     config, text, revision = _choose(config_file, local, applied, saved)
     is_saved_replaced = saved.revision and not revision

@@ -419,6 +419,12 @@ class LeaseManager:
         if self._version is None:
             self._next_write = now + self._view.timing.interval
             return [Read(paths=(member_path(self._view.node),))]
+        return self._next_record_write(now, may_acquire, may_reacquire, resign)
+
+    def _next_record_write(
+        self, now: Instant, may_acquire: bool, may_reacquire: bool, resign: Op | None
+    ) -> list[Effect]:
+        """Return the write to the member record that the lease state calls for, if any."""
         if self.state is LeaseState.LEFT:
             if self.has_left:
                 return []

@@ -361,10 +361,8 @@ class Code(Enum):
     TAKING_OVER = "{node} is taking over; the plan does not record this yet"
     HOLDER_ENDED = "{node} is no longer the holder: {cause}"
     HOLDER_REPLACED = "{successor} replaces {node} as holder (epoch {epoch}): {cause}"
-    SUCCESSOR_ENDED = (
-        "{node} is no longer the failover target: its permission (epoch {epoch}) ended"
-    )
-    SUCCESSOR_REVOKED = "withdrew {node} as the failover target: {cause}"
+    SUCCESSOR_ENDED = "{node} is no longer the successor: its permission (epoch {epoch}) ended"
+    SUCCESSOR_REVOKED = "withdrew {node} as the successor: {cause}"
     REVOKED_RELEASED = "{nodes} gave back its withdrawn permission to run the group"
     REVOKED_ENDED = "the withdrawn permission of {nodes} to run the group has expired"
     HANDOVER_STARTED = "{node} is handing over to {successor}: {cause}"
@@ -384,9 +382,7 @@ class Code(Enum):
     # Causes of those changes.
     BETTER_SUCCESSOR = "{node} is a better successor"
     MOVING_TO = "the group is moving to {node}"
-    SUCCESSORS_SUSPENDED = (
-        "no failover target is kept during maintenance, a voter change or a rejoin"
-    )
+    SUCCESSORS_SUSPENDED = "no successor is kept during maintenance, a voter change or a rejoin"
     REQUESTED_BY = "requested by {operator}"
     NOT_RUNNING = "the group was not running"
     STILL_HOLDER = "{node} remains the holder"
@@ -474,7 +470,7 @@ class Code(Enum):
     AWAIT_HANDOVER = "waiting for the holder of {group} to hand it over"
     AWAIT_HOLDER_READ = "waiting for the holder of {group} to read the plan"
     AWAIT_NO_SUCCESSOR = (
-        "waiting for the failover target of {group} to confirm that it will not take over"
+        "waiting for the successor of {group} to confirm that it will not take over"
     )
     AWAIT_DISARM = "waiting for the holder of {group} to confirm maintenance"
     AWAIT_REARM = "waiting for {node} to resume managing {group}"

@@ -63,7 +63,8 @@ def timing_violations(timing: Timing) -> list[tuple[str, str]]:
         (
             "lease_ttl",
             timing.lease_ttl >= shortest_ttl,
-            f"lease_ttl ({lease_ttl}) must be at least five times failure_timeout ({_ms(shortest_ttl)})",
+            f"lease_ttl ({lease_ttl}) must be at least five times failure_timeout "
+            f"({_ms(shortest_ttl)})",
         ),
     )
     return [(name, message) for name, holds, message in constraints if not holds]

@@ -62,7 +62,7 @@ class TimeSpan(int):
         return cls(nanoseconds)
 
     def __str__(self) -> str:
-        """Format the duration in the largest unit that gives an integer, or else in milliseconds."""
+        """Format the duration in the largest unit that gives an integer, or in milliseconds."""
         whole = [name for name, size in self.UNITS.items() if self % size == 0 and self >= size]
         if not self or whole and (whole[-1] != "us" or self < MILLISECOND):
             unit = whole[-1] if self else "s"

@@ -30,7 +30,7 @@ class Counted(NamedTuple):
 
 
 def count(lab: Lab) -> None:
-    """Install nftables counters for the frames of each node, ahead of the rules that drop frames."""
+    """Install nftables counters for each node's frames, ahead of the rules that drop frames."""
     names = [name for node in lab.spec.node_names for name in (f"{node}-heartbeats", f"{node}-all")]
     counters = "\n".join(f"counter {name} {{ }}" for name in names)
     rules = [

@@ -15,7 +15,7 @@ from hamgr.engine.view import ClusterView
 from hamgr.model.effects import Effect, SetDeadline
 from hamgr.model.records import Grant, GroupPlan
 from hamgr.model.timing import Timing, timing_for_interval
-from hamgr.model.types import NO_LEASE_ID, MemberState, Outcome
+from hamgr.model.types import NO_LEASE_ID, LeaseState, MemberState, Outcome
 from hamgr.simulation import scenario as scenarios
 from hamgr.simulation.agent import SimulatedAgent
 
@@ -234,7 +234,7 @@ def zk_lease_renewed_by_read(stack: ExitStack) -> None:
         original(self, now)
         member = self.record
         if (
-            self.state is lease.LeaseState.ZK_LEASE
+            self.state is LeaseState.ZK_LEASE
             and member is not None
             and (member.state is MemberState.ZK_LEASE)
         ):
@@ -245,7 +245,7 @@ def zk_lease_renewed_by_read(stack: ExitStack) -> None:
     handle = Engine.handle
 
     def handle_and_read(self: Any, event: Any, now: int) -> list[Effect]:
-        if self.lease_manager.state is lease.LeaseState.ZK_LEASE and self.view.records.connected:
+        if self.lease_manager.state is LeaseState.ZK_LEASE and self.view.records.connected:
             self.lease_manager.on_member_record(now)
         return handle(self, event, now)
 

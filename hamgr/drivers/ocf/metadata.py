@@ -93,7 +93,7 @@ class AgentMetadata(Struct, frozen=True, kw_only=True):
         return next((parameter for parameter in self.parameters if parameter.name == name), None)
 
     def advised_timeout(self, action: str) -> Duration:
-        """Return the longest timeout advised for an action in nanoseconds, or 0 if there is none."""
+        """Return the longest timeout advised for an action in nanoseconds, or 0 if none is."""
         return max((entry.timeout for entry in self.operations if entry.name == action), default=0)
 
 

@@ -2,7 +2,7 @@
 
 Resource agents assume that no two actions of a resource overlap, and a notification is an action.
 Notifications are therefore queued per service. A regular action waits a limited time for a running
-notification and then kills it. A queued notification is dropped when one with a later epoch arrives.
+notification and then kills it. A notification with a later epoch replaces a queued one.
 
 A new primary may publish attributes that its replicas need, such as NAME_REPL_INFO of the mysql
 agent. These travel through ZooKeeper, which is slower than the heartbeat that announces the

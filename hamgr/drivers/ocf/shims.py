@@ -21,7 +21,7 @@ REQUEST_TIMEOUT_S = 5.0
 """Time that a shim has to send its request and read the reply before it is disconnected."""
 PUBLISH_WAIT_S = 0.5
 """How long a command that sets another node's attribute waits for the value to reach ZooKeeper.
-As soon as the command returns, a primary may acknowledge commits that the affected replica lacks."""
+Once the command returns, a primary may acknowledge commits that the affected replica lacks."""
 POLL_INTERVAL_S = 0.01
 
 log = logging.getLogger(__name__)

@@ -158,7 +158,7 @@ class SystemdClient:
 
     @contextmanager
     def _collecting_results(self) -> Iterator[None]:
-        """Collect all job results meanwhile, because JobRemoved can arrive before the job's path."""
+        """Collect all job results in this context: JobRemoved can arrive before the job's path."""
         self._waiting += 1
         try:
             yield

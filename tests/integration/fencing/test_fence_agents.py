@@ -12,7 +12,7 @@ from hamgr.adapters.fence import AgentUnknownError, Catalogue, Device, check
 from hamgr.adapters.fence.metadata import Metadata
 from hamgr.config.load import parse as parse_file
 from hamgr.model.types import Power
-from tests.unit.adapters.fencing import Asked, FixedSecret, once, story
+from tests.unit.adapters.fencing import Asked, FixedSecret, once, run_scenario
 from tests.unit.config.files import GOOD
 
 WITHOUT_METADATA = {"fence_ack_manual"}
@@ -161,7 +161,7 @@ def test_actions_of_a_real_agent(tmp_path: Path) -> None:
         monitor = await devices.ask("monitor")
         assert (monitor.ok, monitor.power) == (True, Power.UNKNOWN)
 
-    story(scenario, device("fence_dummy", status_file=str(state)))
+    run_scenario(scenario, device("fence_dummy", status_file=str(state)))
 
 
 def test_failure_of_a_real_agent_includes_its_exit_status() -> None:

@@ -14,7 +14,7 @@ from hamgr.model.events import DeviceAnswered
 from hamgr.model.types import SECOND, Power
 from tests.support import bmc
 from tests.support.netns import Segment
-from tests.unit.adapters.fencing import Asked, FixedSecret, story
+from tests.unit.adapters.fencing import Asked, FixedSecret, run_scenario
 
 pytestmark = pytest.mark.sample
 PASSWORD = "c0rrect-h0rse"
@@ -43,7 +43,7 @@ class Rack:
             ignored,
         )
 
-    def story(self, scenario: Scenario, password: str = PASSWORD, **options: str) -> None:
+    def run_scenario(self, scenario: Scenario, password: str = PASSWORD, **options: str) -> None:
         """Run the scenario `then` in the node's network namespace."""
         device = Device(
             name="d",
@@ -59,7 +59,7 @@ class Rack:
             },
             secrets={"password": FixedSecret(password)},
         )
-        self.lan.call("n2", story, scenario, device)
+        self.lan.call("n2", run_scenario, scenario, device)
 
 
 @pytest.fixture
@@ -88,7 +88,7 @@ def test_power_off_status_and_power_on(rack: Rack) -> None:
         assert rack.machine.populated and not {*before} & {*rack.machine.pids()}
 
     with rack.board() as board:
-        rack.story(scenario)
+        rack.run_scenario(scenario)
         assert board.orders() == ["on", "off", "on"]
 
 
@@ -99,7 +99,7 @@ def test_monitor_and_status_do_not_change_the_power_state(rack: Rack) -> None:
         assert (await devices.ask("status")).power is Power.OFF
 
     with rack.board() as board:
-        rack.story(scenario)
+        rack.run_scenario(scenario)
         assert board.orders() == []
 
 
@@ -109,7 +109,7 @@ def test_power_off_succeeds_if_the_machine_is_already_off(rack: Rack) -> None:
         assert (off.ok, off.reason) == (True, "Success: Already OFF")
 
     with rack.board():
-        rack.story(scenario)
+        rack.run_scenario(scenario)
 
 
 def test_power_off_fails_if_the_bmc_ignores_it(rack: Rack) -> None:
@@ -120,7 +120,7 @@ def test_power_off_fails_if_the_bmc_ignores_it(rack: Rack) -> None:
         assert (await devices.ask("status")).power is Power.ON
 
     with rack.board("off"):
-        rack.story(scenario, power_timeout="1")
+        rack.run_scenario(scenario, power_timeout="1")
         assert rack.machine.populated
 
 
@@ -136,7 +136,7 @@ def test_wrong_password_fails_without_revealing_the_password(rack: Rack) -> None
         )
 
     with rack.board():
-        rack.story(scenario, password="wr0ng-but-secret", login_timeout="1")
+        rack.run_scenario(scenario, password="wr0ng-but-secret", login_timeout="1")
 
 
 def test_unreachable_bmc_causes_a_timeout(rack: Rack) -> None:
@@ -149,7 +149,7 @@ def test_unreachable_bmc_causes_a_timeout(rack: Rack) -> None:
 
     with rack.board() as board:
         rack.lan.unplug("board")
-        rack.story(scenario, login_timeout="60", shell_timeout="60")
+        rack.run_scenario(scenario, login_timeout="60", shell_timeout="60")
         assert "ipmitool" not in _programs(rack.lan, "n2")
         assert board.orders() == []
 

@@ -26,6 +26,7 @@ from hamgr.adapters.net.lan import PacketSockets
 from hamgr.adapters.net.rtnetlink import Rtnetlink
 from hamgr.adapters.net.vip import Vip
 from hamgr.model.events import Event
+from hamgr.model.types import ProbeMode
 
 failed: list[bool] = []
 
@@ -100,7 +101,7 @@ async def execute(addresses: Addresses, method: str, *arguments: Any) -> Any:
         return set_net_admin(*arguments)
     if method == "remove_and_add":
         addresses.remove(arguments[0], 1)
-        return addresses.add(arguments[0], 2, "none")
+        return addresses.add(arguments[0], 2, ProbeMode.NONE)
     return getattr(addresses, method)(*arguments)
 
 

@@ -14,7 +14,7 @@ from hamgr.drivers.settings import Monitor, ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
 from hamgr.model.events import AttributeChanged, Event, ServiceAnswered, ServiceScored
 from hamgr.model.topology import ClusterTopology, single_node_topology
-from hamgr.model.types import SECOND, ObservedState
+from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.options.values import TimeSpan
 from tests.support.drivers import driver_context
 from tests.support.netns import EVENT_TIMEOUT_S
@@ -58,7 +58,7 @@ class Service:
         self.answers: asyncio.Queue[ServiceAnswered] = asyncio.Queue()
         self.scores: list[ServiceScored] = []
         self.commands = folder / "ocf" / "bin"
-        self._topology = lambda: single_node_topology(node)
+        self._topology: Callable[[], ClusterTopology] = lambda: single_node_topology(node)
         context = driver_context(
             self._posted,
             cluster="test",
@@ -89,7 +89,7 @@ class Service:
                 run=self._runs,
                 group=GROUP,
                 service=SERVICE,
-                action=action,
+                action=ServiceAction(action),
                 epoch=42,
                 timeout=timeout,
                 active=active,

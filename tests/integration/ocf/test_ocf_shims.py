@@ -91,7 +91,7 @@ def test_node_and_cluster_attributes_are_separate(tmp_path: Path) -> None:
 
 
 def test_setting_a_peer_attribute_waits_for_publication(tmp_path: Path) -> None:
-    """Regression: a primary acknowledged commits and died before its replica knew that it lagged."""
+    """Regression: a primary acknowledged commits and died before its replica knew it lagged."""
 
     async def scenario(service: Service) -> None:
         attributes, waits, known = service.driver._attributes, asyncio.Event(), False

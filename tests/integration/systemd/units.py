@@ -7,7 +7,7 @@ from pathlib import Path
 
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered, ServiceChanged
-from hamgr.model.types import MILLISECOND, SECOND, Duration, ObservedState
+from hamgr.model.types import MILLISECOND, SECOND, Duration, ObservedState, ServiceAction
 from tests.integration.systemd.systemd_node import SystemdNode
 from tests.support.drivers import systemd_driver
 
@@ -87,7 +87,7 @@ class Driver:
                 run=self._runs,
                 group="g",
                 service=unit,
-                action=action,
+                action=ServiceAction(action),
                 epoch=42,
                 timeout=within,
                 active=active,

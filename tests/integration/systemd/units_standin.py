@@ -12,7 +12,7 @@ from hamgr.adapters.systemd import Notifier, log_handler
 from hamgr.drivers.systemd.driver import SystemdDriver
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event
-from hamgr.model.types import SECOND
+from hamgr.model.types import SECOND, ServiceAction
 from tests.support.drivers import systemd_driver
 
 logger = logging.getLogger("standin")
@@ -32,7 +32,14 @@ async def agent() -> None:
 
 async def act(units: SystemdDriver, events: "asyncio.Queue[Event]", action: str) -> None:
     units.run(
-        RunService(run=1, group="g", service="app", action=action, epoch=1, timeout=10 * SECOND)
+        RunService(
+            run=1,
+            group="g",
+            service="app",
+            action=ServiceAction(action),
+            epoch=1,
+            timeout=10 * SECOND,
+        )
     )
     logger.info("%s", await events.get())
 

@@ -17,7 +17,7 @@ from hamgr.model.records import (
     Request,
     Root,
 )
-from hamgr.model.types import MemberState, RequestKind
+from hamgr.model.types import MemberState, OpKind, RequestKind
 
 NAMES = ("n1", "n2", "n3")
 PATHS = (
@@ -140,7 +140,9 @@ def _op(rng: random.Random, versions: Versions) -> Op:
     kind = likely if rng.random() < 0.85 else rng.choice(("create", "set", "check", "delete"))
     version = there if there >= 0 and rng.random() < 0.9 else rng.randint(0, 3)
     record = record_for(path, rng) if kind in ("create", "set") else None
-    return Op(kind=kind, path=path, version=-1 if kind == "create" else version, record=record)
+    return Op(
+        kind=OpKind(kind), path=path, version=-1 if kind == "create" else version, record=record
+    )
 
 
 def record_for(path: str, rng: random.Random) -> Record:

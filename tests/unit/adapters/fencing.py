@@ -13,7 +13,7 @@ from pathlib import Path
 from hamgr.adapters.fence import Device, Devices
 from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered, Event
-from hamgr.model.types import SECOND
+from hamgr.model.types import SECOND, DeviceAction
 from tests.support.netns import EVENT_TIMEOUT_S
 
 LONG = 60 * SECOND
@@ -54,7 +54,7 @@ class Asked:
                 run=self._runs,
                 device=device,
                 node=node,
-                action=action,
+                action=DeviceAction(action),
                 timeout=timeout,
                 delay=delay,
                 delay_max=delay_max,
@@ -94,7 +94,7 @@ async def asked(*devices: Device) -> AsyncIterator[Asked]:
         await with_devices.devices.close()
 
 
-def story(then: Callable[[Asked], Awaitable[None]], *devices: Device) -> None:
+def run_scenario(then: Callable[[Asked], Awaitable[None]], *devices: Device) -> None:
     """Run the coroutine function `then` against an adapter with these devices."""
 
     async def run_actions() -> None:

@@ -15,9 +15,9 @@ from tests.unit.adapters.fencing import (
     FixedSecret,
     dies,
     once,
+    run_scenario,
     running,
     scripted,
-    story,
     written,
 )
 
@@ -83,7 +83,7 @@ def test_unknown_device_or_node_gets_a_failed_answer() -> None:
         answer = await devices.ask(node="n9")
         assert not answer.ok and answer.reason == "fence device d is not configured for n9"
 
-    story(then, scripted("exit 0"))
+    run_scenario(then, scripted("exit 0"))
 
 
 # Input
@@ -187,7 +187,7 @@ def test_secrets_are_cached_before_they_are_needed(tmp_path: Path) -> None:
             "password=second",
         ]
 
-    story(then, device)
+    run_scenario(then, device)
 
 
 def test_a_secret_that_could_not_be_read_is_tried_again_when_it_is_needed(tmp_path: Path) -> None:
@@ -201,7 +201,7 @@ def test_a_secret_that_could_not_be_read_is_tried_again_when_it_is_needed(tmp_pa
         file.write_text("there")
         assert (await devices.ask()).ok
 
-    story(then, device)
+    run_scenario(then, device)
 
 
 # Timeouts and delays
@@ -216,7 +216,7 @@ def test_hung_command_is_killed_with_its_children(tmp_path: Path) -> None:
         assert answer.reason == "no answer in 1 s"
         await dies(int((tmp_path / "child").read_text()))
 
-    story(then, device)
+    run_scenario(then, device)
 
 
 def test_success_after_the_timeout_is_a_failure() -> None:
@@ -234,7 +234,7 @@ def test_background_children_are_killed_when_the_command_exits(tmp_path: Path) -
         assert (await devices.ask()).ok
         await dies(int((tmp_path / "child").read_text()))
 
-    story(then, device)
+    run_scenario(then, device)
 
 
 def test_the_delay_is_not_part_of_the_timeout(tmp_path: Path) -> None:
@@ -250,7 +250,7 @@ def test_the_delay_is_not_part_of_the_timeout(tmp_path: Path) -> None:
         assert (await devices.answer(run)).ok
         assert loop.time() - begun >= 0.3
 
-    story(then, device)
+    run_scenario(then, device)
 
 
 def test_random_delay_is_drawn_for_each_action(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -266,7 +266,7 @@ def test_random_delay_is_drawn_for_each_action(monkeypatch: pytest.MonkeyPatch) 
         for _ in range(2):
             assert (await devices.answer(devices.start(delay_max=SECOND))).ok
 
-    story(then, scripted("exit 0"))
+    run_scenario(then, scripted("exit 0"))
     assert drawn == [(0, SECOND), (0, SECOND)]
 
 
@@ -297,7 +297,7 @@ def test_device_runs_one_action_at_a_time(tmp_path: Path) -> None:
         assert [answer.run for answer in devices.answers[1:]] == runs
         assert (tmp_path / "log").read_text().split() == ["+n1", "-n1", "+n2", "-n2", "+n1", "-n1"]
 
-    story(then, device, other)
+    run_scenario(then, device, other)
 
 
 def test_a_delay_keeps_no_other_node_waiting() -> None:
@@ -309,7 +309,7 @@ def test_a_delay_keeps_no_other_node_waiting() -> None:
         assert timer.cancelled()
         assert (await devices.answer(delayed)).reason == ABORTED
 
-    story(then, scripted("exit 0"))
+    run_scenario(then, scripted("exit 0"))
 
 
 def test_only_actions_that_have_not_started_can_be_cancelled(tmp_path: Path) -> None:
@@ -333,7 +333,7 @@ def test_only_actions_that_have_not_started_can_be_cancelled(tmp_path: Path) -> 
         assert (await devices.ask("off", "n1")).ok, "the next is done"
         assert (tmp_path / "log").read_text().split() == ["n1", "n1"]
 
-    story(then, device)
+    run_scenario(then, device)
 
 
 def test_each_aborted_action_is_answered_once(tmp_path: Path) -> None:
@@ -356,7 +356,7 @@ def test_each_aborted_action_is_answered_once(tmp_path: Path) -> None:
         assert len(devices.answers) == 4
         assert (tmp_path / "pid").read_text() == f"{pid}\n", "the others were never begun"
 
-    story(then, device)
+    run_scenario(then, device)
 
 
 def test_closing_the_adapter_kills_running_commands(tmp_path: Path) -> None:
@@ -385,14 +385,14 @@ def test_new_settings_apply_from_the_next_action(tmp_path: Path) -> None:
         devices.devices.configure([])
         assert not (await devices.ask(device="new")).ok
 
-    story(then, scripted("exit 0"))
+    run_scenario(then, scripted("exit 0"))
 
 
 def test_a_node_without_devices_has_no_process_for_them() -> None:
     async def then(devices: Asked) -> None:
         assert devices.devices._runs.process is None
 
-    story(then)
+    run_scenario(then)
 
 
 def test_a_runner_that_dies_is_started_again() -> None:
@@ -406,4 +406,4 @@ def test_a_runner_that_dies_is_started_again() -> None:
         devices.devices.configure([scripted("exit 0")])
         assert (await devices.ask()).ok
 
-    story(then, scripted("sleep 1000"))
+    run_scenario(then, scripted("sleep 1000"))

@@ -30,9 +30,8 @@ def waits(records: FenceTestRecords, test: FenceTestRecord) -> None:
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
-    if request.node.get_closest_marker("real") is None:
-        monkeypatch.setattr(last_tests, "RECORD_S", 0.01)
+def short_record_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(last_tests, "RECORD_S", 0.01)
 
 
 def test_unread_record_is_unknown() -> None:

@@ -12,7 +12,7 @@ def runs(wakeups_s: tuple[float, ...], for_s: float) -> list[float]:
     """Return the times at which the task ran, given wake-ups at `wakeups_s` seconds."""
     ran: list[float] = []
 
-    async def story() -> None:
+    async def scenario() -> None:
         began = time.monotonic()
         task = PeriodicTask(EVERY_S, lambda: ran.append(time.monotonic() - began))
         task.start()
@@ -24,7 +24,7 @@ def runs(wakeups_s: tuple[float, ...], for_s: float) -> list[float]:
         task.awake(time.monotonic_ns() + 10**12)
         await asyncio.sleep(2 * EVERY_S)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     return ran
 
 

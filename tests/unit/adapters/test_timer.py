@@ -11,7 +11,7 @@ from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND
 EVENT_TIMEOUT_S = 5
 
 
-def story(body: Callable[[PreciseTimer, list[str]], Awaitable[None]]) -> list[str]:
+def run_scenario(body: Callable[[PreciseTimer, list[str]], Awaitable[None]]) -> list[str]:
     fired: list[str] = []
 
     async def run() -> None:
@@ -38,7 +38,7 @@ def test_timer_never_fires_early_and_is_often_more_precise_than_epoll() -> None:
             when = time.monotonic_ns() + 3 * MILLISECOND + number * 17 * MICROSECOND
             late.append(await until(alarm, when) - when)
 
-    story(body)
+    run_scenario(body)
     assert min(late) >= 0
     assert sorted(late)[len(late) // 4] < MILLISECOND // 2, "a quarter at least, on any machine"
 
@@ -50,7 +50,7 @@ def test_last_setting_replaces_earlier_ones() -> None:
         alarm.call_at(now + 2 * MILLISECOND, lambda: fired.append("second"))
         await until(alarm, now + 30 * MILLISECOND)
 
-    assert story(body) == []
+    assert run_scenario(body) == []
 
 
 def test_past_time_fires_immediately_and_cancelled_timer_never_fires() -> None:
@@ -61,7 +61,7 @@ def test_past_time_fires_immediately_and_cancelled_timer_never_fires() -> None:
         alarm.cancel()
         await asyncio.sleep(0.02)
 
-    assert story(body) == ["rang"]
+    assert run_scenario(body) == ["rang"]
 
 
 def test_timer_that_is_reset_after_expiring_waits_for_the_new_time() -> None:
@@ -79,4 +79,4 @@ def test_timer_that_is_reset_after_expiring_waits_for_the_new_time() -> None:
         async with asyncio.timeout(EVENT_TIMEOUT_S):
             await later
 
-    assert story(body) == []
+    assert run_scenario(body) == []

@@ -14,7 +14,7 @@ from tests.unit.adapters.pairs import WIRE, heartbeat, loopback, pair
 
 
 def test_a_heartbeat_arrives_over_every_ring() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with pair(rings=3) as both:
             both.node["n1"].send("n2", heartbeat("n1"))
             arrived = [await both.inbox["n2"].next() for _ in range(3)]
@@ -23,11 +23,11 @@ def test_a_heartbeat_arrives_over_every_ring() -> None:
             assert both.node["n1"].counters() == {"sent": 3}
             assert both.node["n2"].counters() == {"received": 3}
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_heartbeat_has_the_rings_source_address_and_dscp_cs6() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         own, peer = loopback(), loopback()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as listener:
             listener.setsockopt(socket.IPPROTO_IP, socket.IP_RECVTOS, 1)
@@ -42,11 +42,11 @@ def test_heartbeat_has_the_rings_source_address_and_dscp_cs6() -> None:
             assert source == (own, port)
             assert ancillary[0][2] == bytes([0xC0])
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_foreign_datagrams_are_counted_by_drop_reason() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with pair(rings=1) as both:
             (target,), (source,) = both.addresses["n2"], both.addresses["n1"]
             good = WIRE.encode(heartbeat("n1"), "n2")
@@ -79,11 +79,11 @@ def test_foreign_datagrams_are_counted_by_drop_reason() -> None:
                 "cluster.n1": 1,
             }
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_replay_is_counted_but_a_copy_on_another_ring_is_not() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with pair(rings=2) as both:
             first, second = (replace(heartbeat("n1"), sequence=number) for number in (1, 2))
             for message in (first, second):
@@ -99,13 +99,13 @@ def test_replay_is_counted_but_a_copy_on_another_ring_is_not() -> None:
             assert both.node["n2"].counters() == {"received": 7, "repeated": 3}
             assert both.node["n2"].recent_drops() == {"repeated.n1": 3}
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_loss_is_counted_from_gaps_in_the_sequence_numbers() -> None:
     """Each sender numbers its heartbeats per receiver, so a gap means loss."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with pair(rings=2) as both:
 
             async def send(sequence: int, ring: int, **changes: object) -> None:
@@ -142,14 +142,14 @@ def test_loss_is_counted_from_gaps_in_the_sequence_numbers() -> None:
             }
             assert both.node["n2"].counters()["repeated"] == 1
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_keys_can_be_rotated_live_and_are_reported_per_node() -> None:
     old, new = bytes(32), bytes(range(32))
     item, other = fingerprint(old), fingerprint(new)
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with pair(rings=1) as both:
             for number, (keys, posted) in enumerate(
                 (
@@ -174,13 +174,13 @@ def test_keys_can_be_rotated_live_and_are_reported_per_node() -> None:
             assert both.node["n2"].counters() == {"received": 9, "dropped.key": 1, "lost.n1.0": 1}
             assert both.node["n2"].keys()["n1"] == (other,), "what is dropped tells nothing"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_recent_drops_expire_after_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     """Uses a fake clock."""
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with pair(rings=1) as both:
             (target,), (source,) = both.addresses["n2"], both.addresses["n1"]
             clock = time.monotonic_ns()
@@ -197,11 +197,11 @@ def test_recent_drops_expire_after_a_minute(monkeypatch: pytest.MonkeyPatch) -> 
             assert both.node["n2"].recent_drops() == {}
             assert both.node["n2"].counters()["dropped.foreign"] == 3
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_a_flood_does_not_hold_up_the_loop() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with pair(rings=1) as both:
             (target,), (source,) = both.addresses["n2"], both.addresses["n1"]
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -216,26 +216,26 @@ def test_a_flood_does_not_hold_up_the_loop() -> None:
             assert received[-1] == 3 * DRAINED_MAX
             assert max(steps) == DRAINED_MAX, "more than one share in a turn of the loop"
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_sending_to_an_unknown_peer_is_ignored() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with pair() as both:
             both.node["n1"].send("n9", heartbeat("n1"))
             assert both.node["n1"].counters() == {}
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_address_in_use_fails_the_start() -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with pair(rings=1) as both:
             double = UdpTransport("n1", both.addresses, both.port, WIRE, print)
             with pytest.raises(OSError, match="in use"):
                 await double.start()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 def test_host_name_is_rejected_as_an_address() -> None:

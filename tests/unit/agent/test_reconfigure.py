@@ -155,17 +155,17 @@ def test_former_configuration_is_kept_while_orphans_run() -> None:
 
 
 def test_removed_group_is_an_orphan_until_its_last_service_has_stopped() -> None:
-    story = ScriptRunner()
+    runner = ScriptRunner()
     for line in (
         "cluster groups=app,lb services=a:unit,b:unit clone=lb",
         "advance 6s",
         "configure groups=app",
         "advance 6ms",
     ):
-        story.run(line)
-    nodes = story.cluster.engines.values()
+        runner.run(line)
+    nodes = runner.cluster.engines.values()
     assert all(config_state(engine).has_orphans for engine in nodes), "one service still runs"
-    story.run("advance 1s")
+    runner.run("advance 1s")
     assert not any(config_state(engine).has_orphans for engine in nodes)
 
 

@@ -27,6 +27,7 @@ from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeChanged, Event, ServiceAnswered, ServiceScored
 from hamgr.model.topology import ClusterTopology
 from hamgr.model.types import SECOND, ObservedState
+from hamgr.options.issues import ConfigError
 from tests.unit.config.files import GOOD
 
 GUIDE = (Path(__file__).parents[3] / "docs/how-to/write-a-driver.md").read_text()
@@ -99,7 +100,7 @@ class Node:
                 "n1", drivers, self.events.put_nowait, self.attributes, state_dir
             )
 
-    async def run(self, action: str, timeout: int = 60 * SECOND) -> ServiceAnswered:
+    async def run(self, action: str, timeout_ns: int = 60 * SECOND) -> ServiceAnswered:
         self.manager.run(
             RunService(
                 run=next(_RUNS),
@@ -107,7 +108,7 @@ class Node:
                 service="shop",
                 action=action,
                 epoch=1,
-                timeout=timeout,
+                timeout=timeout_ns,
             )
         )
         event = await self.events.get()
@@ -160,7 +161,7 @@ def test_command_is_dead_when_its_timeout_is_reported(install: Install, tmp_path
     async def scenario() -> None:
         async with running(load_config(tmp_path), tmp_path) as node:
             assert (await node.run("probe")).ok  # waits until the runner is up
-            result = await node.run("start", timeout=SECOND)
+            result = await node.run("start", timeout_ns=SECOND)
             assert (result.ok, result.reason) == (False, "no answer in 1 s")
 
     asyncio.run(scenario())
@@ -361,3 +362,10 @@ def test_startup_replaces_an_unusable_driver_with_a_placeholder(
                 assert (result.ok, result.reason) == (False, error.text)
 
     asyncio.run(scenario())
+
+
+def test_agent_rejects_an_unknown_driver_in_a_file_that_was_never_applied(tmp_path: Path) -> None:
+    file = tmp_path / "hamgr.toml"
+    file.write_text(f"{GOOD}\n{SERVICE}")
+    with pytest.raises(ConfigError, match="driver"):
+        load_startup_config(file, lambda config: "n1", tmp_path, tmp_path, files=True)
