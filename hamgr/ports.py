@@ -256,7 +256,7 @@ class FenceTestHistory(Protocol):
         """Return the last test by node: None if never tested, no entry if not read yet."""
 
     async def passed(self, node: NodeName, test: FenceTestRecord, /) -> bool:
-        """Record a successful test. Returns False if the write to ZooKeeper is still pending."""
+        """Record a successful fence test. Returns False if it is not in ZooKeeper yet."""
 
 
 class Store(Protocol):

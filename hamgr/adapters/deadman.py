@@ -205,17 +205,17 @@ class DeadmanProcess:
         run_dir: Path,
         lock_fd: int,
         on_death: Callable[[str], None] = lambda reason: None,
-        promise: Callable[[GroupName], KillRule] = lambda group: KillRule(),
+        kill_rule: Callable[[GroupName], KillRule] = lambda group: KillRule(),
     ) -> None:
         """Create the shared page. `lock_fd` is the run directory's lock file (RunLock.fileno).
 
         `on_death` is called in the event loop, with a message, as soon as the deadman dies. A
-        replacement is then started. `promise` is called whenever a group is armed.
+        replacement is then started. `kill_rule` is called whenever a group is armed.
         """
         self._slots: dict[GroupName, int] = {}
         self._messages: dict[GroupName, tuple[bytes, ...]] = {}
         self._loads: dict[GroupName, bytes] = {}
-        self._promise = promise
+        self._kill_rule = kill_rule
         self._post, self._on_death = post, on_death
         self._run_dir = run_dir
         page = os.memfd_create("hamgr-deadman")
@@ -357,7 +357,7 @@ class DeadmanProcess:
 
     def _load(self, group: GroupName) -> None:
         """Send a group's VIPs and kill rule to the deadman if they have changed."""
-        after, control_groups = self._promise(group)
+        after, control_groups = self._kill_rule(group)
         names = "\0".join((group, *control_groups)).encode()
         load = deadman.LOAD_HEAD.pack(deadman.LOAD, self._slots[group], after, len(names)) + (
             names + b"".join(self._messages.get(group, ()))

@@ -70,7 +70,9 @@ def _initial_state(state: InitialState, prediction: Prediction, width: int | Non
         for entry in state.ineligible
     ]
     if prediction.differences:
-        lines.append("this state could not be reproduced, so the prediction may be wrong:")
+        lines.append(
+            "the simulation differs from the real cluster, so the prediction may be wrong:"
+        )
         lines += [wrap(f"  {text}", width, "    ") for text in prediction.differences]
     return "\n".join(lines)
 

@@ -96,7 +96,7 @@ class Adapters:
             post,
             run_dir=startup.run_dir,
             lock_fd=lock.fileno(),
-            promise=self._kill_policy,
+            kill_rule=self._kill_policy,
         )
         self.watchdog = KernelWatchdog(startup.run_dir)
         self._configure_watchdog()

@@ -128,7 +128,7 @@ class DriverManager:
                 driver.notify(effect)
 
     def repost_state(self) -> None:
-        """Post all scores and local attributes again, for a new engine."""
+        """Report all promotion scores and node attributes again, after this node has rejoined."""
         for name, driver in self._drivers.items():
             with _log_exception(name, "report its scores"):
                 driver.replay_scores()
@@ -209,7 +209,7 @@ class DriverManager:
     def _collect_error(
         self, name: str, activity: str, errors: dict[str, OSError]
     ) -> Iterator[None]:
-        """Store an exception in `errors`. A driver without services must not block the others."""
+        """Catch a driver's exception and store it in `errors` if a service uses the driver."""
         try:
             yield
         except Exception as error:

@@ -153,7 +153,7 @@ def _describe_event(line: Line) -> str:
 
 
 def command(address: str, record: Path) -> list[str]:
-    """Return the command line of a client."""
+    """Return the command that sends test requests to `address` and logs them in `record`."""
     return [sys.executable, "-m", prober.__name__, address, str(record)]
 
 

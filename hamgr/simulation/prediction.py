@@ -88,7 +88,7 @@ class Stage(Struct, frozen=True, kw_only=True):
 
 
 class Prediction(Struct, frozen=True, kw_only=True):
-    """The result of `predict`."""
+    """What the simulator expects the cluster to do after the given events."""
 
     differences: tuple[str, ...]
     """Differences between the live and the simulated initial state. Empty if they match."""

@@ -49,20 +49,22 @@ class KernelWatchdog:
         self._feeder = Feeder(run_dir, opens, clock)
         self._leftover = Leftover(run_dir, opens)
         self._settings: Settings | None = None
-        self._promises: Mapping[GroupName, Duration] = {}
+        self._stop_limits: Mapping[GroupName, Duration] = {}
         self._armed: dict[GroupName, None] = {}
         """The armed groups. The device is open while there is at least one."""
         self._expiry: Instant = 0
         self._fed: Instant = 0
         self._tried: Instant = 0
 
-    def configure(self, settings: Settings | None, promises: Mapping[GroupName, Duration]) -> None:
-        """Apply new settings. `promises` maps each group to its stop_within in nanoseconds.
+    def configure(
+        self, settings: Settings | None, stop_limits: Mapping[GroupName, Duration]
+    ) -> None:
+        """Apply new settings. `stop_limits` maps each group to its stop_within in nanoseconds.
 
         If feeding has already ended, the device is not reopened, because that would restart its
         timeout.
         """
-        self._promises = promises
+        self._stop_limits = stop_limits
         if settings == self._settings:
             return
         feeding_ended = (
@@ -109,10 +111,10 @@ class KernelWatchdog:
     @property
     def until(self) -> Instant:
         """The time at which feeding ends unless the lease is renewed."""
-        promised = [promise for group in self._armed if (promise := self._promises.get(group, 0))]
-        if self._settings is None or not promised:
+        limits = [limit for group in self._armed if (limit := self._stop_limits.get(group, 0))]
+        if self._settings is None or not limits:
             return self._expiry
-        return self._expiry + max(0, min(promised) - watchdog_reset_time(self._settings.timeout))
+        return self._expiry + max(0, min(limits) - watchdog_reset_time(self._settings.timeout))
 
     def progress(self, now: Instant) -> None:
         """Feed the device if a feed is due and allowed. Call this after processing all events."""

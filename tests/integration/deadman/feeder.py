@@ -101,7 +101,7 @@ async def main() -> None:
         run_dir=lock.path.parent,
         lock_fd=lock.fileno(),
         on_death=lambda reason: emit(death=reason),
-        promise=lambda group: kill_rules.get(group, KillRule()),
+        kill_rule=lambda group: kill_rules.get(group, KillRule()),
     )
     for name, addresses in vips.items():
         deadman.load(name, tuple(deletion(*address) for address in addresses))

@@ -49,7 +49,7 @@ async def agent() -> None:
         lambda event: None,
         run_dir=RUN,
         lock_fd=lock.fileno(),
-        promise=lambda group: kill_rule,
+        kill_rule=lambda group: kill_rule,
     )
     mount = cgroup.mount_point()
     assert mount is not None

@@ -52,22 +52,22 @@ class FakeDevice:
         self.operations.append("V" if stop else "close")
 
 
-class Bench:
+class WatchdogSetup:
     """A watchdog with its fake device and clock."""
 
-    def __init__(self, folder: Path, **promises: int) -> None:
+    def __init__(self, folder: Path, **stop_limits: int) -> None:
         self.now = NOW
         self.folder, self.fake = folder, FakeDevice()
-        self.dog = KernelWatchdog(folder, self.fake.open, lambda: self.now)
-        self.configure(**promises)
+        self.watchdog = KernelWatchdog(folder, self.fake.open, lambda: self.now)
+        self.configure(**stop_limits)
 
-    def configure(self, timeout: int = TIMEOUT, device: str = "/dog", **promises: int) -> None:
-        self.dog.configure(Settings(device=device, timeout=timeout), promises)
+    def configure(self, timeout: int = TIMEOUT, device: str = "/dog", **stop_limits: int) -> None:
+        self.watchdog.configure(Settings(device=device, timeout=timeout), stop_limits)
 
     def settled(self) -> list[str]:
         """Wait until the feeder thread is idle, and return the recorded operations."""
         done = threading.Event()
-        self.dog._feeder.submit(done.set)
+        self.watchdog._feeder.submit(done.set)
         assert done.wait(60)
         return self.fake.operations
 
@@ -75,7 +75,7 @@ class Bench:
         """Advance the clock, report progress, and return whether the device was fed."""
         before = self.settled().count("feed")
         self.now += after
-        self.dog.progress(self.now)
+        self.watchdog.progress(self.now)
         return self.settled().count("feed") > before
 
     def marked(self) -> bool:
@@ -83,52 +83,52 @@ class Bench:
 
 
 @pytest.fixture
-def bench(tmp_path):
+def make_setup(tmp_path):
     made = []
 
-    def make(**promises: int) -> Bench:
-        made.append(Bench(tmp_path, **promises))
+    def make(**stop_limits: int) -> WatchdogSetup:
+        made.append(WatchdogSetup(tmp_path, **stop_limits))
         return made[-1]
 
     yield make
     for item in made:
         item.fake.gate.set()
-        asyncio.run(item.dog.close())
+        asyncio.run(item.watchdog.close())
 
 
 @pytest.fixture
-def armed(bench):
+def armed(make_setup):
     """Return a watchdog with two groups, one of which is armed with a one-hour lease."""
-    made = bench(crm=PROMISE, web=0)
-    made.dog.set_deadline(NOW + 3600 * SECOND)
-    made.dog.arm("crm")
+    made = make_setup(crm=PROMISE, web=0)
+    made.watchdog.set_deadline(NOW + 3600 * SECOND)
+    made.watchdog.arm("crm")
     return made
 
 
 def test_device_is_open_from_the_first_start_to_the_last_stop(armed) -> None:
     assert armed.fake.operations == ["open /dog", "timeout 10"], "when arm returns"
-    assert armed.dog.status.held and armed.dog.status.identity == "stand-in"
+    assert armed.watchdog.status.held and armed.watchdog.status.identity == "stand-in"
     assert armed.marked()
-    armed.dog.arm("web")
-    armed.dog.disarm("crm")
+    armed.watchdog.arm("web")
+    armed.watchdog.disarm("crm")
     assert armed.settled() == ["open /dog", "timeout 10"]
-    armed.dog.disarm("web")
+    armed.watchdog.disarm("web")
     assert armed.settled()[2:] == ["V"]
-    assert not armed.dog.status.held and not armed.marked()
+    assert not armed.watchdog.status.held and not armed.marked()
 
 
-def test_nothing_is_opened_while_nothing_is_armed(bench) -> None:
-    made = bench(crm=PROMISE)
-    made.dog.set_deadline(NOW + SECOND)
+def test_nothing_is_opened_while_nothing_is_armed(make_setup) -> None:
+    made = make_setup(crm=PROMISE)
+    made.watchdog.set_deadline(NOW + SECOND)
     assert not made.fed(after=0)
     assert made.fake.operations == []
-    assert made.dog.status.device == "/dog" and not made.dog.status.held
+    assert made.watchdog.status.device == "/dog" and not made.watchdog.status.held
 
 
 def test_rearming_reopens_the_device(armed) -> None:
     armed.fake.gate.clear()
-    armed.dog.disarm("crm")
-    armed.dog.arm("crm")
+    armed.watchdog.disarm("crm")
+    armed.watchdog.arm("crm")
     armed.fake.gate.set()
     assert armed.settled()[2:] == ["V", "open /dog", "timeout 10"]
 
@@ -145,7 +145,7 @@ def test_device_is_not_fed_without_progress(armed) -> None:
 
 
 def test_feeding_continues_after_the_lease_while_a_reset_would_be_in_time(armed) -> None:
-    armed.dog.set_deadline(NOW + SECOND)
+    armed.watchdog.set_deadline(NOW + SECOND)
     end = NOW + SECOND + PROMISE - RESERVE
     assert armed.fed(after=end - NOW - 1)
     assert not armed.fed(after=TIMEOUT)
@@ -153,43 +153,45 @@ def test_feeding_continues_after_the_lease_while_a_reset_would_be_in_time(armed)
     assert not armed.fed(after=0)
 
 
-@pytest.mark.parametrize("promise", [0, RESERVE])
-def test_feeding_ends_with_the_lease_if_stop_within_leaves_no_margin(bench, promise: int) -> None:
-    made = bench(crm=promise)
-    made.dog.set_deadline(NOW + TIMEOUT)
-    made.dog.arm("crm")
+@pytest.mark.parametrize("stop_within", [0, RESERVE])
+def test_feeding_ends_with_the_lease_if_stop_within_leaves_no_margin(
+    make_setup, stop_within: int
+) -> None:
+    made = make_setup(crm=stop_within)
+    made.watchdog.set_deadline(NOW + TIMEOUT)
+    made.watchdog.arm("crm")
     assert made.fed(after=TIMEOUT - 1)
     assert not made.fed(after=TIMEOUT)
 
 
-def test_shortest_stop_within_of_the_armed_groups_applies(bench) -> None:
-    made = bench(crm=PROMISE, db=PROMISE // 2, web=0, gone=1)
-    made.dog.set_deadline(NOW + SECOND)
+def test_shortest_stop_within_of_the_armed_groups_applies(make_setup) -> None:
+    made = make_setup(crm=PROMISE, db=PROMISE // 2, web=0, gone=1)
+    made.watchdog.set_deadline(NOW + SECOND)
     for group in ("crm", "db", "web"):
-        made.dog.arm(group)
-    assert made.dog.until == NOW + SECOND + PROMISE // 2 - RESERVE
-    made.dog.disarm("db")
-    assert made.dog.until == NOW + SECOND + PROMISE - RESERVE
+        made.watchdog.arm(group)
+    assert made.watchdog.until == NOW + SECOND + PROMISE // 2 - RESERVE
+    made.watchdog.disarm("db")
+    assert made.watchdog.until == NOW + SECOND + PROMISE - RESERVE
 
 
-def test_abandoned_lease_ends_feeding_immediately(bench) -> None:
-    made = bench(crm=0)
-    made.dog.arm("crm")
-    made.dog.set_deadline(NOW + 3600 * SECOND)
-    made.dog.set_deadline(0)
-    assert made.dog.until == NOW
+def test_abandoned_lease_ends_feeding_immediately(make_setup) -> None:
+    made = make_setup(crm=0)
+    made.watchdog.arm("crm")
+    made.watchdog.set_deadline(NOW + 3600 * SECOND)
+    made.watchdog.set_deadline(0)
+    assert made.watchdog.until == NOW
     made.now += SECOND
-    made.dog.set_deadline(0)
-    assert made.dog.until == NOW, "said again it ends no later"
+    made.watchdog.set_deadline(0)
+    assert made.watchdog.until == NOW, "said again it ends no later"
 
 
 def test_late_feed_is_skipped(armed) -> None:
     """The feeding deadline can pass while the job waits in the thread's queue."""
     armed.now += TIMEOUT
     hold = threading.Event()
-    armed.dog._feeder.submit(hold.wait)
-    eventually(lambda: armed.dog._feeder.idle)
-    armed.dog.progress(armed.now)
+    armed.watchdog._feeder.submit(hold.wait)
+    eventually(lambda: armed.watchdog._feeder.idle)
+    armed.watchdog.progress(armed.now)
     armed.now += 3600 * SECOND + PROMISE
     hold.set()
     assert "feed" not in armed.settled()
@@ -197,47 +199,47 @@ def test_late_feed_is_skipped(armed) -> None:
 
 def test_feedings_do_not_pile_up_behind_one_that_takes_long(armed) -> None:
     hold = threading.Event()
-    armed.dog._feeder.submit(hold.wait)
-    eventually(lambda: armed.dog._feeder.idle)
+    armed.watchdog._feeder.submit(hold.wait)
+    eventually(lambda: armed.watchdog._feeder.idle)
     for _ in range(10):
         armed.now += TIMEOUT
-        armed.dog.progress(armed.now)
+        armed.watchdog.progress(armed.now)
     hold.set()
     assert armed.settled().count("feed") == 1
 
 
-def test_slow_hardware_does_not_delay_a_start(bench) -> None:
-    made = bench(crm=PROMISE)
+def test_slow_hardware_does_not_delay_a_start(make_setup) -> None:
+    made = make_setup(crm=PROMISE)
     made.fake.gate.clear()
-    made.dog.arm("crm")
+    made.watchdog.arm("crm")
     assert made.fake.operations == [], "arm has not waited for it"
     for _ in range(100):
-        made.dog.progress(made.now)
+        made.watchdog.progress(made.now)
     made.fake.gate.set()
     assert made.settled() == ["open /dog", "timeout 10"]
 
 
-def test_failed_open_is_retried(bench) -> None:
-    made = bench(crm=PROMISE)
+def test_failed_open_is_retried(make_setup) -> None:
+    made = make_setup(crm=PROMISE)
     made.fake.refusal = "busy"
-    made.dog.arm("crm")
+    made.watchdog.arm("crm")
     made.settled()
-    assert made.dog.status.error == "cannot be opened: busy" and not made.dog.status.held
+    assert made.watchdog.status.error == "cannot be opened: busy" and not made.watchdog.status.held
     assert not made.marked()
     made.fake.refusal = ""
     made.fed(after=SECOND - 1)
     assert made.fake.operations == []
     made.fed(after=1)
     assert made.fake.operations == ["open /dog", "timeout 10"]
-    assert made.dog.status.held and not made.dog.status.error
+    assert made.watchdog.status.held and not made.watchdog.status.error
 
 
-def test_a_driver_that_grants_more_is_not_used(bench) -> None:
-    made = bench(crm=PROMISE)
+def test_a_driver_that_grants_more_is_not_used(make_setup) -> None:
+    made = make_setup(crm=PROMISE)
     made.fake.granted = 16
-    made.dog.arm("crm")
+    made.watchdog.arm("crm")
     assert made.settled() == ["open /dog", "timeout 10", "V"]
-    assert made.dog.status.error == "cannot be opened: it grants 16 s, not 10"
+    assert made.watchdog.status.error == "cannot be opened: it grants 16 s, not 10"
     assert not made.marked()
 
 
@@ -245,7 +247,7 @@ def test_device_is_reopened_after_a_failed_feed(armed) -> None:
     armed.fake.sick = True
     armed.fed(after=TIMEOUT)
     assert armed.fake.operations[2:] == ["close"], "without the magic: something may still run"
-    assert armed.dog.status.error == "cannot be fed: gone"
+    assert armed.watchdog.status.error == "cannot be fed: gone"
     armed.fed(after=TIMEOUT)
     assert armed.fake.operations[3:] == ["open /dog", "timeout 10"]
 
@@ -254,19 +256,19 @@ def test_new_settings_apply_immediately(armed) -> None:
     armed.configure(timeout=2 * TIMEOUT, crm=PROMISE)
     armed.configure(device="/cat", timeout=2 * TIMEOUT, crm=PROMISE)
     assert armed.settled()[2:] == ["V", "open /dog", "timeout 20", "V", "open /cat", "timeout 20"]
-    armed.dog.configure(None, {})
+    armed.watchdog.configure(None, {})
     assert armed.settled()[8:] == ["V"]
-    assert armed.dog.status.device == ""
+    assert armed.watchdog.status.device == ""
 
 
 def test_closing_with_an_armed_group_leaves_the_device_running(armed) -> None:
-    asyncio.run(armed.dog.close())
+    asyncio.run(armed.watchdog.close())
     assert armed.fake.operations == ["open /dog", "timeout 10"]
     assert armed.marked(), "who cleans up finds it"
 
 
 def test_completed_cleanup_stops_the_device(armed) -> None:
-    armed.dog.cleanup_done()
+    armed.watchdog.cleanup_done()
     assert armed.settled()[2:] == ["V"]
     assert not armed.marked()
     assert not armed.fed(after=TIMEOUT)
@@ -276,7 +278,7 @@ def test_completed_cleanup_stops_the_device(armed) -> None:
 def left(armed, after: int = 0) -> tuple[Leftover, FakeDevice]:
     """Simulate an agent that died `after` nanoseconds after opening its watchdog."""
     assert armed.fed(after=after)
-    asyncio.run(armed.dog.close())
+    asyncio.run(armed.watchdog.close())
     fake = FakeDevice()
     return Leftover(armed.folder, fake.open), fake
 
@@ -291,7 +293,7 @@ def test_cleanup_stops_a_device_that_an_agent_left_running(armed) -> None:
 
 
 def test_a_cleanup_feeds_it_as_long_as_the_agent_might_have(armed) -> None:
-    armed.dog.set_deadline(NOW + SECOND)
+    armed.watchdog.set_deadline(NOW + SECOND)
     leftover, fake = left(armed)
     end = NOW + SECOND + PROMISE - RESERVE
     for now in (NOW + EVERY, NOW + 2 * EVERY - 1, NOW + 2 * EVERY, end - 1, end):
@@ -303,17 +305,17 @@ def test_a_cleanup_feeds_it_as_long_as_the_agent_might_have(armed) -> None:
 
 def test_cleanup_does_not_open_the_device_after_the_feeding_deadline(armed) -> None:
     """Opening it would restart the timeout."""
-    armed.dog.set_deadline(NOW + SECOND)
+    armed.watchdog.set_deadline(NOW + SECOND)
     leftover, fake = left(armed)
     leftover.progress(NOW + SECOND + PROMISE)
     assert fake.operations == []
 
 
-def test_new_agent_feeds_and_stops_a_device_that_was_left_running(armed, bench) -> None:
+def test_new_agent_feeds_and_stops_a_device_that_was_left_running(armed, make_setup) -> None:
     left(armed)
-    later = bench(crm=PROMISE)
-    later.dog.progress(NOW + EVERY)
-    later.dog.cleanup_done()
+    later = make_setup(crm=PROMISE)
+    later.watchdog.progress(NOW + EVERY)
+    later.watchdog.cleanup_done()
     assert later.settled() == ["open /dog", "feed", "V"]
 
 
@@ -337,14 +339,14 @@ def test_incomplete_marker_file_is_ignored(tmp_path: Path, text: str) -> None:
 
 
 def test_new_settings_after_the_feeding_deadline_do_not_restart_the_timeout(armed) -> None:
-    armed.dog.set_deadline(NOW + SECOND)
+    armed.watchdog.set_deadline(NOW + SECOND)
     armed.now += SECOND + PROMISE
     armed.configure(timeout=2 * TIMEOUT, crm=PROMISE)
     assert armed.settled() == ["open /dog", "timeout 10"]
 
 
 def test_a_bug_does_not_end_the_thread(armed) -> None:
-    armed.dog._feeder.submit(lambda: 1 / 0)
+    armed.watchdog._feeder.submit(lambda: 1 / 0)
     assert armed.fed(after=TIMEOUT)
 
 
