@@ -152,7 +152,7 @@ def _read_files(directory: Path) -> dict[str, str]:
 @_name
 @click.option("--all", "everything", is_flag=True, help="Remove all labs that no process is using.")
 def down(name: str, everything: bool) -> None:
-    """Remove a lab with its namespaces, processes, control groups and files."""
+    """Remove a lab with its namespaces, processes and files."""
     with cleanup.registry():
         names = cleanup.names()
         if not everything and name not in names:
@@ -214,7 +214,7 @@ def heal(name: str) -> None:
 @click.option("--group", default=GROUP, show_default=True, help="The group whose VIP is probed.")
 @_as_json
 def probe(name: str, seconds: float, group: str, as_json: bool) -> None:
-    """Write to the VIP every millisecond, and report outages and the replying node."""
+    """Write to the VIP every millisecond and report outages."""
     cluster = Lab.find(name)
     if group not in cluster.spec.group_names:
         groups = ", ".join(cluster.spec.group_names)
@@ -344,7 +344,7 @@ def _print_faults(faults: Faults) -> None:
 @_node
 @click.option("--ring", default=1, show_default=True, help="The ring number. The VIP is on ring 1.")
 def cut(name: str, node: str, ring: int) -> None:
-    """Disconnect a node's link on one ring, so that it loses carrier."""
+    """Unplug a node's cable on one ring."""
     Lab.find(name).cut(node, ring)
     _print_faults(Faults(cut=[(node, ring)]))
 
@@ -387,7 +387,7 @@ def break_hook(name: str, node: str, action: str, how: str, service: str) -> Non
 @_name
 @click.argument("nodes", nargs=-1)
 def zookeeper_down(name: str, nodes: tuple[str, ...]) -> None:
-    """Kill the ZooKeeper servers on NODES, or on all nodes by default."""
+    """Kill ZooKeeper on NODES, or on all nodes."""
     cluster = Lab.find(name)
     cluster.zookeeper_down(*nodes)
     click.echo(f"killed ZooKeeper on {', '.join(nodes or cluster.spec.servers)}")
@@ -397,7 +397,7 @@ def zookeeper_down(name: str, nodes: tuple[str, ...]) -> None:
 @_name
 @click.argument("nodes", nargs=-1)
 def zookeeper_up(name: str, nodes: tuple[str, ...]) -> None:
-    """Start the ZooKeeper servers on NODES, or on all nodes by default."""
+    """Start ZooKeeper on NODES, or on all nodes."""
     cluster = Lab.find(name)
     cluster.zookeeper_up(*nodes)
     click.echo(f"started ZooKeeper on {', '.join(nodes or cluster.spec.servers)}")

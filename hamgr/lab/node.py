@@ -115,8 +115,11 @@ class Node:
             self._start(ZOOKEEPER, zookeeper.command(self.spec, self.directory / ZOOKEEPER))
 
     def start_agent(self) -> None:
-        """Start the agent unless it is running."""
-        self._start(AGENT, self._with_bind_mounts(self.agent_command()))
+        """Start the agent unless it is running. The deadman of a killed agent may still run."""
+        group = self.cgroup.below(AGENT)
+        if not group.runs or self.agent_pid() is None:
+            command = self._with_bind_mounts(self.agent_command())
+            group.start(self.namespace, command, self.log(AGENT))
 
     def joined(self, argv: Sequence[str]) -> list[str]:
         """Return the command line that runs `argv` on this node."""

@@ -168,9 +168,9 @@ def test_on_failure_fence_fences_the_node(cluster: FencedCluster) -> None:
     target = cluster.wait_elsewhere("web", holder)
     assert_fenced_before_start(cluster, holder, since, "web")
     reason = cluster.logged(since, Code.FENCING)[0].facts["cause"]
-    assert reason.startswith(
-        str(Code.STOP_FAILED_THERE(group="web", cause=Code.WANTS_FENCING(service="webs")))
-    )
+    by_next_holder = Code.STOP_FAILED_THERE(group="web", cause=Code.WANTS_FENCING(service="webs"))
+    by_other_voter = Code.MAY_STILL_RUN(group="web")  # if the next holder is slow
+    assert reason.startswith((str(by_next_holder), str(by_other_voter)))
     wait_for_output(cluster.lab, target, f"web: {holder} failed to stop the group", "history")
     assert_exclusive(cluster, since)
 

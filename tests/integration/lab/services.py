@@ -294,13 +294,15 @@ def why_not(lab: Lab, host: str, group: str, node: str) -> str:
 
 
 def restart_killed_agent(lab: Lab, node: str) -> Instant:
-    """Restart a killed agent after all its child processes have exited, as systemd does.
+    """Restart a killed agent once its hooks have exited, and return the time at which they had.
 
-    Return the time at which no process was left.
+    The deadman may still be running. It waits until shortly before `stop_within` ends, which would
+    leave the new agent no time to stop the services.
     """
+    host = lab.nodes[node]
     wait(
-        lambda: not lab.nodes[node].cgroup.below(AGENT).populated,
-        lambda: f"{node}: the deadman or a hook is still running",
+        lambda: set(host.cgroup.below(AGENT).pids()) <= {host.deadman_pid()},
+        lambda: f"{node}: a hook is still running",
     )
     at = time.monotonic_ns()
     lab.start_agent(node)

@@ -222,7 +222,7 @@ def test_demo_reports_three_failovers_and_cleans_up(tmp_path: Path) -> None:
         text=True,
     )
     assert result.returncode == 0, result.stdout + result.stderr
-    first, *_, last = result.stdout.splitlines()
+    last = result.stdout.splitlines()[-1]
     assert re.fullmatch(
         r"demo: ok  crash \d+ ms  switchover \d+ ms  without ZooKeeper \d+ ms"
         r"  nodes with the VIP at once: 1",
@@ -242,5 +242,5 @@ def test_demo_reports_three_failovers_and_cleans_up(tmp_path: Path) -> None:
             summary[scenario]["outage_ms"], abs=0.1
         )
         assert summary[scenario]["timeline"][-1]["what"] == "first reply"
-    name = re.match(r"lab (\w+):", first)
+    name = re.search(r"\blab (demo\d+)", result.stdout)
     assert name is not None and leftovers(name[1]) == {}

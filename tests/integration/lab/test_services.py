@@ -228,11 +228,7 @@ def test_only_successor_starts_services_after_crash(harness: Harness, crashed: s
 def test_failed_service_restarts_with_later_services_until_limit_moves_group(
     harness: Harness,
 ) -> None:
-    holder, successor, since = (
-        harness.client.served_by,
-        wait_for_successor(harness, lasting=True),
-        time.monotonic_ns(),
-    )
+    holder, since = harness.client.served_by, time.monotonic_ns()
     (node_dir(harness.lab, holder) / "work.state").unlink()
     wait(
         lambda: actions_on(harness.lab, holder, since) == ["stop work", "start work"],
@@ -252,7 +248,7 @@ def test_failed_service_restarts_with_later_services_until_limit_moves_group(
         "start cache",
         "start work",
     ]
-    again = time.monotonic_ns()
+    successor, again = wait_for_successor(harness, lasting=True), time.monotonic_ns()
     (node_dir(harness.lab, holder) / "app-queue").unlink()
     target = harness.wait_moved_from(holder)
     wait_for_output(

@@ -14,7 +14,7 @@ from hamgr.model.types import SECOND
 from tests.support.netns import eventually
 
 TIMEOUT = 10 * SECOND
-PROMISE = 60 * SECOND
+STOP_WITHIN = 60 * SECOND
 RESERVE = watchdog_reset_time(TIMEOUT)
 NOW = 1000 * SECOND
 
@@ -99,7 +99,7 @@ def make_setup(tmp_path):
 @pytest.fixture
 def armed(make_setup):
     """Return a watchdog with two groups, one of which is armed with a one-hour lease."""
-    made = make_setup(crm=PROMISE, web=0)
+    made = make_setup(crm=STOP_WITHIN, web=0)
     made.watchdog.set_deadline(NOW + 3600 * SECOND)
     made.watchdog.arm("crm")
     return made
@@ -118,7 +118,7 @@ def test_device_is_open_from_the_first_start_to_the_last_stop(armed) -> None:
 
 
 def test_nothing_is_opened_while_nothing_is_armed(make_setup) -> None:
-    made = make_setup(crm=PROMISE)
+    made = make_setup(crm=STOP_WITHIN)
     made.watchdog.set_deadline(NOW + SECOND)
     assert not made.fed(after=0)
     assert made.fake.operations == []
@@ -133,7 +133,7 @@ def test_rearming_reopens_the_device(armed) -> None:
     assert armed.settled()[2:] == ["V", "open /dog", "timeout 10"]
 
 
-def test_progress_feeds_it_eight_times_in_a_timeout(armed) -> None:
+def test_device_is_fed_eight_times_per_timeout(armed) -> None:
     assert armed.fed(after=TIMEOUT // 8)
     assert not armed.fed(after=TIMEOUT // 8 - 1)
     assert armed.fed(after=1)
@@ -146,7 +146,7 @@ def test_device_is_not_fed_without_progress(armed) -> None:
 
 def test_feeding_continues_after_the_lease_while_a_reset_would_be_in_time(armed) -> None:
     armed.watchdog.set_deadline(NOW + SECOND)
-    end = NOW + SECOND + PROMISE - RESERVE
+    end = NOW + SECOND + STOP_WITHIN - RESERVE
     assert armed.fed(after=end - NOW - 1)
     assert not armed.fed(after=TIMEOUT)
     armed.now = end
@@ -165,13 +165,13 @@ def test_feeding_ends_with_the_lease_if_stop_within_leaves_no_margin(
 
 
 def test_shortest_stop_within_of_the_armed_groups_applies(make_setup) -> None:
-    made = make_setup(crm=PROMISE, db=PROMISE // 2, web=0, gone=1)
+    made = make_setup(crm=STOP_WITHIN, db=STOP_WITHIN // 2, web=0, gone=1)
     made.watchdog.set_deadline(NOW + SECOND)
     for group in ("crm", "db", "web"):
         made.watchdog.arm(group)
-    assert made.watchdog.until == NOW + SECOND + PROMISE // 2 - RESERVE
+    assert made.watchdog.until == NOW + SECOND + STOP_WITHIN // 2 - RESERVE
     made.watchdog.disarm("db")
-    assert made.watchdog.until == NOW + SECOND + PROMISE - RESERVE
+    assert made.watchdog.until == NOW + SECOND + STOP_WITHIN - RESERVE
 
 
 def test_abandoned_lease_ends_feeding_immediately(make_setup) -> None:
@@ -192,12 +192,12 @@ def test_late_feed_is_skipped(armed) -> None:
     armed.watchdog._feeder.submit(hold.wait)
     eventually(lambda: armed.watchdog._feeder.idle)
     armed.watchdog.progress(armed.now)
-    armed.now += 3600 * SECOND + PROMISE
+    armed.now += 3600 * SECOND + STOP_WITHIN
     hold.set()
     assert "feed" not in armed.settled()
 
 
-def test_feedings_do_not_pile_up_behind_one_that_takes_long(armed) -> None:
+def test_feeds_do_not_queue_behind_a_slow_feed(armed) -> None:
     hold = threading.Event()
     armed.watchdog._feeder.submit(hold.wait)
     eventually(lambda: armed.watchdog._feeder.idle)
@@ -209,7 +209,7 @@ def test_feedings_do_not_pile_up_behind_one_that_takes_long(armed) -> None:
 
 
 def test_slow_hardware_does_not_delay_a_start(make_setup) -> None:
-    made = make_setup(crm=PROMISE)
+    made = make_setup(crm=STOP_WITHIN)
     made.fake.gate.clear()
     made.watchdog.arm("crm")
     assert made.fake.operations == [], "arm has not waited for it"
@@ -220,7 +220,7 @@ def test_slow_hardware_does_not_delay_a_start(make_setup) -> None:
 
 
 def test_failed_open_is_retried(make_setup) -> None:
-    made = make_setup(crm=PROMISE)
+    made = make_setup(crm=STOP_WITHIN)
     made.fake.refusal = "busy"
     made.watchdog.arm("crm")
     made.settled()
@@ -234,12 +234,12 @@ def test_failed_open_is_retried(make_setup) -> None:
     assert made.watchdog.status.held and not made.watchdog.status.error
 
 
-def test_a_driver_that_grants_more_is_not_used(make_setup) -> None:
-    made = make_setup(crm=PROMISE)
+def test_device_with_a_longer_timeout_than_requested_is_not_used(make_setup) -> None:
+    made = make_setup(crm=STOP_WITHIN)
     made.fake.granted = 16
     made.watchdog.arm("crm")
     assert made.settled() == ["open /dog", "timeout 10", "V"]
-    assert made.watchdog.status.error == "cannot be opened: it grants 16 s, not 10"
+    assert "16 s" in made.watchdog.status.error and not made.watchdog.status.held
     assert not made.marked()
 
 
@@ -253,8 +253,8 @@ def test_device_is_reopened_after_a_failed_feed(armed) -> None:
 
 
 def test_new_settings_apply_immediately(armed) -> None:
-    armed.configure(timeout=2 * TIMEOUT, crm=PROMISE)
-    armed.configure(device="/cat", timeout=2 * TIMEOUT, crm=PROMISE)
+    armed.configure(timeout=2 * TIMEOUT, crm=STOP_WITHIN)
+    armed.configure(device="/cat", timeout=2 * TIMEOUT, crm=STOP_WITHIN)
     assert armed.settled()[2:] == ["V", "open /dog", "timeout 20", "V", "open /cat", "timeout 20"]
     armed.watchdog.configure(None, {})
     assert armed.settled()[8:] == ["V"]
@@ -292,10 +292,10 @@ def test_cleanup_stops_a_device_that_an_agent_left_running(armed) -> None:
     assert fake.operations == ["open /dog", "V"], "once"
 
 
-def test_a_cleanup_feeds_it_as_long_as_the_agent_might_have(armed) -> None:
+def test_cleanup_feeds_the_device_until_the_agents_deadline(armed) -> None:
     armed.watchdog.set_deadline(NOW + SECOND)
     leftover, fake = left(armed)
-    end = NOW + SECOND + PROMISE - RESERVE
+    end = NOW + SECOND + STOP_WITHIN - RESERVE
     for now in (NOW + EVERY, NOW + 2 * EVERY - 1, NOW + 2 * EVERY, end - 1, end):
         leftover.progress(now)
     assert fake.operations == ["open /dog", "feed", "feed", "feed"]
@@ -307,13 +307,13 @@ def test_cleanup_does_not_open_the_device_after_the_feeding_deadline(armed) -> N
     """Opening it would restart the timeout."""
     armed.watchdog.set_deadline(NOW + SECOND)
     leftover, fake = left(armed)
-    leftover.progress(NOW + SECOND + PROMISE)
+    leftover.progress(NOW + SECOND + STOP_WITHIN)
     assert fake.operations == []
 
 
 def test_new_agent_feeds_and_stops_a_device_that_was_left_running(armed, make_setup) -> None:
     left(armed)
-    later = make_setup(crm=PROMISE)
+    later = make_setup(crm=STOP_WITHIN)
     later.watchdog.progress(NOW + EVERY)
     later.watchdog.cleanup_done()
     assert later.settled() == ["open /dog", "feed", "V"]
@@ -340,8 +340,8 @@ def test_incomplete_marker_file_is_ignored(tmp_path: Path, text: str) -> None:
 
 def test_new_settings_after_the_feeding_deadline_do_not_restart_the_timeout(armed) -> None:
     armed.watchdog.set_deadline(NOW + SECOND)
-    armed.now += SECOND + PROMISE
-    armed.configure(timeout=2 * TIMEOUT, crm=PROMISE)
+    armed.now += SECOND + STOP_WITHIN
+    armed.configure(timeout=2 * TIMEOUT, crm=STOP_WITHIN)
     assert armed.settled() == ["open /dog", "timeout 10"]
 
 

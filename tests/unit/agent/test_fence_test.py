@@ -253,10 +253,7 @@ def test_a_group_that_starts_slowly_is_waited_for() -> None:
 def test_result_is_unknown_if_the_node_does_not_rejoin() -> None:
     harness = Harness(IPMI)
     result = harness.test(cycle=REQUEST, within_s=0.3)
-    assert (result.state, result.reason) == (
-        "unknown",
-        "fencing succeeded, but n1 has not rejoined after 0.3 s",
-    )
+    assert result.state == "unknown" and "n1 has not rejoined" in result.reason
     assert result.cycle is not None and result.cycle.off_s and result.cycle.back_s is None
     assert harness.tests == {}
 

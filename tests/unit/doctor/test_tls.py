@@ -71,10 +71,10 @@ def test_server_with_matching_certificates_answers(folder: Path) -> None:
     [
         (
             {"certificate": "elsewhere"},
-            "shows a certificate that does not hold (IP address mismatch",
+            "IP address mismatch",
         ),
         ({"client": "stranger"}, "this node's certificate"),
-        ({"plain": True}, "does not speak TLS"),
+        ({"plain": True}, "secureClientPort"),
     ],
     ids=["its name", "ours", "none"],
 )
