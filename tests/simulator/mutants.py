@@ -41,7 +41,7 @@ class Mutant(NamedTuple):
 SAFETY = (
     Mutant(mutants_lease.evicts_on_own_suspicion),
     Mutant(mutants_lease.eviction_threshold_too_low),
-    Mutant(mutants_lease.successor_dropped_with_holder),
+    Mutant(mutants_lease.successor_dropped_with_holder, ("suspected-holder-reachable-again",)),
     Mutant(mutants_lease.valid_zk_lease_ignored),
     Mutant(mutants_plan.successor_before_release, ("successor-misses-its-replacement",)),
     Mutant(mutants_plan.revoked_grants_dropped, ("successor-misses-its-replacement",)),
