@@ -110,6 +110,8 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     addresses: tuple[KernelAddress, ...] = ()
     zookeeper_error: str = ""
     """Which ZooKeeper server rejects this node, and why; empty if none does."""
+    unreadable_records: dict[str, str] = field(default_factory=dict)
+    """The ZooKeeper records that this agent cannot decode: the error by path."""
     layers: dict[GroupName, tuple[str, ...]] = field(default_factory=dict)
     """The protection layers that are in effect for each group that runs on this node."""
     watchdog: WatchdogStatus = WatchdogStatus()

@@ -69,6 +69,10 @@ class Coordinator(Protocol):
         Empty if no server does.
         """
 
+    @property
+    def unreadable(self) -> Mapping[str, str]:
+        """The records that are ignored because they cannot be decoded: the error by path."""
+
     async def close(self, within_s: float) -> None:
         """End the session. Returns within `within_s` seconds even if ZooKeeper does not respond."""
 

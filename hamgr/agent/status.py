@@ -4,6 +4,7 @@ import os
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 
 from hamgr.agent.fence_test import wall_clock
@@ -13,6 +14,9 @@ from hamgr.control import DEADMAN, DEADMAN_CHILD, WATCHDOG, AgentStatus, Process
 from hamgr.engine.inspect import GroupView, Snapshot
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, NodeName
 from hamgr.ports import AdapterStatus, KernelAddress, Ports
+
+_MAX_UNREADABLE = 10
+"""The most unreadable records to report. Any ZooKeeper client could create thousands."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,6 +62,7 @@ class StatusReporter:
             rings=config.rings,
             snapshot=snapshot,
             zookeeper_error=ports.coordinator.access_error,
+            unreadable_records=dict(islice(ports.coordinator.unreadable.items(), _MAX_UNREADABLE)),
             addresses=addresses,
             watchdog=watchdog,
             layers=_protection_layers(snapshot, addresses, adapters, watchdog.held),

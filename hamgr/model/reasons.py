@@ -363,7 +363,7 @@ class Code(Enum):
     HOLDER_REPLACED = "{successor} replaces {node} as holder (epoch {epoch}): {cause}"
     SUCCESSOR_ENDED = "{node} is no longer the successor: its permission (epoch {epoch}) ended"
     SUCCESSOR_REVOKED = "withdrew {node} as the successor: {cause}"
-    REVOKED_RELEASED = "{nodes} gave back its withdrawn permission to run the group"
+    REVOKED_RELEASED = "{nodes} confirmed that it does not run the group"
     REVOKED_ENDED = "the withdrawn permission of {nodes} to run the group has expired"
     HANDOVER_STARTED = "{node} is handing over to {successor}: {cause}"
     HANDOVER_CANCELLED = "cancelled the handover from {node}"
@@ -548,7 +548,7 @@ class Code(Enum):
     AWAITS_OWN_STOP = (
         "{node} starts the group only after its earlier instance has certainly stopped"
     )
-    NOT_RELEASED = "{nodes} has not yet given back its withdrawn permission to run the group"
+    NOT_RELEASED = "{nodes} has not yet confirmed that it does not run the group"
     LAST_CHANGE = "last change: {detail}"
 
 

@@ -95,6 +95,12 @@ def _source_problems(inputs: StatusInputs) -> Iterator[Problem]:
         if agent.snapshot is None:
             text = agent.process.reason or f"the agent on {agent.node} is {agent.process.phase}"
             yield unknown(ProblemCode.AGENT_NOT_READY, text)
+        for path, error in agent.unreadable_records.items():
+            yield degraded(
+                ProblemCode.RECORD_UNREADABLE,
+                f"the ZooKeeper record {path!r} is ignored because it cannot be read ({error}); "
+                "restore it, or delete it if it is a request",
+            )
     elif records is not None:
         yield degraded(ProblemCode.AGENT_UNAVAILABLE, inputs.agent_error)
         yield from (failed(ProblemCode.RECORD_UNREADABLE, error) for error in records.errors)

@@ -115,6 +115,8 @@ class ZooKeeper:
         self._replace_timer: asyncio.TimerHandle | None = None
         self._known: dict[str, tuple[bytes, int, int]] = {}
         self._posted: dict[str, None] = {}
+        self.unreadable: dict[str, str] = {}
+        """The decoding error of each record that is currently being ignored, by path."""
 
     async def start(self) -> None:
         """Start connecting, and return without waiting."""
@@ -283,7 +285,7 @@ class ZooKeeper:
         """Read and watch everything. Parents come first, so that no new child is missed."""
         for folder in _WATCHED:
             self._list(folder)
-        for path in dict.fromkeys((*_FIXED, *self._member_paths, *self._posted)):
+        for path in dict.fromkeys((*_FIXED, *self._member_paths, *self._posted, *self.unreadable)):
             self._read(path)
 
     def _list(self, folder: str) -> None:
@@ -336,9 +338,11 @@ class ZooKeeper:
             if version >= 0:
                 read = decode_read(path, data, version)
         except msgspec.MsgspecError as error:
+            self.unreadable[path] = reason = str(error) if data else "it has no data"
             if is_changed:
-                log.error("ignoring the unreadable ZooKeeper record %r: %s", path, error)
+                log.error("ignoring the unreadable ZooKeeper record %r: %s", path, reason)
             return
+        self.unreadable.pop(path, None)
         if version < 0:
             self._posted.pop(path, None)
         else:

@@ -98,12 +98,12 @@ def reported_ineligibility(report: GroupReport | None) -> Reason | None:
 
 def nodes_being_fenced(heartbeats: Iterable[Heartbeat]) -> set[NodeName]:
     """Return the nodes that are being fenced, or will be because a group failed to stop there."""
-    nodes: set[NodeName] = set()
+    fenced: set[NodeName] = set()
     for heartbeat in heartbeats:
-        nodes.update([fence.node for fence in heartbeat.fences if not fence.confirmed])
+        fenced.update([fence.node for fence in heartbeat.fences if not fence.confirmed])
         if any([report.stop_failed for report in heartbeat.groups]):
-            nodes.add(heartbeat.sender)
-    return nodes
+            fenced.add(heartbeat.sender)
+    return fenced
 
 
 def reported_problem(report: GroupReport | None) -> str:

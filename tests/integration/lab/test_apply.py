@@ -199,7 +199,7 @@ def test_heartbeat_interval_changes_without_interruption(harness: Harness) -> No
         output = apply_ok(lab, original_config(lab).replace('"100ms"', f'"{interval}ms"'))
         assert f"{interval} ms" in output
         times = plan(lab)["times"]
-        assert (times["interval"], times["lease"], times["detection"]) == (
+        assert (times["interval"], times["lease"], times["failure_timeout"]) == (
             interval * MILLISECOND,
             lease * MILLISECOND,
             failure_timeout * MILLISECOND,
@@ -234,7 +234,7 @@ def test_voter_is_removed_and_added_again(harness: Harness) -> None:
     wait_until(lab, lambda: refusal_code(lab, "n4") == "node-removed")
     assert "config_rejected" in problem_codes(lab, "n4")
     output = apply_ok(lab, original_config(lab))
-    assert "n4 is new" in output
+    assert "node.n4" in output
     assert sorted(plan(lab)["voters"]["names"]) == ["n1", "n2", "n3", "n4"]
     wait_until(lab, lambda: lab.nodes["n4"].status()["process"]["config_refused"] == "")
     run_operation(harness, "n1", "resume", "n4")
@@ -291,7 +291,7 @@ def test_later_of_two_concurrent_applies_is_rejected(harness: Harness) -> None:
         answer(b"y\n")
         output, _ = process.communicate(timeout=WAIT_S)
     assert process.returncode == REFUSED
-    assert "another configuration" in output.decode()
+    assert "hamgr config diff" in output.decode()
     exit_status, _ = diff(lab, second)
     assert exit_status == 0
 

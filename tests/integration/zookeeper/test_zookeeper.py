@@ -188,6 +188,11 @@ def test_znode_without_data_is_reported_and_skipped(
             assert all(read.record is None for read in n1.reads(path))
             await n1.write(set_leader(2, 0))
             assert (await n1.read("leader", version=1)).record == Leader(term=2)
+            assert list(n1.zk.unreadable) == [path]
+            await submit(lambda zk: zk.delete_async(znode))
+            async with asyncio.timeout(TIMEOUT_S):
+                while n1.zk.unreadable:  # noqa: ASYNC110 - no event exists
+                    await asyncio.sleep(0.01)
 
     asyncio.run(run())
 

@@ -287,6 +287,12 @@ def test_cause_of_a_zookeeper_failure_is_shown(error: str, state: str, problem: 
     assert texts(status, P.ZOOKEEPER_UNAVAILABLE)[0].startswith(problem)
 
 
+def test_record_that_the_agent_cannot_read_degrades_the_status() -> None:
+    status = from_agent(cluster.status(snapshot(), unreadable_records={"plan": "it has no data"}))
+    (text,) = texts(status, P.RECORD_UNREADABLE)
+    assert "plan" in text and status.health == "degraded"
+
+
 def test_health_is_unknown_while_the_agent_starts() -> None:
     process = replace(cluster.status().process, phase="starting", reason="cleanup failed")
     status = from_agent(replace(cluster.status(), snapshot=None, process=process))
