@@ -225,7 +225,10 @@ class SafetyChecker:
             if isinstance(stored.record, Plan):
                 self._check_plan(stored.record)
             elif path == LEADER and isinstance(stored.record, Leader):
-                self._check_leader(stored.record)
+                if commit.by in self._world.hosts:
+                    self._check_leader(stored.record)
+                else:  # A prediction installs the real cluster's leader without an election.
+                    self._leader = stored.record
             elif isinstance(stored.record, MemberRecord):
                 node, lease_id = path.partition("/")[2], stored.record.lease_id
                 before = self._lease_ids.get(node, (NO_LEASE_ID, NO_LEASE_ID, 0))[0]

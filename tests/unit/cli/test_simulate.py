@@ -19,8 +19,8 @@ from hamgr.client import initial_state as initial_state
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.records import FenceRecord, Grant, GroupPlan, MemberRecord, Plan, Voters
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec, ServiceSpec
-from hamgr.model.timing import Timing
-from hamgr.model.types import Maintenance, MemberState
+from hamgr.model.timing import Timing, timing_for_interval
+from hamgr.model.types import SECOND, Maintenance, MemberState
 from hamgr.simulation.prediction import InjectedEvent, predict
 from hamgr.status.initial_state import ActionDuration, IneligibleNode, InitialState
 from tests.unit.status import cluster
@@ -326,3 +326,12 @@ def test_initial_state_is_reproduced_for_each_cluster_size(nodes: int) -> None:
     seen = predict(state, [[InjectedEvent(kind="crash", node="n1")]])
     assert (seen.differences, seen.error) == ((), "")
     assert seen.groups[0].after == "n2"
+
+
+@pytest.mark.parametrize("leader", ["n1", "n3"])
+def test_any_leader_is_reproduced_with_a_long_interval(leader: str) -> None:
+    state = healthy_state(leader=leader)
+    times = replace(timing_for_interval(SECOND), lease_ttl=20 * SECOND)
+    plan = replace(state.plan, times=times)
+    prediction = predict(replace(state, plan=plan), ())
+    assert (prediction.error, prediction.differences) == ("", ())
