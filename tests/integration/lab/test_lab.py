@@ -300,7 +300,7 @@ def test_concurrent_labs_are_independent(lab: Lab) -> None:
         assert measure_writes(other, "client", "n1")[0] > 0.9
         other.crash("n2", "n3")
         assert measure_writes(lab, "client", "n2")[0] > 0.9
-        with pytest.raises(LabError, match="is up"):
+        with pytest.raises(LabError, match="already exists"):
             Lab.up(LabSpec(name=name, zookeeper=False, agents=False))
     assert leftovers(name) == {}
     assert leftovers(lab.spec.name)["namespaces"] != []
