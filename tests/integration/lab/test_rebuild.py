@@ -61,7 +61,7 @@ def rebuild_and_verify(lab: Lab, harness: Harness) -> None:
     before = harness.plan["holder"]
     result = lab.hamgr(LOCAL, "rebuild", "--yes")
     assert result.returncode == 0, result.stdout + result.stderr
-    assert "rebuild: done: plan " in result.stdout
+    assert "rebuild: done: " in result.stdout
     lab.wait_settled()
     assert harness.plan["holder"] == before, "the holder must keep its epoch"
     assert harness.plan["successor"]["epoch"] > before["epoch"]

@@ -4,7 +4,7 @@ import pytest
 
 from hamgr.drivers.systemd import diagnostics
 from hamgr.drivers.systemd.diagnostics import query_unit
-from hamgr.model.types import ObservedState
+from hamgr.model.types import ObservedState, ServiceAction
 from tests.integration.systemd.systemd_node import ROOT, SystemdNode
 from tests.integration.systemd.units import Driver, driven, drop_in, install
 
@@ -42,8 +42,8 @@ def test_driver_works_under_the_restrictions_of_the_agent_unit(tmp_path):
         assert node.do("systemctl", "show", "--value", "-p", "Result", "hamgr.service") == "success"
         assert not drop_in(node, "app").exists()
         log = node.do("journalctl", "-q", "-o", "cat", "-u", "hamgr.service")
-        for action in ("start", "stop"):
-            assert f"action='{action}', ok=True" in log
+        for action in (ServiceAction.START, ServiceAction.STOP):
+            assert f"action={action!r}, ok=True" in log
 
 
 def test_shutdown_keeps_managed_units_until_the_agent_stops_them(node):
