@@ -41,6 +41,7 @@ def harness() -> Iterator[Harness]:
         yield harness
 
 
+@pytest.mark.timeout(300)
 def test_securing_zookeeper_does_not_interrupt_the_cluster(harness: Harness) -> None:
     lab, holder = harness.lab, harness.client.served_by
     secure = replace(lab.spec, secure=True)

@@ -24,7 +24,7 @@ def test_predicted_failover_matches_real_failover() -> None:
         result = lab.hamgr(host, "simulate", "--crash", holder, "--json")
         prediction = json.loads(result.stdout)
         assert result.returncode == 1, result.stderr
-        assert (prediction["differences"], prediction["broken"]) == ([], "")
+        assert (prediction["differences"], prediction["error"]) == ([], "")
         (predicted,) = prediction["groups"]
         assert (predicted["name"], predicted["before"]) == (GROUP, holder)
         assert harness.plan["holder"]["node"] == holder, (
