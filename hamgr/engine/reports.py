@@ -36,7 +36,7 @@ class GroupTracker:
         have been resolved.
         """
         previous = self._plan.groups if self._plan is not None else {}
-        for name in previous.keys() | plan.groups.keys():
+        for name in {**previous, **plan.groups}:
             before = previous.get(name, UNPLANNED).stop_failed
             after = plan.groups.get(name, UNPLANNED).stop_failed
             if before != after:
