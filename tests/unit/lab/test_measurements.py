@@ -252,11 +252,12 @@ def test_lab_is_abandoned_when_its_owning_process_is_gone(tmp_path: Path) -> Non
 
 
 def test_demo_fails_if_agents_do_not_notice_zookeeper_outage(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def time_out(lab: Lab, condition: object, within_s: float, reason: Callable[[], str]) -> None:
         raise LabError(reason())
 
+    monkeypatch.setattr("hamgr.lab.cgroup.mount", lambda: tmp_path)  # A container may have none.
     monkeypatch.setattr(Lab, "_wait", time_out)
     monkeypatch.setattr(Lab, "wait_settled", lambda lab: None)
     monkeypatch.setattr(Lab, "zookeeper_down", lambda lab: None)
