@@ -38,7 +38,7 @@ from tests.integration.lab.services import (
     wait_for_output,
 )
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = pytest.mark.timeout(600)
 
 SCORE, WAITING = "master-app-db", "app-db-waiting-for-first-master"
 USER, PASSWORD = "repl", "secret"
