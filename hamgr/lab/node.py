@@ -12,6 +12,7 @@ from uuid import uuid4
 
 from hamgr.lab import booted, control, document, hook, own, responder, zookeeper
 from hamgr.lab.cgroup import Cgroup
+from hamgr.lab.private import PrivatePaths
 from hamgr.lab.spec import LabError, LabSpec, directory, namespace
 
 AGENT, ZOOKEEPER, RESPONDER, EXEC = "agent", "zookeeper", "responder", "exec"
@@ -20,7 +21,7 @@ SYSTEMD = "systemd"
 _POLL_INTERVAL_S = 0.01
 _STOP_WITHIN_S = 20.0
 _ZOOKEEPER_WITHIN_S = 60.0
-_AGENT_WITHIN_S = 30.0
+_AGENT_WITHIN_S = 60.0
 _BOOTED_WITHIN_S = 60.0
 _LOG_LINES = 25
 _RECORDER_ENTRIES = 500
@@ -39,6 +40,7 @@ class Node:
         self.directory = directory(spec.name) / name
         self.namespace = namespace(spec.name, name)
         self.cgroup = Cgroup.for_lab(spec.name).below(name)
+        self.private = PrivatePaths(spec, name)
         self._systemd = booted.NodeSystemd(spec, name) if spec.systemd else None
         self._booting = False
         self._boot = self.directory / "boot_id"
@@ -73,6 +75,7 @@ class Node:
         for folder in (self.run_dir, self.state_dir, self.local_dir):
             folder.mkdir(mode=0o700, parents=True)
         self._boot.write_text(f"{uuid4()}\n")
+        self.private.prepare()
         if self.name in self.spec.servers:
             zookeeper.write_configuration(self.spec, self.name, self.directory / ZOOKEEPER)
         if self._systemd is not None:
@@ -129,6 +132,7 @@ class Node:
         """Wrap a command in a mount namespace that contains the node-local bind mounts."""
         bind_mounts = {
             self._boot: _BOOT_ID,
+            **self.private.bind_mounts,
             **(
                 {self.local_dir: own.local_dir(directory(self.spec.name))}
                 if self.spec.has_local_dir
@@ -286,6 +290,7 @@ class Node:
         self.cgroup.below(AGENT).freeze(False)
         for folder in (self.run_dir, self.local_dir):
             booted.empty_directory(folder)
+        self.private.empty_volatile()
         self._boot.write_text(f"{uuid4()}\n")
 
     def _check_server(self) -> None:

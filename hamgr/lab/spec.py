@@ -60,6 +60,10 @@ class LabSpec(Struct, frozen=True, kw_only=True):
     """The content of unit files to install, by name. {here} is expanded."""
     secure: bool = False
     """Whether ZooKeeper requires TLS and SASL and uses ACLs."""
+    private_paths: tuple[str, ...] = ()
+    """Absolute paths of which each node has its own copy (hamgr.lab.private). A file is copied, a
+    directory starts empty, and /etc/hosts lists the lab's hosts.
+    """
 
     def validate(self) -> list[str]:
         """Return an error message for each invalid parameter."""
@@ -98,6 +102,11 @@ class LabSpec(Struct, frozen=True, kw_only=True):
             f"units: {name} is not a valid unit file name"
             for name in self.units
             if not _UNIT.fullmatch(name)
+        ]
+        errors += [
+            f"private_paths: {path} is not an absolute path"
+            for path in self.private_paths
+            if not path.startswith("/")
         ]
         if self.secure and not self.zookeeper:
             errors.append("a secure lab requires ZooKeeper")
