@@ -123,6 +123,7 @@ class CommandRunner:
         kill_children: bool = False,
         group: GroupName = "",
         reported_timeout_s: float | None = None,
+        stdin_socket: socket.socket | None = None,
     ) -> int:
         """Start a command and return its number for `cancel`. `done` is always called later.
 
@@ -130,7 +131,8 @@ class CommandRunner:
         `group`, the command runs in that group's control group. Pass `group` only for
         STARTING_ACTIONS, or killing the service would also kill its stop command.
         `reported_timeout_s` replaces `timeout_s` in the timeout message, for a command that gets
-        only part of a configured timeout.
+        only part of a configured timeout. `timeout_s` may be infinite. `stdin_socket` becomes the
+        command's standard input instead of `stdin`, and the caller may close it on return.
         """
         self._last_number += 1
         loop = asyncio.get_running_loop()
@@ -147,7 +149,8 @@ class CommandRunner:
                     "cgroup": str(self.cgroup_parent / cgroup_name(group))
                     if self.cgroup_parent and group
                     else "",
-                }
+                },
+                stdin_socket,
             )
         except OSError as error:
             loop.call_soon(
@@ -173,10 +176,14 @@ class CommandRunner:
         if process is not None:
             await asyncio.to_thread(_wait_or_kill, process)
 
-    def _send(self, request: Mapping[str, object]) -> None:
+    def _send(self, request: Mapping[str, object], attached: socket.socket | None = None) -> None:
         self.open()
         assert self._socket is not None
-        self._socket.send(json.dumps(request).encode())
+        packet = json.dumps(request).encode()
+        if attached is None:
+            self._socket.send(packet)
+        else:
+            socket.send_fds(self._socket, [packet], [attached.fileno()])
 
     def _open(self) -> None:
         if self.process is not None:

@@ -11,6 +11,8 @@ Each packet is one JSON object. `CommandRunner.start` and `CommandResult` descri
     request  {"cancel": 7}
     reply    {"run": 7, "code": 3, "abort_reason": "", "output": "no such table"}
 
+A file descriptor that accompanies a "run" request (SCM_RIGHTS) becomes the command's standard input.
+
 Each command gets its own session and process group. On timeout or cancellation, the process group
 receives SIGTERM, and then SIGKILL once the command has exited or GRACE_S has passed. A command that
 exits by itself may leave daemons behind, unless "kill_children" is set.
@@ -18,6 +20,7 @@ exits by itself may leave daemons behind, unless "kill_children" is set.
 
 import contextlib
 import json
+import math
 import os
 import resource
 import selectors
@@ -132,8 +135,8 @@ class RunnerProcess:
     def serve(self) -> None:
         """Handle requests until the agent disconnects, then kill all running commands."""
         while self._serving:
-            soonest = min((child.deadline for child in self._children.values()), default=None)
-            wait = None if soonest is None else max(0.0, soonest - time.monotonic())
+            soonest = min((child.deadline for child in self._children.values()), default=math.inf)
+            wait = None if soonest == math.inf else max(0.0, soonest - time.monotonic())
             for key, _ in self._selector.select(wait):
                 key.data()
             now = time.monotonic()
@@ -146,9 +149,9 @@ class RunnerProcess:
 
     def _read_request(self) -> None:
         try:
-            packet = self._agent.recv(PACKET_MAX)
+            packet, descriptors, _, _ = socket.recv_fds(self._agent, PACKET_MAX, 1)
         except ConnectionResetError:  # the agent was killed with replies unread
-            packet = b""
+            packet, descriptors = b"", []
         if not packet:
             self._serving = False
             return
@@ -157,12 +160,12 @@ class RunnerProcess:
             if child := self._children.get(request["cancel"]):
                 child.terminate("cancelled")
         else:
-            self._start(request)
+            self._start(request, descriptors)
 
-    def _start(self, request: dict[str, Any]) -> None:
+    def _start(self, request: dict[str, Any], descriptors: list[int]) -> None:
         output, theirs = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         os.set_blocking(theirs, True)
-        stdin = _stdin_descriptor(request["stdin"])
+        stdin = descriptors[0] if descriptors else _stdin_descriptor(request["stdin"])
         pid = os.fork()
         if pid == 0:
             _join_cgroup(request["cgroup"])

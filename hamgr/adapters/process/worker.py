@@ -1,0 +1,282 @@
+"""The agent's interface to a worker process: a long-lived Python child at normal priority.
+
+Code that may block, allocate much memory or import a large library belongs in a worker, because a
+stall of the agent costs the node its lease. The command runner forks the worker, so the agent
+neither forks nor waits for an exec, and the runner kills the worker when the agent ends.
+
+The worker's side is a subclass of `worker_server.Handler`. Requests, results and events are msgspec
+structs in a module that both sides import:
+
+    worker = Worker(runner, "redis", "mypackage.server:RedisHandler")
+    worker.start()
+    role = await worker.call(GetRole(port=6379), Role, timeout_s=5)
+    await worker.close()
+"""
+
+import asyncio
+import contextlib
+import logging
+import math
+import os
+import socket
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from msgspec import DecodeError, Raw, Struct, msgpack
+
+from hamgr.adapters.process import worker_protocol as protocol
+from hamgr.adapters.process.client import CommandResult, CommandRunner
+
+log = logging.getLogger(__name__)
+
+SERVER_MODULE = "hamgr.adapters.process.worker_server"
+HANG_TIMEOUT_S = 10.0
+"""Default time without an answer to pings after which a worker is replaced."""
+STARTUP_TIMEOUT_S = 60.0
+"""Time that a new worker gets for its imports, which are slow on a busy machine."""
+RESTART_DELAY_MIN_S, RESTART_DELAY_MAX_S = 0.1, 10.0
+"""Bounds of the delay before a restart. It doubles while workers keep failing early."""
+_PINGS_PER_TIMEOUT = 4
+
+ResultT = TypeVar("ResultT")
+
+
+class WorkerError(Exception):
+    """A call has no result. It may or may not have taken effect."""
+
+
+class RequestFailedError(WorkerError):
+    """The handler raised an exception. The message is that of the exception."""
+
+
+class WorkerTimeoutError(WorkerError):
+    """The deadline of a call has passed."""
+
+
+class WorkerLostError(WorkerError):
+    """The worker died, hung or was closed before it answered."""
+
+
+class Worker:
+    """Keeps one worker process running, and sends it concurrent requests.
+
+    All methods and callbacks run in the event loop's thread.
+    """
+
+    def __init__(
+        self,
+        runner: CommandRunner,
+        name: str,
+        handler: str,
+        *,
+        event_type: Any = Any,
+        on_event: Callable[[Any], None] = lambda event: None,
+        on_started: Callable[[], None] = lambda: None,
+        on_lost: Callable[[str], None] = lambda reason: None,
+        hang_timeout_s: float = HANG_TIMEOUT_S,
+    ) -> None:
+        """Describe a worker without starting it.
+
+        `name` appears in messages, and `handler` is "module:class". `on_event` receives the events
+        that the handler pushes, decoded as `event_type`. `on_started` is called whenever a process
+        has become ready, and `on_lost` whenever one has failed: all of its state is then gone.
+        """
+        self._runner, self._name, self._handler = runner, name, handler
+        self._event_type, self._on_event = event_type, on_event
+        self._on_started, self._on_lost = on_started, on_lost
+        self._hang_timeout_s = hang_timeout_s
+        self._supervisor: asyncio.Task[None] | None = None
+        self._writer: asyncio.StreamWriter | None = None
+        self._ready = asyncio.Event()
+        self._last_failure = ""
+        self._unanswered_pings = 0
+        self._last_number = 0
+        self._calls: dict[int, asyncio.Future[Raw | WorkerError]] = {}
+        self._unsent: dict[int, bytes] = {}
+        """The calls that wait for a process to become ready."""
+
+    def start(self) -> None:
+        """Start the process in the background, unless that was done. `call` does this too."""
+        if self._supervisor is None:
+            self._supervisor = asyncio.get_running_loop().create_task(self._supervise())
+
+    async def wait_ready(self, timeout_s: float) -> None:
+        """Start the process and wait until it accepts requests. Raises WorkerTimeoutError."""
+        self.start()
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._ready.wait()
+        except TimeoutError:
+            raise self._timeout_error(timeout_s) from None
+
+    async def call(self, request: Struct, result_type: type[ResultT], timeout_s: float) -> ResultT:
+        """Send a request and return its result. Raises WorkerError.
+
+        The timeout includes any wait for the process to start. A request is never repeated, and a
+        worker never begins one whose deadline has passed. A timeout, or the cancellation of the
+        calling task, cancels the handler.
+        """
+        self.start()
+        self._last_number += 1
+        number = self._last_number
+        message = protocol.Call(number, protocol.raw(request), time.monotonic() + timeout_s)
+        self._unsent[number] = protocol.frame(message)
+        answer = self._calls[number] = asyncio.get_running_loop().create_future()
+        self._send_calls()
+        try:
+            await asyncio.wait([answer], timeout=timeout_s)
+        finally:
+            del self._calls[number]
+            if self._unsent.pop(number, None) is None and not answer.done():
+                self._send(protocol.frame(protocol.Cancel(number)))
+        outcome = answer.result() if answer.done() else WorkerTimeoutError()
+        if isinstance(outcome, WorkerTimeoutError):
+            raise self._timeout_error(timeout_s)
+        if isinstance(outcome, WorkerError):
+            raise outcome
+        try:
+            return msgpack.decode(outcome, type=result_type)
+        except DecodeError as error:
+            raise RequestFailedError(
+                f"invalid result of the {self._name} worker: {error}"
+            ) from None
+
+    async def close(self) -> None:
+        """Fail all calls and end the process. Call this before closing the command runner."""
+        supervisor, self._supervisor = self._supervisor, None
+        self._unsent.clear()
+        self._fail_sent_calls(f"the {self._name} worker was stopped")
+        if supervisor is not None:
+            supervisor.cancel()
+            await asyncio.wait([supervisor])
+
+    async def _supervise(self) -> None:
+        delay_s = RESTART_DELAY_MIN_S
+        while True:
+            began = time.monotonic()
+            try:
+                cause = await self._run_process()
+            except OSError as error:
+                cause = f"cannot be started: {error}"
+            reason = f"the {self._name} worker {cause}"
+            if reason != self._last_failure:
+                log.error("%s; restarting it", reason)
+            self._last_failure = reason
+            self._fail_sent_calls(reason)
+            self._notify(self._on_lost, reason)
+            if time.monotonic() - began > RESTART_DELAY_MAX_S:
+                delay_s = RESTART_DELAY_MIN_S
+            await asyncio.sleep(delay_s)
+            delay_s = min(2 * delay_s, RESTART_DELAY_MAX_S)
+
+    async def _run_process(self) -> str:
+        """Run one process until it fails and has been killed. Return what happened to it."""
+        exited: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
+        ours, theirs = socket.socketpair()
+        with theirs:
+            reader, writer = await asyncio.open_unix_connection(sock=ours)
+            command = self._runner.start(
+                [sys.executable, "-P", "-m", SERVER_MODULE, self._handler],
+                {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
+                math.inf,
+                exited.set_result,
+                kill_children=True,
+                stdin_socket=theirs,
+            )
+        self._writer = writer
+        reading = asyncio.create_task(self._read(reader))
+        pinging = asyncio.create_task(self._ping())
+        try:
+            await asyncio.wait([reading, pinging], return_when=asyncio.FIRST_COMPLETED)
+            cause = (reading if reading.done() else pinging).result()
+        finally:
+            self._ready.clear()
+            self._writer = None
+            reading.cancel()
+            pinging.cancel()
+            writer.transport.abort()
+            # A worker exits when its socket closes. Waiting preserves its own exit status.
+            try:
+                await asyncio.wait([exited], timeout=0.5)
+            finally:
+                self._runner.cancel(command)
+            await asyncio.wait([exited])
+        return cause or f"ended ({exited.result().reason or 'exit status 0'})"
+
+    async def _read(self, reader: asyncio.StreamReader) -> str:
+        """Handle messages. Return "" when the socket closes, or else the protocol error."""
+        try:
+            while True:
+                self._handle(await protocol.receive(reader, protocol.ToAgent))
+                # A backlog of messages must not keep the agent from its heartbeats.
+                await asyncio.sleep(0)
+        except (EOFError, OSError):
+            return ""
+        except (DecodeError, ValueError) as error:
+            return f"sent an invalid message: {error}"
+
+    async def _ping(self) -> str:
+        """Return when the worker hangs. Pings are counted, so a stall of the agent is harmless."""
+        self._unanswered_pings = 0
+        self._send(protocol.frame(protocol.Ping()))
+        try:
+            async with asyncio.timeout(STARTUP_TIMEOUT_S):
+                await self._ready.wait()
+        except TimeoutError:
+            return f"did not start in {STARTUP_TIMEOUT_S:g} s"
+        while self._unanswered_pings < _PINGS_PER_TIMEOUT:
+            self._unanswered_pings += 1
+            self._send(protocol.frame(protocol.Ping()))
+            await asyncio.sleep(self._hang_timeout_s / _PINGS_PER_TIMEOUT)
+        return f"did not respond for {self._hang_timeout_s:g} s"
+
+    def _handle(self, message: protocol.ToAgent) -> None:
+        match message:
+            case protocol.Ping():
+                self._unanswered_pings = 0
+                if not self._ready.is_set():
+                    self._ready.set()
+                    self._last_failure = ""
+                    self._notify(self._on_started)
+                    self._send_calls()
+            case protocol.Reply():
+                self._answer(message.number, message.result)
+            case protocol.Failure():
+                error_type = WorkerTimeoutError if message.timed_out else RequestFailedError
+                self._answer(message.number, error_type(message.message))
+            case protocol.Pushed():
+                self._notify(self._on_event, msgpack.decode(message.event, type=self._event_type))
+            case protocol.Logged():
+                logging.getLogger(message.logger).log(message.level, "%s", message.message)
+
+    def _notify(self, callback: Callable[..., None], *arguments: object) -> None:
+        try:
+            callback(*arguments)
+        except Exception:  # A driver's bug must not end the supervision.
+            log.exception("internal error in a callback of the %s worker", self._name)
+
+    def _answer(self, number: int, outcome: Raw | WorkerError) -> None:
+        with contextlib.suppress(KeyError, asyncio.InvalidStateError):
+            self._calls[number].set_result(outcome)
+
+    def _fail_sent_calls(self, reason: str) -> None:
+        for number in self._calls:
+            if number not in self._unsent:
+                self._answer(number, WorkerLostError(reason))
+
+    def _send_calls(self) -> None:
+        if self._ready.is_set():
+            self._send(b"".join(self._unsent.values()))
+            self._unsent.clear()
+
+    def _send(self, data: bytes) -> None:
+        if self._writer is not None and not self._writer.is_closing():
+            self._writer.write(data)
+
+    def _timeout_error(self, timeout_s: float) -> WorkerTimeoutError:
+        message = f"no answer in {timeout_s:g} s"
+        if not self._ready.is_set():
+            message += f": {self._last_failure or f'the {self._name} worker is starting'}"
+        return WorkerTimeoutError(message)

@@ -1,0 +1,136 @@
+"""The main program of a worker process (see `worker`), and the base class of its handlers.
+
+The argument is the handler's class as "module:class". Standard input is the socket to the agent.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+import sys
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from concurrent.futures import Future
+from importlib import import_module
+from typing import Any, ClassVar, TypeVar
+
+from msgspec import Struct, msgpack
+
+from hamgr.adapters.process import worker_protocol as protocol
+
+THREADS_MAX = 256
+"""Number of threads at which the worker exits, because blocking calls are evidently stuck."""
+
+ResultT = TypeVar("ResultT")
+
+
+class Handler(ABC):
+    """Serves the requests of one worker process. Its log records appear in the agent's log."""
+
+    request_type: ClassVar[Any]
+    """The type of the requests: one struct, or a union of structs that have `tag=True`."""
+
+    def __init__(self, push: Callable[[Struct], None]) -> None:
+        """`push` sends an event to the agent, from any thread. The event loop is running."""
+        self.push = push
+
+    @abstractmethod
+    async def handle(self, request: Any) -> object:
+        """Return the result of a request, as any value that msgspec can encode.
+
+        Each request runs in its own task, which is cancelled at the request's deadline. An
+        exception reaches the caller as RequestFailedError. Use `run_blocking` for blocking calls:
+        the agent replaces a worker whose event loop is blocked.
+        """
+
+
+async def run_blocking(function: Callable[[], ResultT]) -> ResultT:
+    """Call a blocking function in a new thread, and return its result.
+
+    Cancellation does not stop the thread, so the function should have a timeout of its own. Unlike
+    with `asyncio.to_thread`, a stuck call never delays another one.
+    """
+    if threading.active_count() >= THREADS_MAX:
+        os.write(2, f"{THREADS_MAX} blocking calls have not returned\n".encode())
+        os._exit(1)
+    outcome: Future[ResultT] = Future()
+    outcome.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            outcome.set_result(function())
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return await asyncio.wrap_future(outcome)
+
+
+class _Server(logging.Handler):
+    """Runs the calls of the agent, and sends it results, events and log records."""
+
+    def __init__(self, writer: asyncio.StreamWriter) -> None:
+        super().__init__()
+        self._loop = asyncio.get_running_loop()
+        self._writer = writer
+        self._tasks: dict[int, asyncio.Task[None]] = {}
+
+    def emit(self, record: logging.LogRecord) -> None:
+        text = self.format(record)[: protocol.MESSAGE_BYTES_MAX // 8]
+        self._send(protocol.Logged(record.name, record.levelno, text))
+
+    async def serve(self, reader: asyncio.StreamReader, handler_type: type[Handler]) -> None:
+        handler = handler_type(lambda event: self._send(protocol.Pushed(protocol.raw(event))))
+        while True:
+            try:
+                message = await protocol.receive(reader, protocol.ToWorker)
+            except (EOFError, OSError):
+                return
+            if isinstance(message, protocol.Call):
+                self._begin(handler, message)
+            elif isinstance(message, protocol.Ping):
+                self._send(message)
+            elif task := self._tasks.get(message.number):
+                task.cancel()
+
+    def _begin(self, handler: Handler, call: protocol.Call) -> None:
+        task = self._tasks[call.number] = asyncio.create_task(self._run(handler, call))
+        task.add_done_callback(lambda _: self._tasks.pop(call.number))
+
+    async def _run(self, handler: Handler, call: protocol.Call) -> None:
+        remaining_s = call.deadline - time.monotonic()
+        if remaining_s <= 0:
+            self._send(protocol.Failure(call.number, "", timed_out=True))
+            return
+        limit = asyncio.timeout(remaining_s)
+        try:
+            async with limit:
+                request = msgpack.decode(call.request, type=handler.request_type)
+                result = await handler.handle(request)
+            self._send(protocol.Reply(call.number, protocol.raw(result)))
+        except Exception as error:
+            self._send(protocol.Failure(call.number, str(error) or repr(error), limit.expired()))
+
+    def _send(self, message: protocol.ToAgent) -> None:
+        with contextlib.suppress(RuntimeError):  # The loop has closed.
+            self._loop.call_soon_threadsafe(self._writer.write, protocol.frame(message))
+
+
+async def _main(handler: str) -> None:
+    # Child processes must not inherit the socket as their standard input.
+    agent = socket.socket(fileno=os.dup(0))
+    with open(os.devnull, "rb") as null:  # noqa: ASYNC230
+        os.dup2(null.fileno(), 0)
+    reader, writer = await asyncio.open_unix_connection(sock=agent)
+    server = _Server(writer)
+    logging.basicConfig(level=logging.INFO, format="%(message)s", handlers=[server])
+    module, _, name = handler.partition(":")
+    await server.serve(reader, getattr(import_module(module), name))
+    os._exit(0)  # An orderly exit would wait for stuck threads and tasks.
+
+
+if __name__ == "__main__":
+    asyncio.run(_main(sys.argv[1]))

@@ -1,0 +1,45 @@
+"""A worker handler whose requests misbehave on demand."""
+
+import asyncio
+import logging
+import os
+import time
+from pathlib import Path
+
+from msgspec import Struct
+
+from hamgr.adapters.process.worker_server import Handler, run_blocking
+
+
+class Do(Struct):
+    what: str
+    argument: str = ""
+
+
+class Said(Struct):
+    text: str
+
+
+class Obedient(Handler):
+    request_type = Do
+
+    async def handle(self, request: Do) -> object:
+        match request.what:
+            case "raise":
+                raise ValueError(request.argument)
+            case "exit":
+                os._exit(3)
+            case "block loop":
+                time.sleep(3600)  # noqa: ASYNC251
+            case "block thread":
+                await run_blocking(lambda: time.sleep(3600))
+            case "wait":
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    self.push(Said("cancelled"))
+            case "touch":
+                await run_blocking(Path(request.argument).touch)
+            case "log":
+                logging.getLogger("obedient").warning(request.argument)
+        return os.getpid()

@@ -1,0 +1,111 @@
+"""The worker process: results, deadlines, restarts and its end."""
+
+import asyncio
+import os
+import signal
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from hamgr.adapters.process.client import CommandRunner
+from hamgr.adapters.process.worker import (
+    RequestFailedError,
+    Worker,
+    WorkerLostError,
+    WorkerTimeoutError,
+)
+from tests.support.worker_handler import Do, Said
+
+LONG = 60
+
+
+@asynccontextmanager
+async def running(handler="tests.support.worker_handler:Obedient", **options):
+    runner = CommandRunner()
+    worker = Worker(runner, "test", handler, event_type=Said, **options)
+    try:
+        yield worker, runner
+    finally:
+        await worker.close()
+        await runner.close()
+
+
+def is_alive(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
+    except OSError:
+        return False
+
+
+def test_stuck_and_failing_requests_do_not_affect_others(caplog):
+    async def main():
+        events = asyncio.Queue()
+        async with running(on_event=events.put_nowait) as (worker, _):
+            pid = await worker.call(Do("log", "hello"), int, LONG)
+            assert "hello" in caplog.messages
+            waiting = asyncio.create_task(worker.call(Do("wait"), int, LONG))
+            with pytest.raises(WorkerTimeoutError):
+                await worker.call(Do("block thread"), int, 0.2)
+            with pytest.raises(RequestFailedError, match="no such table"):
+                await worker.call(Do("raise", "no such table"), int, LONG)
+            with pytest.raises(RequestFailedError):
+                await worker.call(Do("pid"), Said, LONG)
+            waiting.cancel()
+            assert await events.get() == Said("cancelled")
+            assert await worker.call(Do("pid"), int, LONG) == pid
+        assert not is_alive(pid)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("fault", ["exit", "block loop"])
+def test_a_dead_or_hung_worker_fails_its_calls_and_is_replaced(fault):
+    async def main():
+        lost = []
+        async with running(on_lost=lost.append, hang_timeout_s=3) as (worker, _):
+            pid = await worker.call(Do("pid"), int, LONG)
+            with pytest.raises(WorkerLostError):
+                await worker.call(Do(fault), int, LONG)
+            assert len(lost) == 1 and not is_alive(pid)
+            assert await worker.call(Do("pid"), int, LONG) != pid
+
+    asyncio.run(main())
+
+
+def test_a_request_is_not_begun_after_its_deadline(tmp_path):
+    async def main():
+        async with running() as (worker, _):
+            pid = await worker.call(Do("pid"), int, LONG)
+            os.kill(pid, signal.SIGSTOP)
+            with pytest.raises(WorkerTimeoutError):
+                await worker.call(Do("touch", str(tmp_path / "late")), int, 0.1)
+            os.kill(pid, signal.SIGCONT)
+            await worker.call(Do("touch", str(tmp_path / "timely")), int, LONG)
+
+    asyncio.run(main())
+    assert [path.name for path in tmp_path.iterdir()] == ["timely"]
+
+
+def test_an_import_error_is_reported():
+    async def main():
+        lost = asyncio.Queue()
+        async with running("no_such_module:Handler", on_lost=lost.put_nowait) as (worker, _):
+            worker.start()
+            assert "no_such_module" in await lost.get()
+            with pytest.raises(WorkerTimeoutError, match="no_such_module"):
+                await worker.call(Do("pid"), int, 0.1)
+
+    asyncio.run(main())
+
+
+def test_a_frozen_worker_ends_when_the_agent_disconnects_from_the_runner():
+    async def main():
+        async with running() as (worker, runner):
+            pid = await worker.call(Do("pid"), int, LONG)
+            os.kill(pid, signal.SIGSTOP)
+            await runner.close()
+            while is_alive(pid):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+
+    asyncio.run(main())
