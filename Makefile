@@ -24,7 +24,7 @@ FUZZ ?=
 FAULTS ?= 100
 SEED ?= 1
 
-.PHONY: help demo demo-lab demo-simulated check format docs test test-integration test-all \
+.PHONY: help demo demo-lab demo-simulated check format docs deb test test-integration test-all \
 	sim soak fuzz fence-soak bench clean
 
 help: ## list the targets
@@ -56,20 +56,23 @@ demo-simulated:
 	@build/simulator/bin/python -m hamgr lab demo --simulated
 
 check: $(VENV) ## check formatting, lint, types, import layers and the manual
-	@$(BIN)/ruff format --check hamgr tests docs
-	@$(BIN)/ruff check hamgr tests docs
+	@$(BIN)/ruff format --check hamgr tests docs packaging
+	@$(BIN)/ruff check hamgr tests docs packaging
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports --no-logo
 	@$(BIN)/mkdocs build --strict --quiet
 
 format: $(VENV) ## format the code and sort its imports
-	@$(BIN)/ruff check --select I --fix-only --quiet hamgr tests docs
-	@$(BIN)/ruff format hamgr tests docs
+	@$(BIN)/ruff check --select I --fix-only --quiet hamgr tests docs packaging
+	@$(BIN)/ruff format hamgr tests docs packaging
 
 docs: $(VENV) ## regenerate the reference pages and build the manual in build/site
 	@$(BIN)/python docs/generate_cli.py
 	@$(BIN)/python docs/generate_configuration.py
 	@$(BIN)/mkdocs build --strict --quiet
+
+deb: $(VENV) ## build the Debian package in build/
+	@$(BIN)/python packaging/build_deb.py
 
 test: $(VENV) ## run the unit tests, the scenario scripts and a simulator sample
 	@$(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal -m "not slow" tests/unit tests/fuzz

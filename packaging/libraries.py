@@ -1,0 +1,126 @@
+"""Decides which Python libraries the Debian package bundles, and downloads them."""
+
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tempfile
+from collections.abc import Iterator
+from importlib.metadata import Distribution, distributions
+from pathlib import Path
+from typing import Any
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+FROM_DEBIAN = {
+    "cryptography": ("python3-cryptography", "38.0.4"),
+    "psycopg": ("python3-psycopg", "3.1.7"),
+    "scapy": ("python3-scapy", "2.5.0"),
+    "systemd-python": ("python3-systemd", "235"),
+}
+"""The package and version in Debian 12, which are used if they satisfy pyproject.toml.
+
+These libraries link to system libraries that need Debian's security updates, or are under the GPL.
+All others are bundled in the versions that constraints.txt pins and the tests use.
+"""
+_DEVELOPMENT_EXTRAS = ("dev",)
+_LICENCE_NAMES = ("LICEN", "COPYING", "NOTICE")
+_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hamgr"
+
+
+def split(project: dict[str, Any]) -> tuple[list[str], list[str]]:
+    """Return the Debian dependencies and the pip requirements for pyproject.toml's [project]."""
+    lines = list(project["dependencies"])
+    for extra, more in project["optional-dependencies"].items():
+        if extra not in _DEVELOPMENT_EXTRAS:
+            lines += more
+    depends, bundled = set(), set()
+    for requirement in map(Requirement, lines):
+        name = canonicalize_name(requirement.name)
+        if name in FROM_DEBIAN and FROM_DEBIAN[name][1] in requirement.specifier:
+            depends.add("{} (>= {})".format(*FROM_DEBIAN[name]))
+        elif name != project["name"]:
+            bundled.add(str(requirement))
+    return sorted(depends), sorted(bundled)
+
+
+def download(requirements: list[str], constraints: Path) -> Path:
+    """Return a cached directory with the byte-compiled libraries. Raises CalledProcessError."""
+    inputs = [*requirements, constraints.read_text(), sysconfig.get_config_var("SOABI")]
+    digest = hashlib.sha256("\n".join([*inputs, Path(__file__).read_text()]).encode()).hexdigest()
+    cached = _CACHE / f"libraries-{digest[:16]}"
+    if not cached.exists():
+        _CACHE.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=_CACHE) as scratch:
+            target = Path(scratch, "libraries")
+            pip = [
+                sys.executable,
+                "-m",
+                "pip",
+                "install",
+                "--quiet",
+                "--no-compile",
+                "--use-pep517",
+            ]
+            options = ["--root-user-action=ignore", "--no-warn-conflicts", f"--target={target}"]
+            subprocess.run([*pip, *options, "-c", constraints, *requirements], check=True)
+            _trim(target)
+            byte_compile(target)
+            if not cached.exists():
+                target.rename(cached)
+    return cached
+
+
+def _trim(target: Path) -> None:
+    """Remove programs, tests and debugging symbols."""
+    for unused in ("bin", "kazoo/tests", "kazoo/testing"):
+        shutil.rmtree(target / unused, ignore_errors=True)
+    for path in target.rglob("*"):
+        if path.is_file():
+            path.chmod(0o644)
+    subprocess.run(["strip", "--strip-unneeded", *target.rglob("*.so")], check=True)
+
+
+def byte_compile(directory: Path) -> None:
+    """Compile all modules. The files are validated by hash, because packaging changes times."""
+    options = ["-q", "--invalidation-mode=checked-hash", "-s", str(directory)]
+    subprocess.run([sys.executable, "-m", "compileall", *options, directory], check=True)
+
+
+def licences(directory: Path) -> Iterator[str]:
+    """Yield a section of the copyright file for each library. Raises LookupError."""
+    for library in sorted(distributions(path=[str(directory)]), key=lambda d: d.name.lower()):
+        yield f"{'=' * 79}\n{library.name} {library.version}\n\n{_licence(library)}\n"
+
+
+def _licence(library: Distribution) -> str:
+    files = [Path(file.locate()) for file in library.files or ()]
+    texts = [
+        _abridge(file.read_text())
+        for file in files
+        if file.name.upper().startswith(_LICENCE_NAMES) and file.is_file()
+    ]
+    metadata = library.metadata
+    declared = metadata.get("License-Expression") or metadata.get("License") or ""
+    if not texts and not declared:
+        raise LookupError(f"{library.name} declares no licence, so it cannot be bundled")
+    summary = {
+        "Author": metadata.get("Author") or metadata.get("Author-email"),
+        "License": declared.partition("\n")[0],
+    }
+    heading = "\n".join(f"{key}: {value}" for key, value in summary.items() if value)
+    return "\n\n".join(filter(None, [heading, *texts]))
+
+
+def _abridge(text: str) -> str:
+    """Refer to the common licences instead of repeating them (Debian Policy, 12.5)."""
+    for heading, name in (
+        ("TERMS AND CONDITIONS FOR USE, REPRODUCTION, AND DISTRIBUTION", "Apache-2.0"),
+        ("Version 2, June 1991", "GPL-2"),
+    ):
+        if heading in text:
+            return f"{name}: see /usr/share/common-licenses/{name}."
+    return text.strip()
