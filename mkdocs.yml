@@ -33,6 +33,7 @@ nav:
       - how-to/fencing.md
       - how-to/watchdog.md
       - how-to/secure-zookeeper.md
+      - how-to/secrets.md
       - how-to/rotate-key.md
       - how-to/rebuild-zookeeper.md
       - how-to/migrate-from-keepalived.md

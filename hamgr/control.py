@@ -17,6 +17,10 @@ from hamgr.ports import FenceTestRecord, KernelAddress, RefusalCode, WatchdogSta
 
 SOCKET = "control.sock"
 """File name of the control socket in the run directory."""
+STATUS_SOCKET = "status.sock"
+"""File name of the socket that accepts only `status`, `watch` and `explain`."""
+STATUS_GROUP = "hamgr"
+"""The system group whose members may connect to the status socket."""
 SCHEMA = 2
 """Version of the messages. Adding a field does not change it."""
 
@@ -34,6 +38,8 @@ class ErrorCode(StrEnum):
 
     BAD_COMMAND = "bad-command"
     """The line is malformed or too long."""
+    PERMISSION_DENIED = "permission-denied"
+    """The command was sent to the status socket, but only root may use it."""
     TOO_MANY_CLIENTS = "too-many-clients"
     INVALID_ARGUMENT = "invalid-argument"
     NOT_READY = "not-ready"

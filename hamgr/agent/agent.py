@@ -18,7 +18,7 @@ from typing import Any
 
 from hamgr.agent.calls import PendingCalls
 from hamgr.agent.cleanup import Cleanup, feed_watchdog_during
-from hamgr.agent.control import AttributesHandler, ControlHandlers, ControlServer
+from hamgr.agent.control import AttributesHandler, ControlHandlers, ControlServer, StatusServer
 from hamgr.agent.disk import DiskWorker
 from hamgr.agent.dispatch import Dispatcher
 from hamgr.agent.fence_test import FenceTester
@@ -117,22 +117,21 @@ class Agent:
             ports.fence_tests,
         )
         self._reporter = StatusReporter(info, ports, self._config, self._recorder)
-        self._control = ControlServer(
-            info.run_dir,
-            ControlHandlers(
-                status=self._status,
-                request=self._requests.submit,
-                explain=self._explain,
-                stop=self.stop,
-                reload=self._reload,
-                attributes=attributes,
-                recorder=self._recorder.tail,
-                configuration=self._config.describe,
-                apply=self._config.apply,
-                rebuild=Rebuilder(self.current_engine, ports.coordinator, self._calls).rebuild,
-                fence_test=self._fence_tester.test,
-            ),
+        handlers = ControlHandlers(
+            status=self._status,
+            request=self._requests.submit,
+            explain=self._explain,
+            stop=self.stop,
+            reload=self._reload,
+            attributes=attributes,
+            recorder=self._recorder.tail,
+            configuration=self._config.describe,
+            apply=self._config.apply,
+            rebuild=Rebuilder(self.current_engine, ports.coordinator, self._calls).rebuild,
+            fence_test=self._fence_tester.test,
         )
+        self._control = ControlServer(info.run_dir, handlers)
+        self._status_server = StatusServer(info.run_dir, handlers)
         self._ended: asyncio.Future[EndCause] = asyncio.get_running_loop().create_future()
         self._stopping = asyncio.Event()
         self._was_signalled = False
@@ -185,6 +184,7 @@ class Agent:
         ports = self._ports
         return await self._run_steps(
             ("listen on the control socket", self._control.start),
+            ("listen on the status socket", self._status_server.start),
             ("open the flight recorder", self._open_recorder),
             ("prepare the VIPs", ports.addresses.start),
             ("start the deadman", ports.deadman.start),
@@ -366,6 +366,7 @@ class Agent:
     async def _close(self) -> None:
         ports = self._ports
         await self._control.close()
+        await self._status_server.close()
         self._config.close()
         await ports.coordinator.close(CLOSE_S)
         await ports.services.close()
@@ -455,6 +456,8 @@ class Agent:
     def _explain(self, group: GroupName, node: NodeName) -> Explanation:
         if (engine := self.current_engine()) is None:
             return Explanation(lines=("this node has not joined the cluster; see `hamgr status`",))
+        if node and node not in (known.name for known in self._config.current.spec.nodes):
+            return Explanation(lines=(f'no node is named "{node}"; see `hamgr status`',))
         return explain_group(engine, group, node, time.monotonic_ns())
 
     def _status_line(self, now: Instant) -> str:

@@ -1,13 +1,17 @@
 """The server for the control socket. `hamgr.control` defines the messages.
 
-The socket is a Unix stream socket in the run directory that only root can use. Line length,
-number of clients and write time are limited, so that no client can block the agent or make it use
-unbounded memory.
+The control socket is a Unix stream socket in the run directory that only root can use. A second
+socket serves the read-only commands to the members of a system group. Line length, number of
+clients and write time are limited, so that no client can block the agent or make it use unbounded
+memory.
 """
 
 import asyncio
+import grp
 import logging
 import os
+import struct
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, assert_never
@@ -16,6 +20,8 @@ import msgspec
 
 from hamgr.control import (
     SOCKET,
+    STATUS_GROUP,
+    STATUS_SOCKET,
     AgentStatus,
     ApplyCommand,
     Attribute,
@@ -50,6 +56,10 @@ WITHIN_S_MAX = 3600.0
 WATCH_MS_MIN = 100
 PROGRESS_MAX = 100
 """Maximum number of progress messages queued for a slow client. Further ones are dropped."""
+
+STATUS_LOAD_MAX = 0.05
+"""The share of the agent's time that all clients of the status socket together can use."""
+STATUS_PAUSE_MIN_S = 0.005
 
 logger = logging.getLogger("hamgr.control")
 
@@ -101,10 +111,12 @@ class _Client:
 class ControlServer:
     """Accepts connections on the control socket and passes commands to their handlers."""
 
+    socket_name = SOCKET
+
     def __init__(
         self, run_dir: Path, handlers: ControlHandlers, write_timeout_s: float = WRITE_TIMEOUT_S
     ) -> None:
-        self._path, self._handlers = run_dir / SOCKET, handlers
+        self._path, self._handlers = run_dir / self.socket_name, handlers
         self._write_timeout_s = write_timeout_s
         self._server: asyncio.Server | None = None
         self._clients: set[asyncio.Task[None]] = set()
@@ -167,6 +179,7 @@ class ControlServer:
                 return
             if not line:
                 return
+            await self._throttle()
             try:
                 command = msgspec.json.decode(line, type=ControlCommand)
             except msgspec.DecodeError as error:
@@ -176,6 +189,9 @@ class ControlServer:
                 await self._execute(command, reader, client)
             except CommandError as error:
                 await client.send_error(error.code, str(error))
+
+    async def _throttle(self) -> None:
+        """Wait until the next command may run. Root's commands run at once."""
 
     async def _execute(
         self, command: ControlCommand, reader: asyncio.StreamReader, client: _Client
@@ -215,7 +231,8 @@ class ControlServer:
     ) -> None:
         interval_s = max(command.every_ms, WATCH_MS_MIN) / 1000
         while not reader.at_eof():
-            await client.send({"status": self._handlers.status()})
+            await self._throttle()
+            await self._execute(StatusCommand(), reader, client)
             try:
                 # Any input from the client, including EOF, ends the watch.
                 async with asyncio.timeout(interval_s):
@@ -252,3 +269,66 @@ class ControlServer:
                 return handlers.rebuild(down, progress)
             case FenceTestCommand(within_s=within_s):
                 return handlers.fence_test(command, min(within_s, WITHIN_S_MAX), progress)
+
+
+class StatusServer(ControlServer):
+    """Serves the read-only commands to the members of STATUS_GROUP, at a limited rate."""
+
+    socket_name = STATUS_SOCKET
+
+    def __init__(self, run_dir: Path, handlers: ControlHandlers) -> None:
+        super().__init__(run_dir, handlers)
+        self._turn = asyncio.Lock()
+        self._resume_at = 0.0
+
+    async def start(self) -> None:
+        """Start listening, and admit the group if it exists. Raises OSError."""
+        await super().start()
+        try:
+            _permit_group(self._path, grp.getgrnam(STATUS_GROUP).gr_gid)
+        except KeyError:
+            logger.debug("only root can read the status, because there is no group hamgr")
+        except OSError as error:
+            logger.warning("only root can read the status: %s: %s", self._path, error.strerror)
+
+    async def _throttle(self) -> None:
+        async with self._turn:
+            await asyncio.sleep(max(STATUS_PAUSE_MIN_S, self._resume_at - time.monotonic()))
+
+    async def _execute(
+        self, command: ControlCommand, reader: asyncio.StreamReader, client: _Client
+    ) -> None:
+        started = time.thread_time()
+        reply: dict[str, Any]
+        match command:
+            case WatchCommand():
+                await self._watch(command, reader, client)
+                return
+            case StatusCommand():
+                reply = {"status": self._handlers.status()}
+            case ExplainCommand(group=group, node=node):
+                reply = {"explanation": self._handlers.explain(group, node)}
+            case _:
+                raise CommandError(
+                    ErrorCode.PERMISSION_DENIED, "permission denied (run the command as root)"
+                )
+        pause_s = (time.thread_time() - started) / STATUS_LOAD_MAX
+        self._resume_at = max(self._resume_at, time.monotonic()) + pause_s
+        await client.send(reply)
+
+
+def _permit_group(path: Path, gid: int) -> None:
+    """Give a group read and write access through an ACL, because chgrp would need CAP_CHOWN.
+
+    Source: acl(5) and linux/posix_acl_xattr.h.
+    """
+    version, read_write, no_id = 2, 0o6, 0xFFFFFFFF
+    entries = (
+        (0x01, read_write, no_id),  # ACL_USER_OBJ
+        (0x04, 0, no_id),  # ACL_GROUP_OBJ
+        (0x08, read_write, gid),  # ACL_GROUP
+        (0x10, read_write, no_id),  # ACL_MASK
+        (0x20, 0, no_id),  # ACL_OTHER
+    )
+    acl = struct.pack("<I", version) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+    os.setxattr(path, "system.posix_acl_access", acl)

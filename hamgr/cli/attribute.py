@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from hamgr.cli import screen
+from hamgr.cli import completion, screen
 from hamgr.cli.layout import styled_table
 from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, json_option, run_dir_option
 from hamgr.client import agent
@@ -15,7 +15,7 @@ CLUSTER = "@cluster"
 
 
 @click.command()
-@click.argument("node")
+@click.argument("node", shell_complete=completion.nodes)
 @click.argument("name", default="")
 @click.argument("value", required=False)
 @click.option("--delete", is_flag=True, help="Delete NAME.")

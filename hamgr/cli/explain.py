@@ -5,16 +5,16 @@ from pathlib import Path
 
 import click
 
-from hamgr.cli import screen
+from hamgr.cli import completion, screen
 from hamgr.cli.options import EXIT_OK, EXIT_REFUSED, EXIT_UNKNOWN, json_option, run_dir_option
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
 
-EXIT_HELP = "Exit status: 0 explained; 1 no such group; 3 the agent did not respond."
+EXIT_HELP = "Exit status: 0 explained; 1 no such group or node; 3 the agent did not respond."
 
 
 @click.command(epilog=EXIT_HELP)
-@click.argument("group")
+@click.argument("group", shell_complete=completion.groups)
 @json_option
 @run_dir_option
 def explain(group: str, as_json: bool, run_dir: Path) -> None:
@@ -27,8 +27,8 @@ def explain(group: str, as_json: bool, run_dir: Path) -> None:
 
 
 @click.command("why-not", epilog=EXIT_HELP)
-@click.argument("group")
-@click.argument("node")
+@click.argument("group", shell_complete=completion.groups)
+@click.argument("node", shell_complete=completion.nodes)
 @json_option
 @run_dir_option
 def why_not(group: str, node: str, as_json: bool, run_dir: Path) -> None:

@@ -9,7 +9,7 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from hamgr.cli import screen
+from hamgr.cli import completion, screen
 from hamgr.cli.layout import styled_table
 from hamgr.cli.options import EXIT_OK, EXIT_REFUSED, EXIT_UNKNOWN
 from hamgr.cli.requests import echo_outcome, elapsed_s, request_options, run_request
@@ -30,7 +30,7 @@ CYCLE_TIMEOUT_S = 600.0
 
 
 @click.command()
-@click.argument("node")
+@click.argument("node", shell_complete=completion.nodes)
 @click.option("--confirm", is_flag=True, help="Do not fence; confirm that NODE is powered off.")
 @click.option("--test", is_flag=True, help="Do not fence; query NODE's devices from this node.")
 @click.option(

@@ -28,7 +28,7 @@ from hamgr.client.history import HistoryUnavailable, cluster_history, local_hist
 )
 @click.option(
     "--state-dir",
-    type=click.Path(path_type=Path),
+    type=click.Path(path_type=Path, readable=False),
     default=STATE_DIR,
     envvar="HAMGR_STATE_DIR",
     show_default=True,

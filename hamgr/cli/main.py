@@ -22,7 +22,8 @@ EX_SOFTWARE = 70
 
 HELP = """Keep services and virtual IP addresses running on a healthy node.
 
-Run the commands as root on a cluster node. Use `hamgr COMMAND -h` for details.
+Run the commands as root on a cluster node. Members of the group `hamgr` may run `status`, `explain`
+and `why-not`. Use `hamgr COMMAND -h` for details.
 
 Exit status: each command defines its own. In addition, 64 means invalid usage and 70 an internal
 error.

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from hamgr.cli import screen
+from hamgr.cli import completion, screen
 from hamgr.cli.requests import EXIT_HELP, request_options, run_request
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
@@ -17,9 +17,14 @@ from hamgr.status.formatting import format_duration
 
 
 @click.command(epilog=EXIT_HELP)
-@click.argument("group")
+@click.argument("group", shell_complete=completion.groups)
 @click.option(
-    "--to", "target", default="", metavar="NODE", help="Target node. Default: the successor."
+    "--to",
+    "target",
+    default="",
+    metavar="NODE",
+    shell_complete=completion.nodes,
+    help="Target node. Default: the successor.",
 )
 @request_options
 def switchover(group: str, target: str, **options: Any) -> None:
@@ -51,7 +56,7 @@ def _switchover_risks(group: str, target: str, run_dir: Path) -> Iterator[str]:
 
 
 @click.command()
-@click.argument("node")
+@click.argument("node", shell_complete=completion.nodes)
 @request_options
 def standby(node: str, **options: Any) -> None:
     """Move all groups off NODE and keep them off until `hamgr resume`.
@@ -69,7 +74,7 @@ def standby(node: str, **options: Any) -> None:
 
 
 @click.command(epilog=EXIT_HELP)
-@click.argument("node")
+@click.argument("node", shell_complete=completion.nodes)
 @request_options
 def resume(node: str, **options: Any) -> None:
     """Take NODE out of standby, so that it can run groups again."""
@@ -77,8 +82,14 @@ def resume(node: str, **options: Any) -> None:
 
 
 @click.command(epilog=EXIT_HELP)
-@click.argument("group", default="")
-@click.option("--node", default="", metavar="NODE", help="Clear only this node. Default: all.")
+@click.argument("group", default="", shell_complete=completion.groups)
+@click.option(
+    "--node",
+    default="",
+    metavar="NODE",
+    shell_complete=completion.nodes,
+    help="Clear only this node. Default: all.",
+)
 @request_options
 def clear(group: str, node: str, **options: Any) -> None:
     """Clear the recorded service failures of GROUP, or of all groups.
@@ -93,7 +104,13 @@ def clear(group: str, node: str, **options: Any) -> None:
 
 @click.command(epilog=EXIT_HELP)
 @click.argument("mode", type=click.Choice(["on", "off"]), metavar="on|off")
-@click.option("--group", default="", metavar="GROUP", help="Change only this group. Default: all.")
+@click.option(
+    "--group",
+    default="",
+    metavar="GROUP",
+    shell_complete=completion.groups,
+    help="Change only this group. Default: all.",
+)
 @click.option(
     "--holder-is-down",
     is_flag=True,

@@ -15,7 +15,7 @@ EXIT_UNKNOWN = 3
 
 run_dir_option = click.option(
     "--run-dir",
-    type=click.Path(path_type=Path),
+    type=click.Path(path_type=Path, readable=False),
     default=RUN_DIR,
     envvar="HAMGR_RUN_DIR",
     show_default=True,
@@ -24,7 +24,7 @@ run_dir_option = click.option(
 )
 config_option = click.option(
     "--config",
-    type=click.Path(path_type=Path),
+    type=click.Path(path_type=Path, readable=False),
     default=CONFIG,
     envvar="HAMGR_CONFIG",
     show_default=True,
@@ -44,5 +44,5 @@ timeout_option = click.option(
     help="How long to wait. An operation that times out may still complete.",
 )
 file_argument = click.argument(
-    "file", type=click.Path(path_type=Path), default=CONFIG, envvar="HAMGR_CONFIG"
+    "file", type=click.Path(path_type=Path, readable=False), default=CONFIG, envvar="HAMGR_CONFIG"
 )

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from hamgr.cli import screen
+from hamgr.cli import completion, screen
 from hamgr.cli.options import json_option, run_dir_option, yes_option
 from hamgr.cli.requests import EXIT_HELP, cancelled, echo_outcome, elapsed_s, exit_status
 from hamgr.client import operations
@@ -22,6 +22,7 @@ may become active on two nodes."""
     "--down",
     multiple=True,
     metavar="NODE",
+    shell_complete=completion.nodes,
     help="Confirm that NODE is powered off. Required for each unreachable node.",
 )
 @yes_option

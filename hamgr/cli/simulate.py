@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 
 import click
 
+from hamgr.cli import completion, screen
 from hamgr.cli import prediction as render
-from hamgr.cli import screen
 from hamgr.cli.layout import printable
 from hamgr.cli.options import config_option, run_dir_option
 from hamgr.client.initial_state import StateUnavailable, load_saved, read_live, save
@@ -38,6 +38,8 @@ class OrderedOptionsCommand(click.Command):
 
 
 def _event_option(name: str, help: str, **more: Any) -> Callable[[Command], Command]:
+    if not more.get("is_flag"):
+        more["shell_complete"] = completion.nodes
     return click.option(f"--{name}", multiple=True, help=help, expose_value=False, **more)
 
 

@@ -4,6 +4,7 @@ The MAC address of a reply is mapped to a node using the local interfaces, the k
 table for the heartbeat networks, and the MAC addresses that the agents publish in ZooKeeper.
 """
 
+import errno
 import ipaddress
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -140,6 +141,8 @@ def _probe(vip: KernelAddress) -> ProbeResult:
     try:
         macs = tuple(probe_address(vip.address.partition("/")[0], vip.interface, PROBE_TIMEOUT_S))
     except OSError as error:
+        if error.errno == errno.EPERM and os.geteuid():
+            return ProbeResult(sent=False, reason="only root can probe", needs_root=True)
         reason = f"cannot send a probe on {vip.interface}: {error.strerror or error}"
         return ProbeResult(sent=False, reason=reason)
     return ProbeResult(sent=True, replies=tuple(ProbeReply(mac=mac) for mac in macs))

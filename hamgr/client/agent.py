@@ -4,6 +4,7 @@ Each connection carries one request and any number of responses, all as lines of
 are defined in `hamgr.control`.
 """
 
+import os
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -11,7 +12,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from hamgr.control import SOCKET, AgentStatus, Attribute
+from hamgr.control import SOCKET, STATUS_GROUP, STATUS_SOCKET, AgentStatus, Attribute, ErrorCode
 from hamgr.engine.inspect import Explanation
 from hamgr.model.records import ConfigRecord
 from hamgr.model.types import GroupName, NodeName
@@ -63,6 +64,8 @@ def stream(
     connection fails, and AgentRefused if the agent responds with an error.
     """
     path = run_dir / SOCKET
+    if not os.access(path, os.W_OK) and os.access(run_dir / STATUS_SOCKET, os.W_OK):
+        path = run_dir / STATUS_SOCKET
     with socket.socket(socket.AF_UNIX) as sock:
         sock.settimeout(timeout_s)
         try:
@@ -71,6 +74,8 @@ def stream(
             with sock.makefile("rb") as lines:
                 for line in lines:
                     response = msgspec.json.decode(line, type=dict[str, Any])
+                    if response.get("code") == ErrorCode.PERMISSION_DENIED:
+                        raise AgentAccessDenied(response["error"])
                     if "error" in response:
                         raise AgentRefused(response["error"], response.get("code", ""))
                     yield response
@@ -80,7 +85,8 @@ def stream(
             raise AgentDown(f"the agent has died (connection to {path} refused)") from None
         except PermissionError:
             raise AgentAccessDenied(
-                f"permission denied for the agent's socket {path} (run the command as root)"
+                f"permission denied for the agent's socket {path} (run the command as root; "
+                f"members of the group {STATUS_GROUP} may read the status)"
             ) from None
         except TimeoutError:
             raise AgentDown(f"the agent did not respond within {timeout_s:g} s") from None

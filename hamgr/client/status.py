@@ -1,5 +1,6 @@
 """Collect the inputs of the cluster status from the best available source."""
 
+import os
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -59,13 +60,17 @@ def watch_status(run_dir: Path, config_file: Path) -> Iterator[ClusterStatus | E
 
 
 def _with_agent(status: AgentStatus) -> ClusterStatus:
-    result = build_status(StatusInputs.from_agent(status, probe_vips(status)))
-    return replace(result, notes=(*result.notes, *_file_notes(status.process)))
+    probes = probe_vips(status)
+    result = build_status(StatusInputs.from_agent(status, probes))
+    notes = [*result.notes, *_file_notes(status.process)]
+    if any(probe.needs_root for probe in probes.values()):
+        notes.append("the VIPs were not probed for address conflicts, because that needs root")
+    return replace(result, notes=tuple(notes))
 
 
 def _file_notes(process: ProcessStatus) -> Iterator[str]:
     """Yield a note if the local configuration file differs from the configuration in use."""
-    if not process.config:
+    if not process.config or (os.geteuid() and not os.access(process.config, os.R_OK)):
         return
     on_disk = read(process.config).config
     if on_disk is None:

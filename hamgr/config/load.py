@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct, structs
 
+from hamgr.config.local_files import check_commands, check_service_secrets
 from hamgr.config.schema import Config, Constraint, Vip
 from hamgr.config.specs import device_spec, group_spec, server_nodes
 from hamgr.config.validate import check, check_files, check_secrets
@@ -21,6 +22,7 @@ from hamgr.model.types import NodeName
 from hamgr.options.convert import convert
 from hamgr.options.issues import ConfigError, ConfigIssue, Issues, closest_match
 from hamgr.options.lines import key_lines, syntax_issue
+from hamgr.options.permissions import unsafe_path
 from hamgr.options.values import Address, Command, Plugs, Server, TimeSpan
 
 
@@ -208,6 +210,9 @@ def read(
                 text="not valid TOML: this line is not UTF-8; save the file in that encoding",
             )
         )
+    if files and (problem := unsafe_path(str(path))):
+        message = f"the file is not trusted, because it names commands that run as root: {problem}"
+        return _failed(ConfigIssue(line=None, key="", text=message))
     return parse(text, files=files, agent=agent, placeholders=placeholders)
 
 
@@ -253,6 +258,8 @@ def _parsed(text: str, files: bool, agent: bool, placeholders: bool) -> ParseRes
     if config is not None and files and not issues.errors:
         check_files(config, issues)
         check_secrets(config, issues)
+        check_service_secrets(config, issues)
+        check_commands(config, issues)
     return ParseResult(
         config=None if issues.errors else config,
         text=text,

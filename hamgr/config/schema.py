@@ -214,6 +214,10 @@ class Service(Struct, frozen=True, kw_only=True):
     validation of a service whose driver cannot be loaded."""
     monitor: Monitor | None = None
     """Periodic health check. The default depends on the driver."""
+    secrets: dict[str, str] = field(default_factory=dict)
+    """Secret values for the driver. Each names a file that only root can read, or a systemd
+    credential as `"credential:NAME"`: `{ password = "/etc/hamgr/db.password" }`. A hook receives
+    `HAMGR_SECRET_PASSWORD`, and a resource agent receives the parameter of the same name."""
     start_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.start_timeout)
     """Maximum duration of a start."""
     stop_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.stop_timeout)

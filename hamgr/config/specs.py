@@ -87,6 +87,7 @@ def service_config(
         clone=group.mode == "clone",
         monitor=service.monitor,
         timeouts={action: int(getattr(service, f"{action}_timeout")) for action in service.actions},
+        secrets=service.secrets,
         path=path,
     )
 

@@ -32,6 +32,8 @@ from hamgr.options.secrets import (
     bare_context,
     context_with_ca,
     expiry_dates,
+    exposed_secret_message,
+    is_secret,
     load_client_certificate,
     read_password,
     read_private,
@@ -193,6 +195,16 @@ def _driver_capabilities(service: Service, path: KeyPath, issues: Issues) -> Non
             f'driver "{service.driver}" does not support promotion; use a group with '
             'mode = "clone", or another driver',
         )
+    if service.secrets and not driver.accepts_secrets:
+        issues.error(
+            (*path, "secrets"),
+            f'driver "{service.driver}" cannot pass secrets to its services; remove the key, and '
+            "let the service read them itself, for example with LoadCredential= in its unit",
+        )
+    for key, file in service.secrets.items():
+        if not (key.isascii() and key.isidentifier()):
+            issues.error((*path, "secrets", key), "is not a valid name; use letters, digits and _")
+        _secret_location(file, (*path, "secrets", key), issues)
     monitor = service.monitor
     if monitor is not None and monitor.command and not driver.accepts_monitor_command:
         issues.error(
@@ -236,11 +248,6 @@ ACTIONS = ("reboot", "off")
 PER_HOUR_MIN = 1
 _FENCE_AGENT = re.compile(r"fence_\w+")
 _KEY = re.compile(r"\w[\w-]*")
-_SECRET = re.compile(
-    r"(.*_)?(pass|token|key|community|hexadecimal_kg)"
-    r"|.*(passwd|password|passphrase|secret|(api|access|secret)key)"
-)
-"""The names that Debian's fence agents use for secrets. `community` is the SNMP community."""
 _RESERVED_OPTIONS = {
     "action": "is set by hamgr; remove it, and use the device's own `action` key to choose "
     "between reboot and off",
@@ -357,14 +364,8 @@ def _options(fence: Fence, path: KeyPath, issues: Issues) -> None:
         if key in _RESERVED_OPTIONS:
             node = next(iter(fence.nodes), "n1")
             issues.error(here, _RESERVED_OPTIONS[key].format(node=node, value=value))
-        elif _SECRET.fullmatch(normalized) and value:
-            # The message must not repeat the value, because it is a secret.
-            issues.error(
-                here,
-                "is a secret, but the configuration is copied to ZooKeeper, where others can "
-                "read it; move the value to a file that only root can read, and write secrets = "
-                f'{{ {normalized} = "/etc/hamgr/{path[1]}.{normalized}" }}',
-            )
+        elif is_secret(key, value):
+            issues.error(here, exposed_secret_message(normalized, f"{path[1]}.{normalized}"))
         elif not _KEY.fullmatch(key) or not value.isprintable():
             issues.error(
                 here,
@@ -384,12 +385,17 @@ def _secrets(fence: Fence, path: KeyPath, issues: Issues) -> None:
                 "is not a valid name for a secret option; name the option as in the agent's "
                 "--help, with _ for -",
             )
-        elif not file.startswith(("/", CREDENTIAL_PREFIX, CREDENTIAL_SCHEME)):
-            issues.error(
-                here,
-                "must give the location of the secret, not its value; write the absolute path "
-                'of a file, or "credential:NAME" for a systemd credential',
-            )
+        else:
+            _secret_location(file, here, issues)
+
+
+def _secret_location(file: str, path: KeyPath, issues: Issues) -> None:
+    if not file.startswith(("/", CREDENTIAL_PREFIX, CREDENTIAL_SCHEME)):
+        issues.error(
+            path,
+            "must give the location of the secret, not its value; write the absolute path "
+            'of a file, or "credential:NAME" for a systemd credential',
+        )
 
 
 def _fencing_limits(fence: Fence, path: KeyPath, issues: Issues) -> None:

@@ -28,6 +28,7 @@ from hamgr.adapters.process.client import (
     cgroup_name,
 )
 from hamgr.attributes.store import Attributes
+from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import ACTIONS, Diagnosis, Monitor, ServiceConfig, ServiceKey, SettingsT
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import ServiceAnswered, ServiceScored
@@ -70,6 +71,8 @@ class DriverContext:
     """Returns the current nodes and the locations of primaries and replicas."""
     runner: CommandRunner
     """Runs commands outside the agent's process. Each driver has its own."""
+    secrets: ServiceSecrets
+    """The values of the services' `secrets`. They are masked in the output of `runner`."""
     state_dir: Path
     """Persistent directory reserved for this driver. The driver creates it if needed."""
 
@@ -116,6 +119,8 @@ class Driver(ABC, Generic[SettingsT]):
     """Whether services may set `promotable = true`."""
     accepts_monitor_command: ClassVar[bool] = False
     """Whether services may set `monitor.command`."""
+    accepts_secrets: ClassVar[bool] = True
+    """Whether services may set `secrets`."""
     has_status: ClassVar[bool] = True
     """Whether `probe` reliably distinguishes a stopped service from a running one. If it does not,
     hamgr stops the service as a precaution whenever its state is unknown."""

@@ -101,12 +101,16 @@ class HookDriver(Driver[HookSettings]):
         """Start the command of an action."""
         service = self.services.get((effect.group, effect.service))
         command = None if service is None else _command(service, effect.action)
-        if command is None:
+        if service is None or command is None:
             asyncio.get_running_loop().call_soon(self.finish, effect, ActionResult(True))
             return
+        secrets = {
+            f"HAMGR_SECRET_{name.upper()}": value
+            for name, value in self.context.secrets.values(service).items()
+        }
         self._commands[effect.run] = self.context.runner.start(
             command,
-            self.context.environment(effect),
+            self.context.environment(effect) | secrets,
             effect.timeout / SECOND,
             partial(self._on_exit, effect),
             group=effect.group if effect.action in STARTING_ACTIONS else "",

@@ -2,24 +2,28 @@
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from hamgr.adapters.process import cgroup
-from hamgr.adapters.process.client import CommandRunner
+from hamgr.adapters.process.client import STARTING_ACTIONS, CommandRunner
 from hamgr.attributes.replication import SharedAttributes
 from hamgr.attributes.store import SCORE_PREFIX, Attributes, Lifetime
 from hamgr.control import Attribute, AttributesCommand
 from hamgr.drivers import registry
 from hamgr.drivers.base import ActionResult, Driver, DriverContext, answer, internal_error
-from hamgr.drivers.settings import DriversConfig
+from hamgr.drivers.secrets import ServiceSecrets
+from hamgr.drivers.settings import ACTIONS, DriversConfig
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeChanged, Event, ServiceAnswered
 from hamgr.model.topology import ClusterTopology, single_node_topology
-from hamgr.model.types import GroupName, NodeName
+from hamgr.model.types import GroupName, NodeName, ObservedState
 from hamgr.ports import Post
 
 log = logging.getLogger(__name__)
@@ -60,6 +64,9 @@ class DriverManager:
         self._drivers: dict[str, Driver[Any]] = {}
         self._running: dict[int, str] = {}
         """The name of the driver of each action in progress, by `RunService.run`."""
+        self._started_at: dict[int, float] = {}
+        """The monotonic start time in seconds of each state-changing action in progress."""
+        self._secrets = ServiceSecrets()
         self._unusable = self._configure_drivers(config)
         """The error of each driver that cannot run actions, by name."""
         forward_attribute_changes(node, attributes, post)
@@ -108,6 +115,14 @@ class DriverManager:
         name = self._running[effect.run] = self._driver_of[effect.group, effect.service]
         if name in self._unusable:
             self._fail(effect, ActionResult(False, reason=str(self._unusable[name])))
+            return
+        if effect.action in ACTIONS:
+            self._started_at[effect.run] = time.monotonic()
+        # Other actions run without a missing secret, because a stop must always be attempted.
+        if effect.action in STARTING_ACTIONS and (
+            missing := self._secrets.error(self._services[effect.group, effect.service])
+        ):
+            self._fail(effect, ActionResult(False, ObservedState.ABSENT, missing))
             return
         try:
             self._drivers[name].run(effect)
@@ -178,12 +193,14 @@ class DriverManager:
             with _log_exception(name, "shut down"):
                 await self._drivers[name].close()
 
+        self._secrets.close()
         await asyncio.gather(*map(close_driver, self._drivers))
         await self._attributes.close()
 
     def _configure_drivers(self, config: DriversConfig) -> dict[str, OSError]:
         """Create and configure the drivers. Return the errors of those in use, by name."""
         self._config = config
+        self._services = {service.key: service for service in config.services}
         self._driver_of = {service.key: service.driver for service in config.services}
         services = registry.by_driver(config.services)
         errors: dict[str, OSError] = {}
@@ -198,6 +215,7 @@ class DriverManager:
 
     async def _start_drivers(self) -> dict[str, OSError]:
         """Start the configured drivers. Return the errors of those in use, by name."""
+        await self._secrets.load(self._config.services)
         errors: dict[str, OSError] = {}
         for name, driver in list(self._drivers.items()):
             if name not in self._unusable:
@@ -243,7 +261,10 @@ class DriverManager:
             post=self._on_event,
             attributes=self._attributes,
             topology=self._current_topology,
-            runner=CommandRunner(None if mount is None else mount / cgroup.current()),
+            runner=CommandRunner(
+                None if mount is None else mount / cgroup.current(), self._secrets.mask
+            ),
+            secrets=self._secrets,
             state_dir=self._state_dir / driver,
         )
 
@@ -253,6 +274,16 @@ class DriverManager:
     def _on_event(self, event: Event) -> None:
         if isinstance(event, ServiceAnswered):
             self._running.pop(event.run, None)
+            event = replace(event, reason=self._secrets.mask(event.reason))
+            if (started_at := self._started_at.pop(event.run, None)) is not None:
+                log.info(
+                    "%s: %s of service %s %s after %.3f s",
+                    event.group,
+                    event.action,
+                    event.service,
+                    "succeeded" if event.ok else "failed",
+                    time.monotonic() - started_at,
+                )
         self._post(event)
 
 

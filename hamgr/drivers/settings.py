@@ -60,6 +60,8 @@ class ServiceConfig(Generic[SettingsT]):
     """The configured `monitor` table, or None if the driver's default applies."""
     timeouts: Mapping[str, Duration] = field(default_factory=dict)
     """Timeout in nanoseconds for each action that the service supports."""
+    secrets: Mapping[str, str] = field(default_factory=dict)
+    """The file or credential of each secret, by name. `DriverContext.secrets` has the values."""
     path: KeyPath = ()
     """Location of the service's table in the configuration file. Set only during validation."""
 

@@ -106,6 +106,32 @@ CREDENTIAL_SCHEME = "credential:"
 """The prefix in "credential:ipmi", which is another way to write "%d/ipmi"."""
 
 
+_SECRET_NAME = re.compile(
+    r"(.*_)?(pass|token|community|hexadecimal_kg)"
+    r"|.*(passwd|password|passphrase|requirepass|secret|(api|access|secret)_?key)"
+)
+"""The names that Debian's fence and resource agents use for secrets. `community` is SNMP's."""
+_KEY_NAME = re.compile(r"(.*_)?key")
+_URL_WITH_PASSWORD = re.compile(r"\w://[^/\s:@]*:[^/\s@]+@")
+
+
+def is_secret(name: str, value: str) -> bool:
+    """Return whether an option of a fence or resource agent appears to contain a secret."""
+    name = name.lower().replace("-", "_")
+    if _KEY_NAME.fullmatch(name) and value and not value.startswith("/"):
+        return True
+    return bool(value and (_SECRET_NAME.fullmatch(name) or _URL_WITH_PASSWORD.search(value)))
+
+
+def exposed_secret_message(name: str, file_name: str) -> str:
+    """Return the error for a secret in the configuration. It does not repeat the value."""
+    return (
+        "is a secret, but the configuration is copied to ZooKeeper, where others can read it; "
+        "move the value to a file that only root can read, and write "
+        f'secrets = {{ {name} = "/etc/hamgr/{file_name}" }}'
+    )
+
+
 def read_secret(path: str) -> str:
     """Return the one-line secret stored in a file or credential. Raises SecretFileError.
 

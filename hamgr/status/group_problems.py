@@ -181,7 +181,7 @@ def _probe_problems(node: NodeName, group: GroupRow, vip: VipRow) -> Iterator[Pr
     """
     address, active = vip.address, group.active or ()
     if not vip.probe.sent:
-        if vip.interface:
+        if vip.interface and not vip.probe.needs_root:
             yield degraded(
                 ProblemCode.VIP_PROBE_FAILED,
                 f"cannot determine which host answers for {address}: {vip.probe.reason}",

@@ -86,6 +86,8 @@ class ProbeResult(Struct, frozen=True, kw_only=True):
     """In order of arrival. A host does not reply to its own probe."""
     reason: str = ""
     """The reason why there is no result, if `sent` is false."""
+    needs_root: bool = False
+    """The probe was skipped because the user is unprivileged, which is no fault of the cluster."""
 
 
 class VipRow(Struct, frozen=True, kw_only=True):

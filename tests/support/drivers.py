@@ -6,6 +6,7 @@ from pathlib import Path
 from hamgr.adapters.process.client import CommandRunner
 from hamgr.attributes.store import Attributes, LocalAttributes
 from hamgr.drivers.base import DriverContext
+from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import ServiceConfig, ServiceKey
 from hamgr.drivers.systemd.driver import SystemdDriver, SystemdService, SystemdSettings
 from hamgr.drivers.systemd.dropin import DIRECTORY
@@ -31,6 +32,7 @@ def driver_context(
         attributes=attributes or LocalAttributes(),
         topology=topology or (lambda: single_node_topology(node)),
         runner=CommandRunner(cgroup_parent),
+        secrets=ServiceSecrets(),
         state_dir=state_dir,
     )
 

@@ -99,8 +99,12 @@ def cgroup_name(group: GroupName) -> str:
 class CommandRunner:
     """Runs commands and reports the result of each exactly once, in the event loop's thread."""
 
-    def __init__(self, cgroup_parent: Path | None = None) -> None:
-        """The groups' control groups are created in `cgroup_parent`. With None, none are used."""
+    def __init__(self, cgroup_parent: Path | None = None, mask: Callable[[str], str] = str) -> None:
+        """The groups' control groups are created in `cgroup_parent`. With None, none are used.
+
+        `mask` removes secrets from the output of each command.
+        """
+        self._mask = mask
         self.cgroup_parent = cgroup_parent
         self.process: subprocess.Popen[bytes] | None = None
         self._last_number = 0
@@ -218,7 +222,7 @@ class CommandRunner:
         reply = json.loads(packet)
         done, timer = self._running.pop(reply["run"])
         timer.cancel()
-        done(CommandResult(reply["code"], reply["abort_reason"], reply["output"]))
+        done(CommandResult(reply["code"], reply["abort_reason"], self._mask(reply["output"])))
 
     def _overdue(self, number: int) -> None:
         """Wait one more period: if the agent itself was stalled, the reply may just be unread."""

@@ -19,6 +19,7 @@ exits by itself may leave daemons behind, unless "kill_children" is set.
 """
 
 import contextlib
+import errno
 import json
 import math
 import os
@@ -29,6 +30,11 @@ import socket
 import sys
 import time
 from typing import Any
+
+if __name__ == "__main__":  # The runner starts without site-packages, which saves time and memory.
+    sys.path.append(os.path.normpath(os.path.join(__file__, "../../../..")))
+
+from hamgr.options.permissions import unsafe_command
 
 GRACE_S = 1.0
 """Time from SIGTERM to SIGKILL, and from SIGKILL until an unkillable process is reported."""
@@ -256,6 +262,8 @@ def _exec(argv: list[str], env: dict[str, str], stdin: int, output: int) -> None
             signal.signal(number, signal.SIG_DFL)
         with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as adjust:
             adjust.write("0")  # do not inherit the agent's protection from the OOM killer
+        if problem := unsafe_command(argv):
+            raise PermissionError(errno.EPERM, problem)
         os.execvpe(argv[0], argv, env)
     except OSError as error:
         os.write(2, f"{EXEC_FAILED_PREFIX}{argv[0]}: {error.strerror}".encode())

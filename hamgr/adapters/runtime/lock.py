@@ -30,8 +30,8 @@ class RunLock:
     """The lock that an agent or a cleanup holds for the lifetime of its process."""
 
     def __init__(self, run_dir: Path) -> None:
-        """Open the lock file, creating the run directory (mode 0700) if needed. Raises OSError."""
-        run_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        """Open the lock file, creating the run directory (mode 0711) if needed. Raises OSError."""
+        run_dir.mkdir(mode=0o711, parents=True, exist_ok=True)
         self.path = run_dir / "lock"
         self._fd = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 

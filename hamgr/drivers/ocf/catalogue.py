@@ -6,6 +6,7 @@ from pathlib import Path
 
 from hamgr.drivers.ocf.agent import OCF_ROOT, ResourceAgent, name_error
 from hamgr.drivers.ocf.metadata import AgentMetadata, MetadataError, parse
+from hamgr.options.permissions import unsafe_path
 
 TIMEOUT_S = 20.0
 """Resource agents advise 5 s for meta-data, but some call slow tools to compute their defaults."""
@@ -38,6 +39,8 @@ class AgentCatalogue:
             raise AgentUnknownError(message)
         agent = ResourceAgent(name=name)
         path = agent.path(self._root)
+        if problem := unsafe_path(str(path)):
+            raise AgentUnknownError(f"hamgr refuses to run {name} as root: {problem}")
         try:
             key = (path, path.stat().st_mtime_ns)
             if key not in self._cache:

@@ -5,6 +5,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from hamgr.drivers.ocf.agent import (
     OcfService,
     ResourceAgent,
@@ -17,6 +19,7 @@ from hamgr.drivers.ocf.metadata import AgentMetadata, Parameter
 from hamgr.drivers.settings import Diagnosis, ServiceKey
 from hamgr.model.types import SECOND, Duration
 from hamgr.options.issues import Issues
+from hamgr.options.secrets import exposed_secret_message, is_secret
 
 _BOOLEAN = frozenset({"yes", "true", "1", "ja", "on", "no", "false", "0", "off"})
 """The values that ocf_is_true of ocf-shellfuncs accepts, and their opposites, in lower case."""
@@ -59,6 +62,7 @@ def validate(services: Sequence[OcfService], issues: Issues) -> None:
                 f"{settings.check_level} is negative; write 0, or a level from the resource "
                 "agent's documentation, such as 10",
             )
+        _validate_secrets(service, issues)
         instance = instance_name(*service.key)
         other = instances.setdefault(instance, service)
         if other is not service:
@@ -69,11 +73,22 @@ def validate(services: Sequence[OcfService], issues: Issues) -> None:
             )
 
 
+def _validate_secrets(service: OcfService, issues: Issues) -> None:
+    for name, value in service.settings.parameters.items():
+        path = (*service.path, "parameters", name)
+        if name in service.secrets:
+            issues.error(path, "is in secrets as well; remove it here")
+        elif is_secret(name, value):
+            issues.error(path, exposed_secret_message(name, f"{service.name}.{name}"))
+
+
 def diagnose(services: Sequence[OcfService], catalogue: AgentCatalogue) -> Iterator[Diagnosis]:
     """Check services against the installed resource agents. Blocks while it runs them."""
     installed: dict[ServiceKey, tuple[ResourceAgent, AgentMetadata]] = {}
     for service in services:
         agent = resource_agent(service)
+        # The metadata may require a parameter that is given as a secret.
+        agent = replace(agent, parameters={**agent.parameters, **service.secrets})
         try:
             metadata = catalogue.metadata(agent.name)
         except AgentUnknownError as error:

@@ -309,6 +309,10 @@ class OcfDriver(Driver[OcfSettings]):
         """Start the resource agent. Return the command number and a future for its result."""
         loop = asyncio.get_running_loop()
         finished: asyncio.Future[CommandResult] = loop.create_future()
+        if service := self.services.get((effect.group, effect.service)):
+            # Secrets are added last, so that they are not saved with the start parameters.
+            parameters = {**call.agent.parameters, **self.context.secrets.values(service)}
+            call = call._replace(agent=replace(call.agent, parameters=parameters))
         number = self.context.runner.start(
             (str(call.agent.path(self._paths.root)), call.action),
             self.context.environment(effect) | environment(call, self._paths, topology, locations),

@@ -55,6 +55,7 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
     """Manages one unit per service. systemd signals failures, so no monitor is needed."""
 
     settings_type = SystemdSettings
+    accepts_secrets = False  # A unit loads its own credentials.
     immutable_keys = ("unit",)
 
     @classmethod

@@ -119,17 +119,19 @@ def service(base: Path, agent: str) -> str:
         "user": "nobody",
         "group": "nogroup",
         "replication_user": USER,
-        "replication_passwd": PASSWORD,
         "test_user": USER,
-        "test_passwd": PASSWORD,
         **({"node_list": " ".join(NODES)} if agent == "mariadb" else {}),
     }
+    password_file = base / "password"
+    password_file.touch(mode=0o600)
+    password_file.write_text(PASSWORD)
     assignments = ", ".join(
         f"{name} = {json.dumps(str(value))}" for name, value in parameters.items()
     )
     return (
         f'name = "db"\ndriver = "ocf"\nagent = "ocf:heartbeat:{agent}"\npromotable = true\n'
         f"check_level = 10\nparameters = {{ {assignments} }}\n"
+        f'secrets = {{ replication_passwd = "{password_file}", test_passwd = "{password_file}" }}\n'
         'monitor = { interval = "2s", timeout = "20s" }\n'
     )
 

@@ -11,9 +11,16 @@ from typing import Any
 import pytest
 
 from hamgr.agent import control as module
-from hamgr.agent.control import CLIENTS_MAX, LINE_BYTES_MAX, ControlHandlers, ControlServer
+from hamgr.agent.control import (
+    CLIENTS_MAX,
+    LINE_BYTES_MAX,
+    ControlHandlers,
+    ControlServer,
+    StatusServer,
+)
 from hamgr.control import (
     SOCKET,
+    STATUS_SOCKET,
     AgentStatus,
     Attribute,
     AttributesCommand,
@@ -102,8 +109,8 @@ def handlers(**overrides: Any) -> ControlHandlers:
 
 
 class Client:
-    def __init__(self, run_dir: Path) -> None:
-        self._path = run_dir / SOCKET
+    def __init__(self, run_dir: Path, name: str = SOCKET) -> None:
+        self._path = run_dir / name
 
     async def __aenter__(self) -> "Client":
         self.reader, self.writer = await asyncio.open_unix_connection(self._path, limit=1 << 24)
@@ -348,3 +355,28 @@ def test_client_that_does_not_read_is_disconnected(tmp_path: Path) -> None:
             logger.setLevel(logging.NOTSET)
 
     run_with_server(tmp_path, scenario, write_timeout_s=0.05)
+
+
+def test_status_socket_answers_queries_and_refuses_everything_else(tmp_path: Path) -> None:
+    stops: list[str] = []
+
+    async def scenario() -> None:
+        server = StatusServer(tmp_path, handlers(stop=stops.append))
+        await server.start()
+        async with Client(tmp_path, STATUS_SOCKET) as client:
+            assert (await client.call({"do": "status"}))["status"]["node"] == "n1"
+            assert "explanation" in await client.call({"do": "explain", "group": "crm"})
+            for command in (
+                REQUEST,
+                {"do": "stop"},
+                {"do": "reload"},
+                {"do": "recorder"},
+                {"do": "configuration"},
+                {"do": "attributes", "node": "n1", "name": "disk", "value": "new"},
+            ):
+                assert (await client.call(command))["code"] == ErrorCode.PERMISSION_DENIED
+            assert "status" in await client.call({"do": "watch"})
+        await server.close()
+
+    asyncio.run(scenario())
+    assert stops == []

@@ -1,0 +1,37 @@
+"""Removes secrets from the output of commands."""
+
+import base64
+import re
+import shlex
+from urllib.parse import quote, quote_plus
+
+MASK = "***"
+_SPECIAL = re.compile(r"[^\w@%+=:,./-]", re.ASCII)
+"""Characters that shell quoting escapes with a backslash, as in bash's printf %q."""
+_TAIL_FULL = 4000
+"""Captured output of at least this many bytes may have been truncated at its start."""
+
+
+def masked(text: str, secrets: tuple[str, ...]) -> str:
+    """Return the text with each secret masked, including its quoted and encoded forms."""
+    forms = sorted(
+        {form for secret in secrets if secret for form in _forms(secret)}, key=len, reverse=True
+    )
+    if forms and len(text.encode()) >= _TAIL_FULL:
+        text = text[len(forms[0]) :]  # The truncated text may begin with the end of a secret.
+    for form in forms:
+        text = text.replace(form, MASK)
+    return text
+
+
+def _forms(secret: str) -> tuple[str, ...]:
+    return (
+        secret,
+        shlex.quote(secret),
+        repr(secret)[1:-1],
+        quote(secret),
+        quote(secret, ""),
+        quote_plus(secret),
+        _SPECIAL.sub(r"\\\g<0>", secret),
+        base64.b64encode(secret.encode()).decode(),
+    )

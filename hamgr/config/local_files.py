@@ -1,0 +1,51 @@
+"""Checks of the local files that a configuration names: secrets and commands."""
+
+from collections.abc import Iterator
+
+from msgspec import Struct, structs
+
+from hamgr.config.schema import Config
+from hamgr.options.issues import Issues, KeyPath
+from hamgr.options.permissions import unsafe_command
+from hamgr.options.secrets import SecretFileError, read_secret
+from hamgr.options.values import Command
+
+
+def check_service_secrets(config: Config, issues: Issues) -> None:
+    """Warn about each secret of a service that this machine cannot read.
+
+    This is no error, because only the nodes of the service's group need the file.
+    """
+    for name, group in config.group.items():
+        for path, service in issues.items(("group", name, "service"), group.service):
+            for key, file in service.secrets.items():
+                try:
+                    read_secret(file)
+                except SecretFileError as error:
+                    issues.warn(
+                        (*path, "secrets", key), f"the service cannot start on this node: {error}"
+                    )
+
+
+def check_commands(config: Config, issues: Issues) -> None:
+    """Report each command that an unprivileged user could replace."""
+    for path, command in _commands(config, ()):
+        if problem := unsafe_command(command):
+            issues.error(path, f"hamgr refuses to run this command as root: {problem}")
+
+
+def _commands(value: object, path: KeyPath) -> Iterator[tuple[KeyPath, Command]]:
+    match value:
+        case Command():
+            yield path, value
+        case Struct():
+            for info in structs.fields(value):
+                is_inlined = info.name == getattr(value, "INLINE", "")
+                here = path if is_inlined else (*path, info.encode_name)
+                yield from _commands(getattr(value, info.name), here)
+        case dict():
+            for key, item in value.items():
+                yield from _commands(item, (*path, key))
+        case tuple():
+            for index, item in enumerate(value):
+                yield from _commands(item, (*path, index))

@@ -1,0 +1,65 @@
+"""Checks that no unprivileged user can change a file that hamgr reads or executes as root.
+
+The rule is that of OpenSSH's StrictModes and Keepalived's enable_script_security. The command
+runner imports this module, so it uses only the standard library.
+"""
+
+import os
+import re
+import stat
+from collections.abc import Iterator, Sequence
+
+_INTERPRETER = re.compile(r"(ba|da|z)?sh|python[\d.]*|perl|ruby")
+_SYMLINKS_MAX = 40
+"""The kernel's limit (path_resolution(7))."""
+# The owner of hamgr's own code can already run anything as root. Trusting that user permits
+# `sudo make demo` in a clone.
+_CODE = os.stat(__file__)
+
+
+def unsafe_path(path: str) -> str:
+    """Return how another user could replace the file, with a remedy, or "" if none can.
+
+    The check covers the file, each directory above it, and each symbolic link on the way. It ends
+    at the first component that does not exist or cannot be examined.
+    """
+    for component, status in _components(path):
+        mode = status.st_mode
+        if status.st_uid not in (0, os.geteuid(), _CODE.st_uid):
+            return f"{component} belongs to user {status.st_uid}; run chown -h root {component}"
+        # In a sticky directory such as /tmp, only the owner can replace an entry.
+        if stat.S_ISLNK(mode) or (stat.S_ISDIR(mode) and mode & stat.S_ISVTX):
+            continue
+        if mode & stat.S_IWOTH or (mode & stat.S_IWGRP and status.st_gid not in (0, _CODE.st_gid)):
+            return (
+                f"other users can write to {component} (mode {stat.S_IMODE(mode):04o}); "
+                f"run chmod go-w {component}"
+            )
+    return ""
+
+
+def unsafe_command(argv: Sequence[str]) -> str:
+    """Like `unsafe_path`, for a program and for the script that an interpreter is given."""
+    is_interpreter = _INTERPRETER.fullmatch(os.path.basename(argv[0]))
+    files = (word for word in argv[: 2 if is_interpreter else 1] if word.startswith("/"))
+    return next(filter(None, map(unsafe_path, files)), "")
+
+
+def _components(path: str) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield every directory, symbolic link and file that the kernel visits to resolve `path`."""
+    pending = os.path.join(os.getcwd() if not path.startswith("/") else "", path).split("/")
+    directory, links = "/", 0
+    while pending and links <= _SYMLINKS_MAX:
+        component = os.path.normpath(os.path.join(directory, pending.pop(0)))
+        try:
+            status = os.lstat(component)
+            target = os.readlink(component) if stat.S_ISLNK(status.st_mode) else ""
+        except (OSError, ValueError):
+            return
+        yield component, status
+        if target:
+            links += 1
+            pending[:0] = target.split("/")
+            directory = "/" if target.startswith("/") else directory
+        else:
+            directory = component

@@ -1,0 +1,68 @@
+"""Detection of files that another user could replace."""
+
+from pathlib import Path
+
+import pytest
+
+from hamgr.config.load import read
+from hamgr.options.permissions import unsafe_command, unsafe_path
+from tests.unit.config.files import changed
+
+
+@pytest.fixture
+def script(tmp_path: Path) -> Path:
+    path = tmp_path / "hooks" / "check"
+    path.parent.mkdir(mode=0o755)
+    path.touch(mode=0o755)
+    return path
+
+
+def test_protected_and_missing_files_pass(script: Path) -> None:
+    assert unsafe_path(str(script)) == unsafe_path(f"{script}.missing") == ""
+
+
+def test_writable_file_or_directory_is_named(script: Path) -> None:
+    for path in (script, script.parent):
+        path.chmod(0o757)
+        assert f"{path} " in unsafe_path(str(script))
+        path.chmod(0o755)
+
+
+def test_sticky_directory_protects_its_entries(script: Path) -> None:
+    script.parent.chmod(0o1777)
+    assert unsafe_path(str(script)) == ""
+
+
+def test_every_directory_on_the_way_through_links_counts(script: Path, tmp_path: Path) -> None:
+    (tmp_path / "open").mkdir()
+    (tmp_path / "open" / "second").symlink_to("../hooks/check")
+    (tmp_path / "first").symlink_to(tmp_path / "open" / "second")
+    assert unsafe_path(str(tmp_path / "first")) == ""
+    (tmp_path / "open").chmod(0o777)
+    assert unsafe_path(str(tmp_path / "first"))
+
+
+def test_link_loop_ends(tmp_path: Path) -> None:
+    (tmp_path / "loop").symlink_to("loop")
+    assert unsafe_path(str(tmp_path / "loop")) == ""
+
+
+def test_script_of_an_interpreter_counts_but_other_arguments_do_not(script: Path) -> None:
+    script.chmod(0o666)
+    assert unsafe_command(["/bin/sh", str(script)])
+    assert not unsafe_command(["/bin/cat", str(script)])
+
+
+def test_configuration_is_rejected_if_it_or_a_command_is_writable(
+    script: Path, tmp_path: Path
+) -> None:
+    file = tmp_path / "hamgr.toml"
+    file.write_text(changed(("/usr/local/lib/crm/check", str(script))))
+    file.chmod(0o644)
+    assert read(file, files=True).config is not None
+    script.chmod(0o777)
+    (error,) = read(file, files=True).errors
+    assert error.key.endswith("monitor.command") and error.line
+    script.chmod(0o755)
+    file.chmod(0o666)
+    assert read(file, files=True).config is None
