@@ -89,7 +89,6 @@ def add_program(tree: Tree, bundled: Path) -> None:
     libraries.byte_compile(tree.root / site)
     shutil.copytree(bundled, tree.root / site, dirs_exist_ok=True)
     tree.write(f"{DIST}/pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = true\n")
-    tree.link(f"{DIST}/bin/python3", "../../../../bin/python3")
     tree.write(f"{DIST}/bin/hamgr", _PROGRAM, 0o755)
     tree.write(f"{DIST}/libexec/hamgr/deadman.py", (ROOT / "hamgr/deadman.py").read_text(), 0o755)
     tree.link("usr/bin/hamgr", "../lib/hamgr/current/bin/hamgr")
