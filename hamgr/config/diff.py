@@ -14,6 +14,7 @@ from hamgr.config.schema import Config, Group, Service
 from hamgr.model.records import Plan
 from hamgr.model.types import GroupName, Maintenance, NodeName
 from hamgr.options.issues import ConfigIssue, KeyPath, dotted
+from hamgr.options.values import TimeSpan
 
 
 class Difference(Struct, frozen=True, kw_only=True):
@@ -187,7 +188,10 @@ def merge_configs(new: Config, former: Config) -> Config:
     """
     groups = dict(new.group)
     for name, group in former.group.items():
-        groups[name] = _merge_groups(groups[name], group) if name in groups else group
+        # Peers derive their wait from `new`, so removed services must not lengthen the limit.
+        limit = TimeSpan((new if name in groups else former).stop_within(name))
+        merged = _merge_groups(groups[name], group) if name in groups else group
+        groups[name] = replace(merged, stop_within=limit)
     return replace(new, group=groups)
 
 

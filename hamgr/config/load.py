@@ -282,7 +282,10 @@ def cluster_spec(config: Config) -> ClusterSpec:
             )
             for name, node in config.node.items()
         ),
-        groups=tuple(group_spec(name, group) for name, group in config.group.items()),
+        groups=tuple(
+            group_spec(name, group, config.stop_within(name))
+            for name, group in config.group.items()
+        ),
         devices=tuple(device_spec(name, fence) for name, fence in config.fence.items()),
         fences_per_hour=config.fencing.max_per_hour,
         priority_delay=int(config.fencing.priority_delay),

@@ -18,8 +18,8 @@ from hamgr.model.spec import (
     NODE_DEFAULTS,
     SERVICE_DEFAULTS,
 )
-from hamgr.model.timing import Timing, timing_for_interval
-from hamgr.model.types import MILLISECOND, SECOND, DeviceName, GroupName, NodeName
+from hamgr.model.timing import Timing, timing_for_interval, watchdog_reset_time
+from hamgr.model.types import MILLISECOND, SECOND, DeviceName, Duration, GroupName, NodeName
 from hamgr.options.issues import Issues, KeyPath, closest_match
 from hamgr.options.values import (
     Address,
@@ -254,6 +254,12 @@ class Service(Struct, frozen=True, kw_only=True):
             return ()
         return self.driver_class.actions(self.settings, self.promotable)
 
+    @property
+    def stop_time(self) -> Duration:
+        """The service's share of the default `stop_within`: its demote and stop timeouts."""
+        timeouts = {"demote": self.demote_timeout, "stop": self.stop_timeout}
+        return sum(int(timeouts.get(action, 0)) for action in self.actions)
+
     @classmethod
     def inline_type(
         cls, table: dict[str, Any], path: KeyPath, issues: Issues
@@ -341,10 +347,11 @@ class Group(Struct, frozen=True, kw_only=True):
     fencing: str = "lease"
     """`"lease"` starts the group elsewhere once the failed holder's lease has expired. `"required"`
     also waits until the holder has been fenced, and needs a fence device for each node."""
-    stop_within: TimeSpan = TimeSpan(GROUP_DEFAULTS.stop_within)
+    stop_within: TimeSpan | None = None
     """Time that the services have to stop after the lease expires. The successor waits this long,
-    and the deadman kills remaining processes after 90% of it. With `"0s"`, a service can briefly
-    run on two nodes. Set it for every service that writes shared data."""
+    and the deadman kills remaining processes after 90% of it. The default allows for the stop and
+    demote timeouts of all services, and is 0 for a group with only VIPs. With `"0s"`, a service can
+    briefly run on two nodes."""
     node_attributes: dict[str, str] = field(default_factory=dict)
     """Attribute values that a node must have to run the group: a string, `"!= string"`, or a
     numeric comparison such as `">= 100"`. If no node qualifies, an active group stays in place."""
@@ -385,6 +392,21 @@ class Config(Struct, frozen=True, kw_only=True):
     fencing: FencingSettings = FencingSettings()
     fence: dict[DeviceName, Fence] = field(default_factory=dict)
     group: dict[GroupName, Group] = field(default_factory=dict)
+
+    def stop_within(self, name: GroupName) -> Duration:
+        """Return a group's `stop_within` in nanoseconds, derived if it is not set (rule 14.1).
+
+        The derived time lets every service use its full timeouts before the deadman kills it or
+        the watchdog resets the machine. It is rounded up to whole seconds.
+        """
+        group = self.group[name]
+        if group.stop_within is not None:
+            return int(group.stop_within)
+        needed = sum(service.stop_time for service in group.service)
+        if not needed or group.mode == "clone":
+            return 0
+        reset = watchdog_reset_time(self.watchdog.timeout) if self.watchdog.device else 0
+        return -(-max(needed * 10 // 9, needed + reset) // SECOND) * SECOND
 
     @property
     def timing(self) -> Timing:

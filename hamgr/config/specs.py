@@ -5,7 +5,7 @@ from typing import Any
 from hamgr.config.schema import Config, Fence, Group, Service
 from hamgr.drivers.settings import DriversConfig, Monitor, ServiceConfig
 from hamgr.model.spec import Constraint, DeviceSpec, GroupSpec, ServiceSpec
-from hamgr.model.types import DeviceName, GroupName, NodeName, OnFailure
+from hamgr.model.types import DeviceName, Duration, GroupName, NodeName, OnFailure
 from hamgr.options.issues import KeyPath
 
 
@@ -17,15 +17,15 @@ def server_nodes(config: Config) -> tuple[NodeName, ...]:
     return tuple(owners.get(server.host, "") for server in config.cluster.zookeeper)
 
 
-def group_spec(name: GroupName, group: Group) -> GroupSpec:
-    """Return the engine's specification of a group."""
+def group_spec(name: GroupName, group: Group, stop_within: Duration = 0) -> GroupSpec:
+    """Return the engine's specification of a group. Placement needs no `stop_within`."""
     return GroupSpec(
         name=name,
         nodes=group.nodes,
         services=tuple(_service_spec(service) for service in group.service),
         clone=group.mode == "clone",
         has_addresses=bool(group.vips),
-        stop_within=int(group.stop_within),
+        stop_within=stop_within,
         fencing_required=group.fencing == "required",
         node_attributes=dict(group.node_attributes),
         prefer=dict(group.prefer),

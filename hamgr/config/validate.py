@@ -183,8 +183,6 @@ def check_services(group: Group, path: KeyPath, issues: Issues) -> None:
         if service.settings is not None:
             _driver_capabilities(service, here, issues)
         _limits(service, here, issues)
-    if group.mode != "clone":
-        _stop_within(group, path, issues)
 
 
 def _driver_capabilities(service: Service, path: KeyPath, issues: Issues) -> None:
@@ -231,17 +229,18 @@ def _positive(table: Service | Monitor, key: str, path: KeyPath, issues: Issues)
         issues.error((*path, key), f'{key} must be more than 0; write a duration such as "5s"')
 
 
-def _stop_within(group: Group, path: KeyPath, issues: Issues) -> None:
-    """Warn if a group with services does not say how long they may take to stop (rule 14)."""
-    path = (*path, "stop_within")
-    stopped = [service.name for service in group.service if service.actions]
-    if stopped and group.fencing != "required" and not issues.is_set(path):
-        issues.warn(
-            path,
-            f"is not set, so another node may start {', '.join(stopped)} while the old holder "
-            'is still stopping; set the longest stop time, such as stop_within = "30s", or '
-            '"0s" to accept the overlap',
-        )
+def check_stop_within(config: Config, issues: Issues) -> None:
+    """Point out each group whose failover waits for a derived `stop_within` (rule 14.1)."""
+    for name, group in config.group.items():
+        path: KeyPath = ("group", name, "stop_within")
+        wait = config.stop_within(name)
+        if wait and group.fencing != "required" and not issues.is_set(path):
+            issues.warn(
+                path,
+                f"is not set, so a failover after a crash waits {TimeSpan(wait)} for the services' "
+                'stop timeouts; set the longest real stop time, such as stop_within = "10s", or '
+                'fencing = "required"',
+            )
 
 
 ACTIONS = ("reboot", "off")
@@ -757,8 +756,9 @@ def check_watchdog(config: Config, issues: Issues) -> None:
     for name, group in config.group.items():
         path: KeyPath = ("group", name, "stop_within")
         bounded = group.mode != "clone" and group.fencing != "required"
-        if bounded and 0 < group.stop_within < watchdog_reset_time(watchdog.timeout):
-            _stop_within_too_short(group.stop_within, watchdog.timeout, path, issues)
+        limit = TimeSpan(config.stop_within(name))
+        if bounded and 0 < limit < watchdog_reset_time(watchdog.timeout):
+            _stop_within_too_short(limit, watchdog.timeout, path, issues)
 
 
 def _watchdog_minimum(config: Config, issues: Issues) -> None:
@@ -829,6 +829,7 @@ def check(config: Config, issues: Issues) -> None:
     check_groups(config, issues)
     check_fencing(config, issues)
     check_access(config, issues)
+    check_stop_within(config, issues)
     check_watchdog(config, issues)
     _names(config, issues)
     check_policies(config, issues)

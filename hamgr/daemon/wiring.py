@@ -232,7 +232,7 @@ class Adapters:
         device, timeout = self.config.watchdog.device, self.config.watchdog.timeout
         self.watchdog.configure(
             None if device is None else Settings(device=device, timeout=int(timeout)),
-            {name: int(group.stop_within) for name, group in self._merged.group.items()},
+            {name: self._merged.stop_within(name) for name in self._merged.group},
         )
 
     def _interfaces_changed(self) -> None:
@@ -245,12 +245,12 @@ class Adapters:
         cgroups.
 
         The deadman, a separate process, does the killing (protocol rule 14). The result is empty if
-        the group does not set `stop_within`.
+        the group's `stop_within` is 0.
         """
-        group = self._merged.group.get(name)
-        if group is None or not group.stop_within:
+        limit = self._merged.stop_within(name) if name in self._merged.group else 0
+        if not limit:
             return KillRule()
-        return KillRule(kill_delay(group.stop_within), self.drivers.control_groups(name))
+        return KillRule(kill_delay(limit), self.drivers.control_groups(name))
 
 
 class _Runtime:

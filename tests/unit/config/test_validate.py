@@ -342,7 +342,7 @@ WARNINGS = [
         "",
         20,
         "group.crm.stop_within",
-        'stop_within = "30s"',
+        "34s",
     ),
 ]
 
