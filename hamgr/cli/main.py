@@ -43,6 +43,8 @@ class Subcommand(NamedTuple):
 
 
 COMMANDS: Mapping[str, Subcommand] = {
+    "init": Subcommand("hamgr.cli.provision:init", "Create a cluster on its first node."),
+    "join": Subcommand("hamgr.cli.provision:join", "Make this machine a node of a cluster."),
     "agent": Subcommand("hamgr.cli.agent:agent", "Run the agent on this node."),
     "status": Subcommand("hamgr.cli.status:status", "Show nodes, groups, VIPs and problems."),
     "switchover": Subcommand("hamgr.cli.operate:switchover", "Move a group to another node."),
@@ -60,6 +62,8 @@ COMMANDS: Mapping[str, Subcommand] = {
     "config": Subcommand("hamgr.cli.config:config", "Check, show and apply the configuration."),
     "rebuild": Subcommand("hamgr.cli.rebuild:rebuild", "Recreate lost ZooKeeper data."),
     "key": Subcommand("hamgr.cli.key:key", "Rotate the cluster key."),
+    "certificate": Subcommand("hamgr.cli.provision:certificate", "Renew this node's certificate."),
+    "bundle": Subcommand("hamgr.cli.provision:bundle", "Write a bundle for `hamgr join`."),
     "lab": Subcommand("hamgr.cli.lab:lab", "Run a test cluster in network namespaces."),
 }
 

@@ -23,6 +23,7 @@ READ_AT_STARTUP = {
         ("zookeeper", key): f"zookeeper.{key}"
         for key in (
             "session_timeout",
+            "chroot",
             "ca_file",
             "cert_file",
             "key_file",

@@ -33,10 +33,11 @@ KEY_BYTES_MAX = 64
 
 def read_keys(path: str | Path) -> tuple[bytes, ...]:
     """Return the one or two keys in a key file, signing key first. Raises SecretFileError."""
-    return _keys(path, _text(path))
+    return parse_keys(path, _text(path))
 
 
-def _keys(path: str | Path, text: str) -> tuple[bytes, ...]:
+def parse_keys(path: str | Path, text: str) -> tuple[bytes, ...]:
+    """Return the keys in the text of the key file `path`. Raises SecretFileError."""
     keys = tuple(_key(path, line.strip()) for line in text.splitlines() if _is_key(line))
     if not 1 <= len(keys) <= 2:
         raise SecretFileError(
@@ -89,9 +90,9 @@ def _edit(path: str | Path, change: Callable[[list[str]], list[str]]) -> None:
     """Apply `change` to a valid key file. On SecretFileError, the file is unchanged."""
     path = Path(path).resolve()  # Keep a symbolic link intact.
     text = _text(path)
-    _keys(path, text)
+    parse_keys(path, text)
     changed = "".join(change(_stanzas(text)))
-    _keys(path, changed)
+    parse_keys(path, changed)
     try:
         _write_private(path, changed, os.replace)
     except OSError as error:

@@ -81,6 +81,9 @@ class ZooKeeperSettings(Struct, frozen=True, kw_only=True):
     """Length of a ZooKeeper lease, which a node uses when it cannot reach a majority by heartbeats.
     At least 5 times `failure_timeout`. The default is that minimum or 2 s, whichever is longer. It
     cannot be changed in a running cluster."""
+    chroot: Annotated[str | None, Meta(examples=['"/teams/crm"'])] = None
+    """A znode below which hamgr keeps its `/hamgr` tree, for an ensemble that is shared with other
+    applications. hamgr creates it if it is missing and the ACLs allow that."""
     ca_file: str | None = None
     """Enables TLS. Path of the CA certificates (PEM) that sign the servers' certificates. No other
     CA is trusted. A server's certificate must contain the name used in `cluster.zookeeper`."""
@@ -94,7 +97,7 @@ class ZooKeeperSettings(Struct, frozen=True, kw_only=True):
     """Path of a file with the password of `user`, readable only by root. The password is one line
     of ASCII without double quotes or backslashes."""
     set_acls: bool = False
-    """Set ACLs so that only `user` can write the cluster's records. Any client can read them."""
+    """Set ACLs so that only `user` can read and write the cluster's records."""
 
 
 class AddressSettings(Struct, frozen=True, kw_only=True):

@@ -50,6 +50,7 @@ PAIRS = (
     ("password_file", "user"),
 )
 EXPIRES_SOON = timedelta(days=14)
+_CHROOT = re.compile(r"(?!/zookeeper(/|$))(/(?!\.\.?(/|$))[!-.0-~]+)+")
 _USER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 
 
@@ -81,6 +82,12 @@ def check_access(config: Config, issues: Issues) -> None:
             _zookeeper_key("user"),
             f'"{zookeeper.user}" is not a valid ZooKeeper user name; use only '
             'letters, digits, "_", "." and "-"',
+        )
+    if zookeeper.chroot is not None and not _CHROOT.fullmatch(zookeeper.chroot):
+        issues.error(
+            _zookeeper_key("chroot"),
+            f'"{zookeeper.chroot}" is not a valid chroot; write a path such as "/teams/crm", '
+            "outside /zookeeper and without a trailing slash",
         )
     if zookeeper.set_acls and "user" not in given:
         issues.error(

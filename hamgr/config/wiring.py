@@ -36,6 +36,7 @@ def zookeeper_access(zookeeper: ZooKeeperSettings) -> Access:
         if password_file is None
         else lambda: _read(lambda: read_password(password_file)),
         set_acls=zookeeper.set_acls,
+        chroot=zookeeper.chroot or "",
     )
 
 

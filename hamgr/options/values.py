@@ -139,6 +139,12 @@ class Server(Struct, frozen=True):
         """Parse "host:port", "host" or "[IPv6]:port". Raises ValueError with a remedy."""
         if not isinstance(value, str):
             raise ValueError(f'{value!r} is not a server address; write it as "host:port"')
+        server, slash, chroot = value.partition("/")
+        if slash:
+            raise ValueError(
+                f'"{value}" contains a chroot; write "{server}" here, and chroot = "/{chroot}" '
+                "in [zookeeper]"
+            )
         bracketed = re.fullmatch(r"\[([^\]]*)\](?::(.*))?", value)
         host, port = bracketed.groups() if bracketed else _host_and_port(value)
         number = ZOOKEEPER_PORT if port is None else _port(value, port)

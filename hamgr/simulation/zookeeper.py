@@ -31,7 +31,7 @@ LAG_SPREAD = 3 * MILLISECOND
 LAG_SHARE = 0.02
 LAG_LONG = 200 * MILLISECOND
 TICK = 500 * MILLISECOND
-"""`tickTime` in systemd/zoo.cfg. Sessions expire on a tick and last at least two ticks."""
+"""The default `tickTime` of `hamgr init`. Sessions expire on a tick and last at least two ticks."""
 
 
 class Znode(NamedTuple):

@@ -17,9 +17,10 @@ from hamgr.cli.status import EXIT as STATUS_EXIT
 from hamgr.config.load import digest, parse
 from hamgr.doctor.registry import CHECKS, name_of
 from hamgr.drivers.base import action_environment
-from hamgr.lab import own, secured
+from hamgr.lab import own
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ServiceAction
+from hamgr.provision import files, zookeeper
 from hamgr.status import model
 from tests.unit.config.files import GOOD
 
@@ -117,14 +118,14 @@ def test_mentioned_make_targets_and_source_files_exist(page: Path) -> None:
 
 
 def test_pages_that_the_code_and_samples_refer_to_exist() -> None:
-    files = [
+    sources = [
         *(ROOT / "hamgr").rglob("*.py"),
         *(ROOT / "systemd").iterdir(),
         ROOT / "etc/hamgr.toml",
     ]
     missing = [
         (relative(file), page)
-        for file in files
+        for file in sources
         for page in re.findall(r"\bdocs/[\w/-]+\.md", file.read_text())
         if not (ROOT / page).exists()
     ]
@@ -223,15 +224,7 @@ def test_manual_and_sample_hook_list_exactly_the_hook_variables() -> None:
     assert set(re.findall(r"HAMGR_\w+", (ROOT / "etc/hooks/promote").read_text())) == variables
 
 
-def test_documented_zookeeper_security_settings_match_the_lab() -> None:
-    def without_directories(lines: list[str]) -> set[str]:
-        return {re.sub(r"(?<=location=).*/", "", line.strip().removeprefix("# ")) for line in lines}
-
-    lab = [f"secureClientPort={secured.PORT}", *secured.lines(Path("/lab"), "n1")]
-    expected = without_directories([line.replace("n1.store", "server.store") for line in lab])
-    page = (ROOT / "docs/how-to/secure-zookeeper.md").read_text()
-    block = page.partition("in place of `clientPort`:")[2].split("```")[1].strip().splitlines()
-    assert without_directories([line for line in block if "=" in line]) == expected
-    assert expected <= without_directories((ROOT / "systemd/zoo.cfg").read_text().splitlines())
-    unit = (ROOT / "systemd/hamgr-zookeeper.service").read_text()
-    assert [jar for jar in secured.JARS if f"/{jar}" not in unit or f"`{jar}`" not in page] == []
+def test_zookeeper_unit_uses_the_files_that_init_writes() -> None:
+    unit = (ROOT / "systemd" / zookeeper.UNIT).read_text()
+    paths = (files.ZOO_CFG, files.MYID, files.JAAS, files.NODE_IDENTITY, zookeeper.DATA_DIRECTORY)
+    assert [name for name in (*paths, *zookeeper.JARS) if name not in unit] == []

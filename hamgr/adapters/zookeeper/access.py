@@ -38,13 +38,15 @@ class Access:
     """The SASL (DIGEST-MD5) user name. Empty disables SASL."""
     password: Callable[[], str] = str
     set_acls: bool = False
-    """If true, only `user` may write the znodes that this client creates."""
+    """If true, only `user` may read and write the znodes that this client creates."""
+    chroot: str = ""
+    """The znode to which all paths are relative. Empty for the root."""
 
     def acl(self) -> list[ACL] | None:
         """Return the ACL for the cluster's znodes, or None for ZooKeeper's open default."""
         if not self.set_acls:
             return None
-        return [make_acl("sasl", self.user, all=True), make_acl("world", "anyone", read=True)]
+        return [make_acl("sasl", self.user, all=True)]
 
     def sasl(self) -> dict[str, Any] | None:
         """Return kazoo's SASL options. Raises AccessError if the password cannot be read."""

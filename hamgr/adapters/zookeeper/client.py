@@ -22,8 +22,9 @@ from typing import Any
 
 from kazoo.client import KazooClient
 from kazoo.handlers.threading import SequentialThreadingHandler
-from kazoo.protocol.serialization import GetData
+from kazoo.protocol.serialization import Create, GetData
 from kazoo.protocol.states import KeeperState
+from kazoo.security import OPEN_ACL_UNSAFE
 
 from hamgr.adapters.zookeeper.access import OPEN, Access, HandshakeError
 from hamgr.adapters.zookeeper.connection import LoginConnection
@@ -157,6 +158,16 @@ class StrictClient(KazooClient):  # type: ignore[misc]  # kazoo has no types
         finally:
             self._introducing = False
         self._session_callback(KeeperState.CONNECTED)
+
+    def create_chroot_async(self, path: str) -> Any:
+        """Create the chroot or one of its ancestors. `path` is relative to the real root.
+
+        An ancestor gets ZooKeeper's open ACL, because other applications may share it.
+        """
+        acl = self.default_acl if path == self.chroot else None
+        result = self.handler.async_result()
+        self._call(Create(path, b"", acl or OPEN_ACL_UNSAFE, 0), result)
+        return result
 
     def _call(self, request: Any, result: Any) -> Any:
         if isinstance(request, GetData):

@@ -50,6 +50,9 @@ class Permission:
         """`changed` is called whenever the permission is lost or regained."""
         self._tree = tree
         self._access = access
+        parts = access.chroot.split("/")
+        self._chroot = ["/".join(parts[:end]) for end in range(2, len(parts) + 1)]
+        """The chroot and its ancestors, outermost first."""
         self._submit = submit
         self._changed = changed
         self._probe: asyncio.Future[list[Any]] | None = None
@@ -63,7 +66,8 @@ class Permission:
         """Probe the permission by creating any missing parent znodes. Does not wait."""
         self._pause()
         paths = (BASE, *map(self._tree.at, _FOLDERS))
-        made = [self._submit(functools.partial(_create, path)) for path in paths]
+        made = [self._submit(functools.partial(_create_chroot, path)) for path in self._chroot]
+        made += [self._submit(functools.partial(_create, path)) for path in paths]
         self._probe = asyncio.gather(*made, return_exceptions=True)
         self._probe.add_done_callback(self._on_probed)
 
@@ -97,18 +101,20 @@ class Permission:
         if answers is not self._probe or answers.cancelled():
             return
         found = answers.result()
-        inside = found[_OUTSIDE:]
+        boundary = len(self._chroot) + _OUTSIDE
+        inside = found[boundary:]
         if any(isinstance(result, NotSent | NotAnswered) for result in found):
             self._ask_later()
             return
-        outside = [result for result in found[:_OUTSIDE] if isinstance(result, DENIED)]
+        outside = [result for result in found[:boundary] if isinstance(result, DENIED)]
         if denied := [result for result in inside if isinstance(result, DENIED)]:
             self.denied(denied[0])
         elif outside and any(isinstance(result, NoNodeError) for result in inside):
             user = f"user {self._access.user}" if self._access.user else "all clients"
             self._deny(
-                f"this node is not allowed to create {self._tree.at(ROOT)}, because {BASE} "
-                f"belongs to another user; that user must create it and grant access to {user}"
+                f"this node is not allowed to create {self._access.chroot}{self._tree.at(ROOT)}, "
+                f"because its parent belongs to another user; that user must create it and grant "
+                f"access to {user}"
             )
         else:
             self._allow()
@@ -139,7 +145,7 @@ class Permission:
         self._protected = True
         if count:
             log.info(
-                "set ACLs on %d znodes; only user %s can write them now",
+                "set ACLs on %d znodes; only user %s can access them now",
                 count,
                 self._access.user,
             )
@@ -178,6 +184,10 @@ class Permission:
 
 def _create(path: str, client: Any) -> Any:
     return client.create_async(path)
+
+
+def _create_chroot(path: str, client: Any) -> Any:
+    return client.create_chroot_async(path)
 
 
 def _list(path: str, client: Any) -> Any:

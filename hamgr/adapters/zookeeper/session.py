@@ -35,7 +35,7 @@ kazoo_log = logging.getLogger("hamgr.kazoo")
 kazoo_log.setLevel(logging.ERROR)  # kazoo would otherwise log every attempt during an outage.
 
 DEADLINE_S = 1.0
-"""The maximum time for one call, in seconds."""
+"""The time limit for one call at the default timing, in seconds."""
 IN_FLIGHT_MAX = 200
 """The maximum number of unanswered calls. kazoo wakes its thread with one byte per call through a
 socket pair that holds about 270. Beyond that, a stuck thread would block the event loop.
@@ -58,8 +58,9 @@ def deadline_for(timing: Timing) -> float:
     """Return the time limit for one call, in seconds.
 
     It is at most half of lease_ttl, so that a hung lease renewal can be retried on another server.
+    It grows with failure_timeout, because slow machines also need longer for a TLS handshake.
     """
-    return min(DEADLINE_S, timing.lease_ttl / SECOND / 2)
+    return min(max(DEADLINE_S, timing.failure_timeout / SECOND), timing.lease_ttl / SECOND / 2)
 
 
 class NotAnswered(TimeoutError):
@@ -98,7 +99,7 @@ class Session:
         self._closed = False
         self._handler = LoopHandler(self._loop, deadline_s, access)
         self._client = StrictClient(
-            hosts=",".join(hosts),
+            hosts=",".join(hosts) + access.chroot,
             timeout=timeout_s,
             handler=self._handler,
             logger=kazoo_log,

@@ -66,7 +66,7 @@ FORM = [
 ]
 SERVER = [
     (SERVERS, 'zookeeper = ["zk1:0"]', 3, "cluster.zookeeper[0]", "65535"),
-    (SERVERS, 'zookeeper = ["zk1:2181/hamgr"]', 3, "cluster.zookeeper[0]", "invalid port"),
+    (SERVERS, 'zookeeper = ["zk1:2181/hamgr"]', 3, "cluster.zookeeper[0]", 'chroot = "/hamgr"'),
     (SERVERS, 'zookeeper = ["zk 1:2181"]', 3, "cluster.zookeeper[0]", "not a server address"),
     (
         SERVERS,

@@ -1,0 +1,425 @@
+"""`hamgr init`, `join`, `bundle` and `certificate`: set up nodes and renew their certificates.
+
+`hamgr.provision.node` is imported on first use, because it loads the cryptography library.
+"""
+
+import shlex
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import click
+
+from hamgr.cli import screen
+from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN
+from hamgr.config.load import digest, parse
+from hamgr.config.schema import Config
+from hamgr.model.types import NodeName
+from hamgr.options.secrets import SecretFileError, client_context, expiry_dates, read_password
+from hamgr.options.values import TimeSpan
+from hamgr.provision import bundle as bundles
+from hamgr.provision import document, files, host, zookeeper
+from hamgr.provision.document import ExistingEnsemble, NodeEntry
+from hamgr.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
+
+BUNDLE = "hamgr.bundle"
+DEFAULT_NAME = "main"
+_SYSTEM_ROOT = Path("/")
+_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+_ACCESS_FILES = {
+    "ca_file": (files.EXTERNAL_CA, PUBLIC),
+    "cert_file": (files.EXTERNAL_CERTIFICATE, PUBLIC),
+    "key_file": (files.EXTERNAL_KEY, PRIVATE),
+    "password_file": (files.PASSWORD, PRIVATE),
+}
+"""Where the files for an existing ensemble are installed, by their key in [zookeeper]."""
+
+_as_option = click.option(
+    "--as",
+    "wanted",
+    metavar="NODE",
+    help="The node that this machine is. By default, the host name or an address decides.",
+)
+_root_option = click.option(
+    "--root",
+    type=click.Path(file_okay=False, resolve_path=True, path_type=Path),
+    default=_SYSTEM_ROOT,
+    help="Use the files below this directory instead of /, and leave the units alone.",
+)
+_no_start_option = click.option(
+    "--no-start", is_flag=True, help="Write the files, but do not enable or start the units."
+)
+
+
+def _node_entry(text: str) -> NodeEntry:
+    name, _, addresses = text.partition("=")
+    if not name.strip() or not addresses.strip():
+        raise click.BadParameter(f'"{text}" is not NAME=ADDRESS; write it as n1=10.0.0.11')
+    return NodeEntry(name.strip(), tuple(part.strip() for part in addresses.split(",")))
+
+
+def _node_entries(
+    _: click.Context, option: click.Parameter, texts: Sequence[str]
+) -> list[NodeEntry]:
+    return [_node_entry(text)._replace(witness=option.name == "witnesses") for text in texts]
+
+
+def _interval(_: click.Context, __: click.Parameter, text: str | None) -> TimeSpan | None:
+    if text is None or text in document.PRESETS:
+        return document.PRESETS.get(text or "")
+    try:
+        return TimeSpan.parse(text)
+    except ValueError:
+        raise click.BadParameter(
+            f'"{text}" is not {", ".join(document.PRESETS)} or an interval such as 250ms'
+        ) from None
+
+
+@click.command()
+@click.option("--name", help=f"Name of the cluster and of its group.  [default: {DEFAULT_NAME}]")
+@click.option(
+    "--node",
+    "nodes",
+    multiple=True,
+    metavar="NAME=ADDRESS",
+    callback=_node_entries,
+    help="A node that can run the group. Repeat it for each node. For several heartbeat rings, "
+    "separate the addresses with commas.",
+)
+@click.option(
+    "--witness",
+    "witnesses",
+    multiple=True,
+    metavar="NAME=ADDRESS",
+    callback=_node_entries,
+    help="A node that only votes.",
+)
+@click.option(
+    "--vip", "vips", multiple=True, metavar="ADDRESS/PREFIX", help="A VIP. It can be repeated."
+)
+@click.option(
+    "--from-file",
+    type=_FILE,
+    help="Take the cluster from this configuration file, and add the keys that it lacks.",
+)
+@click.option(
+    "--timing",
+    "interval",
+    metavar="PRESET",
+    callback=_interval,
+    help="`bare-metal` (heartbeats every 100 ms), `virtual-machine` (500 ms), `emulated` (2 s), or "
+    "an interval such as `250ms`. The default depends on whether this is a virtual machine.",
+)
+@click.option(
+    "--zookeeper",
+    "connect_string",
+    metavar="HOST:PORT,...[/CHROOT]",
+    help="Use this existing ensemble instead of running ZooKeeper on the nodes.",
+)
+@click.option(
+    "--zookeeper-ca", "ca_file", type=_FILE, help="Its CA certificate, which enables TLS."
+)
+@click.option("--zookeeper-cert", "cert_file", type=_FILE, help="A client certificate for it.")
+@click.option("--zookeeper-key", "key_file", type=_FILE, help="The key of that certificate.")
+@click.option("--zookeeper-user", "user", metavar="USER", help="A SASL user, which enables ACLs.")
+@click.option(
+    "--zookeeper-password-file", "password_file", type=_FILE, help="The password of that user."
+)
+@click.option(
+    "--bundle",
+    "destination",
+    type=click.Path(dir_okay=False, path_type=Path),
+    default=BUNDLE,
+    show_default=True,
+    help="Where to write the join bundle.",
+)
+@_as_option
+@_root_option
+@_no_start_option
+def init(
+    name: str | None,
+    nodes: list[NodeEntry],
+    witnesses: list[NodeEntry],
+    vips: Sequence[str],
+    from_file: Path | None,
+    interval: TimeSpan | None,
+    connect_string: str | None,
+    destination: Path,
+    wanted: str | None,
+    root: Path,
+    no_start: bool,
+    **access: Any,
+) -> None:
+    """Create a cluster, with this machine as its first node.
+
+    The command writes the configuration, the cluster key, certificates and the settings of a
+    secured ZooKeeper server to /etc/hamgr. It then starts the units and writes a bundle for `hamgr
+    join`. On a terminal, it asks for the nodes and the VIP if no option gives them.
+
+    The command can be repeated, and never replaces a key or data. Without options on a configured
+    node, it updates the ZooKeeper server's files from the configuration.
+
+    Exit status: 0 done; 1 refused or failed.
+    """
+    from hamgr.provision import node as setup
+
+    changes = Changes(root)
+    describes_cluster = bool(name or nodes or witnesses or vips)
+    if from_file and describes_cluster:
+        raise click.UsageError("--from-file replaces --name, --node, --witness and --vip")
+    with _refusals():
+        ensemble = _existing_ensemble(changes, connect_string, access)
+        own_file = changes.locate(files.CONFIG)
+        if from_file:
+            text = document.complete(files.read_text(from_file), str(from_file), interval, ensemble)
+            config = _validated_file(text, from_file)
+        elif describes_cluster or ensemble or interval or changes.read(files.CONFIG) is None:
+            text = _composed(name, [*nodes, *witnesses], vips)
+            text = document.complete(text, "the options", interval or _default_interval(), ensemble)
+            config = document.validated(text, None)
+        else:
+            text, config = setup.installed(changes)
+        local = host.local_node(config, wanted)
+        in_place = from_file is not None and from_file.resolve() == own_file.resolve()
+        setup.found(changes, local, text, config, in_place=in_place)
+        bundle = bundles.collect(changes, changes.require(files.CONFIG), config)
+        bundles.check_destination(destination)
+        _write(changes, config, local, no_start)
+        bundles.save(bundle, destination)
+        screen.echo(f"wrote {destination}")
+        _warn(text, config)
+        _start(changes, config, local, no_start)
+    if others := [node for node in config.node if node != local]:
+        screen.echo(
+            f"Next, copy {destination} to {', '.join(others)} and run `hamgr join "
+            f"{shlex.quote(destination.name)}` there. The bundle gives root access to all nodes, "
+            "so delete every copy afterwards."
+        )
+
+
+@click.command()
+@click.argument("file", type=click.Path(allow_dash=True, path_type=Path))
+@_as_option
+@_root_option
+@_no_start_option
+def join(file: Path, wanted: str | None, root: Path, no_start: bool) -> None:
+    """Make this machine a node of the cluster that the bundle FILE describes.
+
+    `hamgr init` and `hamgr bundle` write the bundle. If FILE is `-`, it is read from standard
+    input. The command installs the configuration and the keys, issues this node's certificate and
+    starts the units. It can be repeated, and never replaces a key, a configuration or data.
+
+    Exit status: 0 done; 1 refused or failed.
+    """
+    from hamgr.provision import node as setup
+
+    changes = Changes(root)
+    with _refusals():
+        data = sys.stdin.buffer.read() if str(file) == "-" else files.read_text(file)
+        bundle = bundles.decode(data, str(file))
+        offered = document.validated(bundle.configuration, f"the configuration in {file}")
+        local = host.local_node(offered, wanted)
+        config = setup.join(changes, local, bundle, offered)
+        _write(changes, config, local, no_start)
+        if digest(config) != digest(offered):
+            screen.echo(f"kept {changes.locate(files.CONFIG)}, which differs from the bundle")
+        _start(changes, config, local, no_start)
+    screen.echo("When all nodes have joined, check the cluster with `hamgr status`.")
+
+
+@click.command()
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path), default=BUNDLE)
+@_root_option
+def bundle(file: Path, root: Path) -> None:
+    """Write a bundle for `hamgr join` to FILE, which defaults to hamgr.bundle.
+
+    Any node can write it. It contains the configuration, the cluster key, the key of the cluster's
+    CA, and the secrets for ZooKeeper and the fence devices. Delete it after use.
+
+    Exit status: 0 written; 1 failed.
+    """
+    from hamgr.provision import node as setup
+
+    changes = Changes(root)
+    with _refusals():
+        bundles.save(bundles.collect(changes, *setup.installed(changes)), file)
+    screen.echo(f"wrote {file}; it gives root access to all nodes, so delete it after use")
+
+
+@click.group()
+def certificate() -> None:
+    """Renew the certificates that `hamgr init` and `hamgr join` have issued.
+
+    Exit status: 0 done; 1 refused or failed; 3 done, but ZooKeeper is not serving yet.
+    """
+
+
+@certificate.command()
+@click.option(
+    "--days",
+    type=click.IntRange(1, 3650),
+    default=1825,
+    show_default=True,
+    help="Validity of the new certificate.",
+)
+@click.option("--no-restart", is_flag=True, help="Do not restart this node's ZooKeeper server.")
+@_as_option
+@_root_option
+def renew(days: int, no_restart: bool, wanted: str | None, root: Path) -> None:
+    """Renew this node's certificate and restart its ZooKeeper server.
+
+    Run the command on one node at a time. It refuses if the restart would cost the ensemble its
+    quorum, and returns when the server is serving again. No group moves.
+
+    Exit status: 0 renewed; 1 refused or failed; 3 renewed, but the server is not serving yet.
+    """
+    from hamgr.provision import node as setup
+
+    changes = Changes(root)
+    with _refusals():
+        _, config = setup.installed(changes)
+        local = host.local_node(config, wanted)
+        setup.renew(changes, local, config, timedelta(days=days))
+        server = None if no_restart or root != _SYSTEM_ROOT else zookeeper.server_id(config, local)
+        if server:
+            host.check_restart_is_safe(config, server)
+        for location in changes.write():
+            screen.echo(f"wrote {location}")
+        (expiry,) = expiry_dates(str(changes.locate(files.NODE_IDENTITY)))
+        screen.echo(f"the certificate of {local} is valid until {expiry:%Y-%m-%d}")
+        if server and not host.restart_server(config, server):
+            screen.fail(
+                f"restarted {zookeeper.UNIT}, but it is not in a quorum; if the certificates of "
+                "other nodes have expired, renew them too; otherwise read its journal",
+                EXIT_UNKNOWN,
+            )
+    if server:
+        screen.echo(f"restarted {zookeeper.UNIT}, which is serving again")
+
+
+@contextmanager
+def _refusals() -> Iterator[None]:
+    try:
+        yield
+    except (ProvisionError, SecretFileError) as error:
+        for line in str(error).splitlines():
+            screen.echo(line, err=True)
+        sys.exit(EXIT_REFUSED)
+
+
+def _default_interval() -> TimeSpan:
+    return document.PRESETS["virtual-machine" if host.is_virtual_machine() else "bare-metal"]
+
+
+def _composed(name: str | None, nodes: list[NodeEntry], vips: Sequence[str]) -> str:
+    """Return the configuration that the options describe, asking for what they omit."""
+    if not screen.is_interactive():
+        if not nodes:
+            raise click.UsageError("give each node as --node NAME=ADDRESS, or use --from-file")
+        return document.compose(name or DEFAULT_NAME, nodes, vips)
+    if not nodes:
+        name = name or click.prompt("Cluster name", default=DEFAULT_NAME)
+        click.echo(
+            "Enter each node as NAME=ADDRESS, including this one. An empty line ends the list."
+        )
+        while entry := _ask_node(f"Node {len(nodes) + 1}", optional=bool(nodes)):
+            nodes.append(entry)
+        if len(nodes) == 2 and (entry := _ask_node("Witness (only votes)", optional=True)):
+            nodes.append(entry._replace(witness=True))
+    if not vips:
+        question = "VIP, such as 10.0.0.100/24 (empty for none)"
+        vips = click.prompt(question, default="", show_default=False).split()
+    return document.compose(name or DEFAULT_NAME, nodes, vips)
+
+
+def _ask_node(question: str, *, optional: bool) -> NodeEntry | None:
+    entry: NodeEntry | None = click.prompt(
+        question,
+        default="" if optional else None,
+        show_default=False,
+        value_proc=lambda text: _node_entry(text) if text else None,
+    )
+    return entry
+
+
+def _validated_file(text: str, source: Path) -> Config:
+    """Validate a completed file. Its line numbers differ from those of the source."""
+    try:
+        return document.validated(text, None)
+    except ProvisionError as error:
+        lines = (f"{source}: {line}" for line in str(error).splitlines())
+        raise ProvisionError("\n".join(lines)) from None
+
+
+def _existing_ensemble(
+    changes: Changes, connect_string: str | None, access: dict[str, Any]
+) -> ExistingEnsemble | None:
+    """Return the ensemble that the options describe, and add copies of its files to `changes`."""
+    given = {key: str(value) for key, value in access.items() if value is not None}
+    if connect_string is None:
+        if given:
+            raise click.UsageError("the --zookeeper-* options need --zookeeper")
+        return None
+    if "ca_file" in given:
+        client_context(given["ca_file"], given.get("cert_file"), given.get("key_file"))
+    if "password_file" in given:
+        read_password(given["password_file"])
+    servers, _, chroot = connect_string.partition("/")
+    settings: dict[str, object] = {"chroot": f"/{chroot}"} if chroot else {}
+    for key, (path, mode) in _ACCESS_FILES.items():
+        if key in given:
+            text = files.read_text(Path(given[key]))
+            # A certificate's file may also contain its key.
+            changes.create(path, text, PRIVATE if "PRIVATE KEY" in text else mode)
+            if changes.read(path) != text:
+                raise ProvisionError(
+                    f"{changes.locate(path)} exists and differs from {given[key]}, so nothing "
+                    "was changed; replace or remove it yourself"
+                )
+            settings[key] = path
+    if "user" in given:
+        settings |= {"user": given["user"], "set_acls": True}
+    return ExistingEnsemble(tuple(server.strip() for server in servers.split(",")), settings)
+
+
+def _warn(text: str, config: Config) -> None:
+    for warning in parse(text).warnings:
+        screen.echo(f"warning: {warning.key}: {warning.text}", err=True)
+    if config.zookeeper.ca_file is None or not config.zookeeper.set_acls:
+        screen.echo(
+            "warning: without TLS and ACLs, other clients of ZooKeeper can disrupt the cluster, "
+            "and `hamgr doctor` fails; see docs/how-to/secure-zookeeper.md",
+            err=True,
+        )
+
+
+def _write(changes: Changes, config: Config, local: NodeName, no_start: bool) -> None:
+    if not no_start and changes.root == _SYSTEM_ROOT:
+        host.check(config, local)
+    screen.echo(
+        f"node {local} of cluster {config.cluster.name}, with heartbeats every "
+        f"{config.heartbeat.interval}"
+    )
+    for location in changes.write():
+        screen.echo(f"wrote {location}")
+    if not changes.pending:
+        screen.echo("all files are up to date")
+
+
+def _start(changes: Changes, config: Config, local: NodeName, no_start: bool) -> None:
+    units = host.units(config, local)
+    if no_start or changes.root != _SYSTEM_ROOT:
+        screen.echo(f"to start the node, run `systemctl enable --now {' '.join(units)}`")
+        return
+    changed = not changes.pending.keys().isdisjoint((files.ZOO_CFG, files.JAAS))
+    outdated = changed and host.is_active(zookeeper.UNIT)
+    host.start(units)
+    screen.echo(f"enabled and started {', '.join(units)}")
+    if outdated:
+        screen.echo(
+            f"the settings of ZooKeeper have changed; run `systemctl restart {zookeeper.UNIT}` on "
+            "one node at a time"
+        )

@@ -1,0 +1,1 @@
+"""Sets up a node: its configuration, secrets, certificates, ZooKeeper server and units."""

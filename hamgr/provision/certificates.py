@@ -1,0 +1,163 @@
+"""The cluster's certificate authority (CA) and the certificates that it issues (RFC 5280).
+
+Keys use the curve P-256. All values are PEM text, and private keys are unencrypted PKCS #8, which
+both OpenSSL and ZooKeeper read.
+"""
+
+from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
+from typing import NamedTuple
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from hamgr.provision.files import ProvisionError
+
+AUTHORITY_LIFETIME = timedelta(days=7300)
+NODE_LIFETIME = timedelta(days=1825)
+_BACKDATING = timedelta(days=2)
+"""A new machine's clock may be wrong, for example by its time zone."""
+_COMMON_NAME_MAX = 64
+
+
+class KeyPair(NamedTuple):
+    """A private key and its certificate."""
+
+    key: str
+    certificate: str
+
+    @property
+    def combined(self) -> str:
+        """Both in one text, which is the form of a ZooKeeper key store."""
+        return self.key + self.certificate
+
+
+def new_key() -> str:
+    """Return a new private key."""
+    return (
+        ec.generate_private_key(ec.SECP256R1())
+        .private_bytes(
+            serialization.Encoding.PEM,
+            serialization.PrivateFormat.PKCS8,
+            serialization.NoEncryption(),
+        )
+        .decode()
+    )
+
+
+def authority(key: str, lifetime: timedelta = AUTHORITY_LIFETIME) -> KeyPair:
+    """Return a CA with a new self-signed certificate for `key`. Raises ProvisionError.
+
+    The subject depends only on the key. All certificates for one key are therefore interchangeable
+    as trust anchors (RFC 5280, section 6.1.1), and each node can renew its copy independently.
+    """
+    private = _private(key)
+    identifier = x509.SubjectKeyIdentifier.from_public_key(private.public_key())
+    subject = _name(f"hamgr CA {identifier.digest[:8].hex()}")
+    builder = (
+        _builder(subject, subject, private, lifetime)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(_usage(signs_certificates=True), critical=True)
+    )
+    return KeyPair(key, _signed(builder, private))
+
+
+def issue(
+    issuer: KeyPair, name: str, addresses: Iterable[str] = (), lifetime: timedelta = NODE_LIFETIME
+) -> KeyPair:
+    """Return a new key with a certificate for a TLS client and server at the IP `addresses`.
+
+    Raises ProvisionError if the issuer's key or certificate is unusable.
+    """
+    key, signer = new_key(), _private(issuer.key)
+    purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    builder = (
+        _builder(_name(name), _issuer_certificate(issuer).subject, _private(key), lifetime)
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(_usage(signs_certificates=False), critical=True)
+        .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
+        .add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False
+        )
+    )
+    if names := [x509.IPAddress(ip_address(address)) for address in addresses]:
+        builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+    return KeyPair(key, _signed(builder, signer))
+
+
+def is_issued_for(certificate: str, issuer: KeyPair, addresses: Iterable[str]) -> bool:
+    """Return whether `issuer` has signed a certificate that names all of the IP `addresses`."""
+    try:
+        parsed = x509.load_pem_x509_certificate(certificate.encode())
+        parsed.verify_directly_issued_by(_issuer_certificate(issuer))
+        names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (ValueError, TypeError, InvalidSignature, x509.ExtensionNotFound):
+        return False
+    return set(map(ip_address, addresses)) <= set(names.get_values_for_type(x509.IPAddress))
+
+
+def _private(key: str) -> ec.EllipticCurvePrivateKey:
+    try:
+        private = serialization.load_pem_private_key(key.encode(), password=None)
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        private = None
+    if not isinstance(private, ec.EllipticCurvePrivateKey):
+        raise ProvisionError("the key of the cluster's CA is damaged; copy it from another node")
+    return private
+
+
+def _issuer_certificate(issuer: KeyPair) -> x509.Certificate:
+    try:
+        certificates = x509.load_pem_x509_certificates(issuer.certificate.encode())
+    except ValueError:
+        certificates = []
+    public = _private(issuer.key).public_key()
+    for certificate in certificates:
+        if certificate.public_key() == public:
+            return certificate
+    raise ProvisionError(
+        "the certificate of the cluster's CA is damaged or does not match its key; copy both "
+        "from another node"
+    )
+
+
+def _name(common_name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name[:_COMMON_NAME_MAX])])
+
+
+def _builder(
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, lifetime: timedelta
+) -> x509.CertificateBuilder:
+    now = datetime.now(UTC)
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(issuer)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - _BACKDATING)
+        .not_valid_after(now + lifetime)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    )
+
+
+def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=not signs_certificates,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=signs_certificates,
+        crl_sign=signs_certificates,
+        encipher_only=False,
+        decipher_only=False,
+    )
+
+
+def _signed(builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey) -> str:
+    return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()

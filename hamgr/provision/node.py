@@ -1,0 +1,157 @@
+"""Decides which files a node needs when it founds or joins a cluster, or renews its certificate.
+
+The functions only add to a `Changes` object, so an error leaves the machine untouched. They raise
+ProvisionError.
+
+Every node keeps the key of the cluster's CA and issues its own certificate. No node is therefore
+special, and no node's private key is ever copied. The CA key gives an attacker nothing that the
+cluster key beside it does not give.
+"""
+
+import secrets
+from datetime import timedelta
+
+from hamgr.config.keys import KEY_BYTES_MIN, parse_keys
+from hamgr.config.load import digest
+from hamgr.config.schema import Config
+from hamgr.model.types import NodeName
+from hamgr.options.secrets import SecretFileError
+from hamgr.provision import certificates, files, zookeeper
+from hamgr.provision.bundle import Bundle, required_files, shared_files
+from hamgr.provision.document import validated
+from hamgr.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
+
+_START_OVER = 'to discard this node\'s cluster, see "Start over" in docs/how-to/install.md'
+
+
+def installed(node: Changes) -> tuple[str, Config]:
+    """Return the text and the value of the node's configuration file."""
+    text = node.read(files.CONFIG)
+    if text is None:
+        raise ProvisionError(
+            f"{node.locate(files.CONFIG)} does not exist; run `hamgr init` or `hamgr join` first"
+        )
+    return text, validated(text, str(node.locate(files.CONFIG)))
+
+
+def found(node: Changes, name: NodeName, text: str, config: Config, *, in_place: bool) -> None:
+    """Add the files of the first node, creating the secrets that do not exist yet.
+
+    `in_place` means that `text` is the completed form of the node's own configuration file.
+    """
+    is_new = node.read(files.CONFIG) is None
+    if not is_new and not in_place and digest(installed(node)[1]) != digest(config):
+        raise ProvisionError(
+            f"{node.locate(files.CONFIG)} exists and describes a different configuration, so "
+            "nothing was changed; to change the cluster, edit that file and run `hamgr config "
+            f"apply`; {_START_OVER}"
+        )
+    # A new secret on a node that has been set up would differ from that of its peers.
+    if is_new or in_place and node.read(files.NODE_IDENTITY) is None:
+        _create_secrets(node, config)
+    _add_local_files(node, name, config)
+    (node.replace if in_place else node.create)(files.CONFIG, text, PUBLIC)
+
+
+def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Config:
+    """Add the files of a joining node. Return its configuration, which an existing file decides."""
+    if missing := required_files(config).keys() - bundle.files.keys():
+        raise ProvisionError(
+            f"the bundle lacks {', '.join(sorted(missing))}; create a new one with `hamgr bundle`"
+        )
+    key_file = config.cluster.key_file
+    offered, own = _keys(key_file, bundle.files[key_file]), node.read(key_file)
+    authority = bundle.files.get(files.CA_KEY)
+    if (own is not None and offered.isdisjoint(_keys(key_file, own))) or (
+        authority is not None and node.read(files.CA_KEY) not in (None, authority)
+    ):
+        raise ProvisionError(
+            "this machine has other keys than the bundle, so nothing was changed; either the "
+            f"bundle is outdated, or the machine belongs to another cluster; {_START_OVER}"
+        )
+    for path, mode in shared_files(config).items():
+        if path in bundle.files:
+            node.create(path, bundle.files[path], mode)
+    if node.read(files.CONFIG) is not None:
+        kept = installed(node)[1]
+        if kept.cluster.name != config.cluster.name or name not in kept.node:
+            raise ProvisionError(
+                f"{node.locate(files.CONFIG)} does not describe node {name} of cluster "
+                f"{config.cluster.name}, so nothing was changed; {_START_OVER}"
+            )
+        config = kept
+    _add_local_files(node, name, config)
+    node.create(files.CONFIG, bundle.configuration, PUBLIC)
+    return config
+
+
+def renew(node: Changes, name: NodeName, config: Config, lifetime: timedelta) -> None:
+    """Replace the node's key and certificate, and its copy of the CA's certificate."""
+    if not zookeeper.is_managed(config):
+        raise ProvisionError(
+            "hamgr did not issue the certificates of this cluster; obtain new ones from their CA, "
+            "and replace the files that [zookeeper] names"
+        )
+    key = node.require(files.CA_KEY)
+    current = certificates.KeyPair(key, node.require(files.CA_CERTIFICATE))
+    identity = certificates.issue(current, name, _addresses(config, name), lifetime)
+    node.replace(files.CA_CERTIFICATE, certificates.authority(key).certificate, PUBLIC)
+    node.replace(files.NODE_IDENTITY, identity.combined, PRIVATE)
+
+
+def _create_secrets(node: Changes, config: Config) -> None:
+    node.create(config.cluster.key_file, secrets.token_hex(KEY_BYTES_MIN) + "\n", PRIVATE)
+    if zookeeper.is_managed(config):
+        node.create(files.PASSWORD, zookeeper.new_password() + "\n", PRIVATE)
+        node.create(files.CA_KEY, certificates.new_key(), PRIVATE)
+        authority = certificates.authority(node.require(files.CA_KEY))
+        node.create(files.CA_CERTIFICATE, authority.certificate, PUBLIC)
+
+
+def _add_local_files(node: Changes, name: NodeName, config: Config) -> None:
+    """Add the files that differ between nodes. They follow from the shared ones."""
+    for path in required_files(config):
+        node.require(path)
+    _keys(config.cluster.key_file, node.require(config.cluster.key_file))
+    if not zookeeper.is_managed(config):
+        return
+    issuer = certificates.KeyPair(node.require(files.CA_KEY), node.require(files.CA_CERTIFICATE))
+    addresses = _addresses(config, name)
+    node.create(files.NODE_IDENTITY, certificates.issue(issuer, name, addresses).combined, PRIVATE)
+    if not certificates.is_issued_for(node.require(files.NODE_IDENTITY), issuer, addresses):
+        raise ProvisionError(
+            f"{node.locate(files.NODE_IDENTITY)} is not this cluster's certificate for the "
+            f"addresses of {name}; check the node name, or run `hamgr certificate renew`"
+        )
+    number = zookeeper.server_id(config, name)
+    if number is not None:
+        _add_server(node, config, number)
+
+
+def _add_server(node: Changes, config: Config, number: int) -> None:
+    access = config.zookeeper
+    if access.user is None or access.password_file is None:
+        raise ProvisionError(
+            "the ZooKeeper servers on the nodes require a login; set user and password_file in "
+            "[zookeeper]"
+        )
+    node.create(files.MYID, f"{number}\n", PUBLIC)
+    if (former := node.require(files.MYID).strip()) != str(number):
+        raise ProvisionError(
+            f"this machine is ZooKeeper server {former}, but cluster.zookeeper lists it in "
+            f"position {number}; restore the order of that list"
+        )
+    password = node.require(access.password_file).strip()
+    node.replace(files.JAAS, zookeeper.jaas(access.user, password), PRIVATE)
+    node.replace(files.ZOO_CFG, zookeeper.zoo_cfg(config, number, node.read(files.ZOO_CFG)), PUBLIC)
+
+
+def _addresses(config: Config, name: NodeName) -> list[str]:
+    return [str(address) for address in config.node[name].addresses]
+
+
+def _keys(path: str, text: str) -> set[bytes]:
+    try:
+        return set(parse_keys(path, text))
+    except SecretFileError as error:
+        raise ProvisionError(str(error)) from None

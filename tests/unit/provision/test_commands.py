@@ -1,0 +1,286 @@
+"""`hamgr init`, `join`, `bundle` and `certificate renew`, each node in its own directory."""
+
+import json
+import ssl
+import stat
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from hamgr.cli import screen
+from hamgr.cli.main import main
+from hamgr.config.load import load, read
+from hamgr.options.secrets import client_context, expiry_dates
+from hamgr.provision import certificates, document, files, zookeeper
+
+NODES = ["--node", "n1=10.0.0.11", "--node", "n2=10.0.0.12", "--node", "n3=10.0.0.13"]
+CLUSTER = ["--name", "crm", *NODES, "--vip", "10.0.0.100/24"]
+PREPARED = """\
+# Imported.
+[cluster]  # the header may have a comment
+name = "crm"
+[node.n1]
+addresses = ["10.0.0.11"]
+[node.n2]
+addresses = ["10.0.0.12"]
+[node.n3]
+addresses = ["10.0.0.13"]
+[group.web]
+nodes = ["n2", "n1"]  # n2 is faster
+vips = ["10.0.0.100/24"]
+"""
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def run(node: str, *arguments: str, status: int = 0, answers: str | None = None) -> Result:
+    identity = [] if arguments[0] == "bundle" else ["--as", node]
+    result = CliRunner().invoke(main, [*arguments, "--root", node, *identity], input=answers)
+    assert result.exit_code == status, result.output
+    return result
+
+
+def at(node: str, path: str) -> Path:
+    return Path(node + path)
+
+
+def snapshot() -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
+
+
+def zoo_cfg(node: str) -> dict[str, str]:
+    lines = at(node, files.ZOO_CFG).read_text().splitlines()
+    return dict(line.split("=", 1) for line in lines if not line.startswith("#"))
+
+
+def three_nodes() -> None:
+    run("n1", "init", *CLUSTER)
+    run("n2", "join", "hamgr.bundle")
+    run("n3", "join", "-", answers=Path("hamgr.bundle").read_text())
+
+
+def handshake(client: str, server: str, address: str) -> None:
+    """Authenticate two nodes to each other with their files. Raises ssl.SSLError."""
+    identity = str(at(client, files.NODE_IDENTITY))
+    near = client_context(str(at(client, files.CA_CERTIFICATE)), identity, identity)
+    near.verify_flags |= ssl.VERIFY_X509_STRICT
+    far = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    far.load_cert_chain(at(server, files.NODE_IDENTITY))
+    far.load_verify_locations(at(server, files.CA_CERTIFICATE))
+    far.verify_mode = ssl.CERT_REQUIRED
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = [near.wrap_bio(down, up, server_hostname=address), far.wrap_bio(up, down, True)]
+    for end in ends * 2:
+        with suppress(ssl.SSLWantReadError):
+            end.do_handshake()
+    assert all(end.getpeercert() for end in ends)
+
+
+def test_nodes_share_the_secrets_and_have_their_own_identity() -> None:
+    three_nodes()
+    for path in (files.CONFIG, files.CLUSTER_KEY, files.PASSWORD, files.CA_KEY, files.JAAS):
+        assert len({at(node, path).read_text() for node in ("n1", "n2", "n3")}) == 1
+    assert [at(node, files.MYID).read_text() for node in ("n1", "n2", "n3")] == [
+        "1\n",
+        "2\n",
+        "3\n",
+    ]
+    handshake("n2", "n3", "10.0.0.13")
+    with pytest.raises(ssl.SSLError):
+        handshake("n2", "n3", "10.0.0.11")
+    assert read(at("n1", files.CONFIG)).warnings == ()
+    assert "clientPort" not in zoo_cfg("n2")
+    assert zoo_cfg("n2")["secureClientPortAddress"] == "10.0.0.12"
+
+
+def test_only_files_without_secrets_are_readable_by_others() -> None:
+    three_nodes()
+    public = {path.name for path in snapshot() if stat.S_IMODE(path.stat().st_mode) != 0o600}
+    assert public == {"hamgr.toml", "ca.pem", "zoo.cfg", "myid"}
+
+
+def test_repeating_the_commands_changes_nothing() -> None:
+    three_nodes()
+    before = snapshot()
+    three_nodes()
+    run("n2", "init")
+    run("n1", "join", "hamgr.bundle")
+    run("n3", "bundle")
+    assert snapshot() == before
+
+
+def test_an_interrupted_init_keeps_its_keys_when_it_is_repeated() -> None:
+    run("n1", "init", *CLUSTER)
+    before = snapshot()
+    for path in (files.CONFIG, files.ZOO_CFG, files.JAAS):
+        at("n1", path).unlink()
+    run("n1", "init", *CLUSTER)
+    assert snapshot() == before
+
+
+@pytest.mark.parametrize("lost", [files.CLUSTER_KEY, files.CA_KEY, files.PASSWORD])
+def test_a_lost_secret_is_restored_by_join_and_never_reinvented(lost: str) -> None:
+    three_nodes()
+    before = snapshot()
+    at("n1", lost).unlink()
+    run("n1", "init", *CLUSTER, status=1)
+    run("n1", "init", "--from-file", str(at("n1", files.CONFIG)), status=1)
+    run("n1", "join", "hamgr.bundle")
+    assert snapshot() == before
+
+
+def test_another_cluster_or_identity_is_refused() -> None:
+    three_nodes()
+    run("n4", "init", "--node", "n4=10.0.0.14", "--bundle", "other")
+    Path("n3").rename("retired")
+    run("n3", "init", *CLUSTER, "--bundle", "twin")
+    before = snapshot()
+    run("n1", "init", *CLUSTER, "--vip", "10.0.0.101/24", status=1)
+    run("n3", "join", "hamgr.bundle", status=1)
+    wrong_node = CliRunner().invoke(main, ["join", "hamgr.bundle", "--root", "n2", "--as", "n1"])
+    assert wrong_node.exit_code == 1
+    assert snapshot() == before
+
+
+def test_join_keeps_a_changed_configuration_and_zoo_cfg() -> None:
+    three_nodes()
+    for path, line in ((files.CONFIG, "[fencing]\nmax_per_hour = 9"), (files.ZOO_CFG, "x=1")):
+        at("n2", path).write_text(f"{at('n2', path).read_text()}{line}\n")
+    before = snapshot()
+    run("n2", "join", "hamgr.bundle")
+    assert snapshot() == before
+
+
+def test_init_without_options_updates_only_the_addresses_of_zoo_cfg() -> None:
+    three_nodes()
+    config, settings = at("n2", files.CONFIG), at("n2", files.ZOO_CFG)
+    config.write_text(config.read_text().replace("10.0.0.13", "10.0.0.14"))
+    settings.write_text(settings.read_text().replace("syncLimit=4", "syncLimit=9"))
+    expected = zoo_cfg("n2") | {"server.3": "10.0.0.14:2888:3888"}
+    run("n2", "init")
+    assert zoo_cfg("n2") == expected
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status"),
+    [
+        ([], 64),
+        (["--node", "n1"], 64),
+        ([*CLUSTER, "--timing", "quick"], 64),
+        ([*CLUSTER, "--timing", "1ms"], 1),
+        ([*CLUSTER, "--zookeeper-user", "me"], 64),
+        ([*CLUSTER, "--zookeeper", "zk1:2181/a//b"], 1),
+        ([*CLUSTER, "--zookeeper", "zk1", "--zookeeper-user", "me"], 1),
+        ([*CLUSTER, "--node", "n1=10.0.0.14"], 1),
+        ([*CLUSTER, "--node", "n4=host"], 1),
+        ([*CLUSTER, "--node", 'n"4\n=10.0.0.14'], 1),
+        ([*NODES, "--vip", "10.0.0.100"], 1),
+        (NODES[:4], 1),
+        (NODES[2:4], 1),
+        ([*CLUSTER, "--bundle", "missing/bundle"], 1),
+        ([*CLUSTER, "--bundle", "precious"], 1),
+        (["--from-file", "precious"], 1),
+    ],
+)
+def test_bad_input_writes_nothing(arguments: list[str], status: int) -> None:
+    Path("precious").write_text("not TOML")
+    run("n1", "init", *arguments, status=status)
+    assert snapshot() == {Path("precious"): b"not TOML"}
+
+
+def test_a_damaged_bundle_writes_nothing_and_foreign_paths_are_ignored() -> None:
+    run("n1", "init", *CLUSTER)
+    text = Path("hamgr.bundle").read_text()
+    good = json.loads(text)
+    for damaged in (
+        text[:-50],
+        json.dumps(good | {"hamgr_bundle": 2}),
+        json.dumps(good | {"configuration": "x"}),
+        json.dumps(good | {"files": {}}),
+        *(
+            json.dumps(good | {"files": good["files"] | {path: "junk"}})
+            for path in (files.CLUSTER_KEY, files.CA_KEY, files.CA_CERTIFICATE)
+        ),
+    ):
+        run("n2", "join", "-", answers=damaged, status=1)
+        assert not Path("n2").exists()
+    run("n2", "join", "-", answers=json.dumps(good | {"files": good["files"] | {"/evil": ""}}))
+    assert not at("n2", "/evil").exists()
+
+
+def test_prompts_offer_a_witness_to_two_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(screen, "is_interactive", lambda: True)
+    answers = "crm\nn1=10.0.0.11\nmistake\nn2=10.0.0.12\n\nw=10.0.0.13\n10.0.0.100/24\n"
+    run("n1", "init", answers=answers)
+    config = load(at("n1", files.CONFIG))
+    assert config.group["crm"].nodes == ("n1", "n2") and config.node["w"].witness
+    assert zookeeper.server_id(config, "w") == 3
+
+
+@pytest.mark.parametrize(("count", "voters", "servers"), [(1, 1, 1), (4, 3, 3), (9, 7, 5)])
+def test_voters_and_servers_are_odd_in_number(count: int, voters: int, servers: int) -> None:
+    run("n1", "init", *(f"--node=n{n}=2001:db8::{n}" for n in range(1, count + 1)))
+    config = load(at("n1", files.CONFIG))
+    assert sum(node.voter for node in config.node.values()) == voters
+    assert len(config.cluster.zookeeper) == servers
+    run(f"n{count}", "join", "hamgr.bundle")
+    assert at(f"n{count}", files.ZOO_CFG).exists() == (count == servers)
+
+
+@pytest.mark.parametrize("timing", [*document.PRESETS, "20ms", "250ms", "10s"])
+def test_zookeeper_and_vips_outlast_a_lease(timing: str) -> None:
+    run("n1", "init", *CLUSTER, "--timing", timing)
+    assert read(at("n1", files.CONFIG)).warnings == ()
+    config, settings = load(at("n1", files.CONFIG)), zoo_cfg("n1")
+    tick = int(settings["tickTime"]) * 1_000_000
+    assert 2 * tick <= config.zookeeper.session_timeout <= 20 * tick
+    assert tick * int(settings["syncLimit"]) > config.timing.lease
+    assert config.address.lifetime - config.address.renew_interval >= config.timing.lease
+
+
+@pytest.mark.parametrize("source", ["crm.toml", f"n1{files.CONFIG}"])
+def test_a_prepared_file_is_completed_and_keeps_its_text(source: str) -> None:
+    Path(source).parent.mkdir(parents=True, exist_ok=True)
+    Path(source).write_text(PREPARED)
+    run("n1", "init", "--from-file", source)
+    before = snapshot()
+    run("n1", "init", "--from-file", source)
+    assert snapshot() == before
+    assert set(PREPARED.splitlines()) < set(at("n1", files.CONFIG).read_text().splitlines())
+    run("n2", "join", "hamgr.bundle")
+    handshake("n1", "n2", "10.0.0.12")
+
+
+def test_an_existing_ensemble_gets_no_server_and_its_files_travel_in_the_bundle() -> None:
+    authority = certificates.authority(certificates.new_key())
+    client = certificates.issue(authority, "client")
+    texts = {"ca": authority.certificate, "cert": client.certificate, "key": client.key}
+    options = ["--zookeeper", "zk1:2281,zk2:2281,zk3:2281/teams/crm", "--zookeeper-user", "me"]
+    for name, text in (texts | {"password-file": "0123456789abcdef\n"}).items():
+        files.write_file(Path(name), files.File(text, 0o600))
+        options += [f"--zookeeper-{name}", name]
+    run("n1", "init", *CLUSTER, *options)
+    run("n2", "join", "hamgr.bundle")
+    access = load(at("n2", files.CONFIG)).zookeeper
+    assert (access.chroot, access.user, access.set_acls) == ("/teams/crm", "me", True)
+    assert at("n2", access.key_file).read_text() == client.key
+    assert not at("n2", files.ZOO_CFG).exists() and not at("n2", files.CA_KEY).exists()
+    run("n2", "certificate", "renew", status=1)
+
+
+def test_renewed_unrenewed_and_replaced_nodes_accept_each_other() -> None:
+    three_nodes()
+    run("n2", "certificate", "renew", "--days", "10")
+    (expiry,) = expiry_dates(str(at("n2", files.NODE_IDENTITY)))
+    assert timedelta(days=9) < expiry - datetime.now(UTC) <= timedelta(days=10)
+    Path("n1").rename("retired")
+    run("n2", "bundle")
+    run("n1", "join", "hamgr.bundle")
+    handshake("n2", "n3", "10.0.0.13")
+    handshake("n3", "n1", "10.0.0.11")
