@@ -114,6 +114,8 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     snapshot: Snapshot | None
     """The engine's state; None during startup and between two incarnations."""
     addresses: tuple[KernelAddress, ...] = ()
+    disk_error: str = ""
+    """Why writes to the state directory fail or hang; empty if they succeed."""
     zookeeper_error: str = ""
     """Which ZooKeeper server rejects this node, and why; empty if none does."""
     unreadable_records: dict[str, str] = field(default_factory=dict)

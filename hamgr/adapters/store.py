@@ -3,9 +3,15 @@
 Writes are atomic and durable (rename(2), fsync(2)). A damaged file is an error and is never
 replaced by a default, because reusing an incarnation or forgetting maintenance mode would be
 unsafe.
+
+The files that a cleanup needs are also copied to the run directory, which is in memory. The
+cleanup after a crash uses only these copies, so it works whatever has happened to the disk.
 """
 
+import contextlib
+import logging
 import os
+import threading
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TypeVar
@@ -16,6 +22,10 @@ from msgspec import Struct
 from hamgr.model.types import Epoch, GroupName
 
 T = TypeVar("T")
+SALVAGE_TIMEOUT_S = 3.0
+"""How long a cleanup waits for the state directory if the run directory has no copies."""
+
+log = logging.getLogger(__name__)
 
 
 class StoreError(OSError):
@@ -58,6 +68,65 @@ class Configuration(Struct, frozen=True, forbid_unknown_fields=True):
 NOT_APPLIED = Configuration(0, "")
 
 
+_COPIED: dict[str, type] = {
+    "maintenance.json": InMaintenance,
+    "configuration.json": Configuration,
+    "attributes.json": dict,
+}
+
+
+def copy_directory(run_dir: Path) -> Path:
+    """Return the directory with the copies of the state files."""
+    return run_dir / "state"
+
+
+def write_copy(path: Path, content: bytes) -> None:
+    """Replace a file in the run directory. After an error, there is no file rather than an old one.
+
+    The run directory is in memory, so the event loop may call this.
+    """
+    new = path.with_name(path.name + ".new")
+    try:
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        new.touch(mode=0o600)
+        new.write_bytes(content)
+        new.rename(path)
+    except OSError as error:
+        log.error("cannot write %s: %s; free some space in the run directory", path, error.strerror)
+        with contextlib.suppress(OSError):
+            path.unlink()
+
+
+def salvage(state_dir: Path, run_dir: Path) -> Path:
+    """Return a directory that a cleanup can use as its state directory.
+
+    It has the copies that the last agent wrote. If no agent has run since the boot, the files of
+    `state_dir` are copied, except those that are damaged or not read within SALVAGE_TIMEOUT_S.
+    Raises OSError only if the run directory cannot be created.
+    """
+    run_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    copies = copy_directory(run_dir)
+    missing = [name for name in _COPIED if not (copies / name).exists()]
+    found: dict[str, object] = {}
+
+    def read_missing() -> None:
+        for name in missing:
+            try:
+                found[name] = _read(state_dir / name, _COPIED[name], None)
+            except StoreError as error:
+                log.error("cleaning up without %s: %s", name, error)
+
+    reader = threading.Thread(target=read_missing, name="hamgr-salvage", daemon=True)
+    reader.start()
+    reader.join(SALVAGE_TIMEOUT_S)
+    if reader.is_alive():
+        log.error("cleaning up without %s, because its disk does not respond", state_dir)
+    for name, value in tuple(found.items()):
+        if value is not None:
+            write_copy(copies / name, msgspec.json.encode(value))
+    return copies
+
+
 def current_boot_id() -> str:
     """Return the kernel's boot id (random(4)), or "" if it is unavailable."""
     try:
@@ -80,14 +149,15 @@ class DirectoryStore:
         vips: Mapping[GroupName, tuple[str, ...]] | None = None,
         *,
         boot: str = "",
+        copies: Path | None = None,
     ) -> None:
         """Create the directory (mode 0700) if needed, and read its files.
 
         `vips` holds each group's addresses, which are saved when the group enters maintenance.
-        `boot` is the current boot id. Raises StoreError if the directory is unusable or a file is
-        damaged.
+        `boot` is the current boot id. `copies` receives the files that a cleanup needs. Raises
+        StoreError if the directory is unusable or a file is damaged.
         """
-        self._dir, self._boot = state_dir, boot
+        self._dir, self._boot, self._copies = state_dir, boot, copies
         self._vips = vips or {}
         try:
             state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -101,6 +171,8 @@ class DirectoryStore:
         self._maintenance = _read(self._dir / "maintenance.json", InMaintenance, InMaintenance({}))
         _read(self._dir / "incarnation.json", Incarnation, Incarnation(0))
         self._configuration = load_configuration(state_dir)
+        self._copy("maintenance.json", self._maintenance)
+        self._copy("configuration.json", self._configuration)
 
     def configure(self, vips: Mapping[GroupName, tuple[str, ...]]) -> None:
         """Set the VIPs to save for groups that enter maintenance from now on."""
@@ -114,6 +186,7 @@ class DirectoryStore:
         """Save the applied configuration durably. Raises StoreError."""
         if value != self._configuration:
             self._save("configuration.json", value)
+            self._copy("configuration.json", value)
             self._configuration = value
 
     def next_incarnation(self, above: int) -> int:
@@ -156,12 +229,20 @@ class DirectoryStore:
             vips.pop(group, None)
         value = InMaintenance(groups, vips, self._boot)
         if value != self._maintenance:
+            # A cleanup may skip a group only while it is certainly in maintenance.
+            if not on:
+                self._copy("maintenance.json", value)
             self._save("maintenance.json", value)
+            self._copy("maintenance.json", value)
             self._maintenance = value
 
     def maintenance_vips(self) -> Mapping[GroupName, tuple[str, ...]]:
         """Return the VIPs that each group in maintenance had when it entered maintenance."""
         return {group: self._maintenance.vips.get(group, ()) for group in self._maintenance.groups}
+
+    def _copy(self, name: str, value: Struct) -> None:
+        if self._copies is not None:
+            write_copy(self._copies / name, msgspec.json.encode(value))
 
     def _save(self, name: str, value: Struct) -> None:
         path = self._dir / name
@@ -169,8 +250,8 @@ class DirectoryStore:
             self._write(path, msgspec.json.encode(value) + b"\n")
         except OSError as error:
             raise StoreError(
-                f"cannot write {path}: {error.strerror}; free some disk space, or correct the "
-                "directory's owner"
+                f"cannot write {path}: {error.strerror}; free some disk space, or repair the "
+                "file system"
             ) from error
 
     @staticmethod

@@ -35,7 +35,7 @@ from hamgr.engine.cleanup import max_service_time, may_be_in_place
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import Explanation, explain_group, snapshot
 from hamgr.model.effects import BeginNewIncarnation, Effect, Exit
-from hamgr.model.events import Event, StopRequested
+from hamgr.model.events import Event, StateDiskChanged, StopRequested
 from hamgr.model.types import SECOND, Duration, Epoch, GroupName, Instant, NodeName
 from hamgr.ports import NodeConfig, Ports, ReloadCode, ReloadNote
 
@@ -85,7 +85,9 @@ class Agent:
             failed=self._end,
             call_at=ports.runtime.call_at,
         )
-        self._disk = DiskWorker()
+        self._disk = DiskWorker(changed=lambda ok: self.post(StateDiskChanged(ok=ok)))
+        self._reader = DiskWorker()
+        """Reads keys and configuration files, which must not wait for the state disk."""
         self._recorder = Recorder(info.state_dir)
         self._calls = PendingCalls()
         self._config = ConfigManager(
@@ -95,6 +97,7 @@ class Agent:
             configurator=ports.configurator,
             coordinator=ports.coordinator,
             disk=self._disk,
+            reader=self._reader,
             calls=self._calls,
         )
         self._housekeeping = Housekeeping(
@@ -181,6 +184,7 @@ class Agent:
     async def _start_adapters(self) -> EndCause | None:
         """Start all I/O components. Returns None, or the reason if the agent must exit."""
         self._disk.start()
+        self._reader.start()
         ports = self._ports
         return await self._run_steps(
             ("listen on the control socket", self._control.start),
@@ -377,6 +381,7 @@ class Agent:
         await ports.addresses.close()
         self._housekeeping.flush(time.monotonic_ns())
         await self._disk.close(CLOSE_S)
+        await self._reader.close(0)
 
     def _intercept(self, event: Event) -> bool:
         self._dispatcher.outstanding.note_result(event)
@@ -435,7 +440,7 @@ class Agent:
         if is_ready:
             self._runtime.notify(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
         try:
-            notes = await self._disk.call("reload", self._ports.configurator.reload)
+            notes = await self._reader.call("reload", self._ports.configurator.reload)
         except OSError as error:
             notes = (ReloadNote(ReloadCode.FAILED, f"cannot reload: {error}"),)
         for note in notes:
@@ -450,6 +455,7 @@ class Agent:
             snapshot(engine, time.monotonic_ns()) if engine is not None else None,
             stopping=self._stopping.is_set(),
             startup_error=self._startup_error,
+            disk_error=self._disk.problem,
             worst_lateness=self._loop.worst_lateness,
         )
 

@@ -11,6 +11,8 @@ from hamgr.agent.tasks import spawn
 
 RETRY_S = 1.0
 """Delay before a failed job is retried, for example while the disk is full."""
+DEADLINE_S = 10.0
+"""A job that takes longer means that the disk hangs. No caller waits longer."""
 
 T = TypeVar("T")
 
@@ -30,12 +32,19 @@ class Job(NamedTuple):
 class DiskWorker:
     """Runs jobs one at a time, in the order of submission."""
 
-    def __init__(self, retry_s: float = RETRY_S) -> None:
-        self._retry_s = retry_s
+    def __init__(
+        self,
+        retry_s: float = RETRY_S,
+        deadline_s: float = DEADLINE_S,
+        changed: Callable[[bool], None] = lambda ok: None,
+    ) -> None:
+        """Create the worker. `changed` is called when jobs begin to fail or to succeed again."""
+        self._retry_s, self._deadline_s, self._changed = retry_s, deadline_s, changed
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="hamgr-disk")
         self._jobs: deque[Job] = deque()
         self._worker: asyncio.Task[None] | None = None
-        self._last_error = ""
+        self.problem = ""
+        """Why the last job failed or the current one hangs; empty if jobs succeed."""
 
     def start(self) -> None:
         """Start the thread now, so that it need not be created during a failover."""
@@ -59,7 +68,10 @@ class DiskWorker:
             self._worker = spawn(self._work())
 
     async def call(self, description: str, run: Callable[[], T]) -> T:
-        """Queue `run` and return its result. An OSError from `run` is raised without a retry."""
+        """Queue `run` and return its result. An OSError from `run` is raised without a retry.
+
+        Raises OSError at the deadline too. If `run` has begun by then, it may still take effect.
+        """
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         outcome: list[T | OSError] = []
 
@@ -68,6 +80,7 @@ class DiskWorker:
                 outcome.append(run())
             except OSError as error:
                 outcome.append(error)
+                raise
 
         def finish() -> None:
             if result.cancelled():
@@ -77,8 +90,14 @@ class DiskWorker:
             else:
                 result.set_result(outcome[0])
 
-        self.submit(description, attempt, finish)
-        return await result
+        self.submit(description, attempt, finish, retry=False)
+        job = self._jobs[-1]
+        await asyncio.wait((result,), timeout=self._deadline_s)
+        if result.cancel():
+            if job is not self._jobs[0]:
+                self._jobs.remove(job)
+            raise OSError(f"cannot {description} within {self._deadline_s:g} s: {self.problem}")
+        return result.result()
 
     async def close(self, within_s: float) -> None:
         """Wait up to `within_s` seconds for the queued jobs, then stop the thread."""
@@ -91,18 +110,25 @@ class DiskWorker:
         loop = asyncio.get_running_loop()
         while self._jobs:
             job = self._jobs[0]
+            hangs = f"cannot {job.description}: the disk does not respond"
+            timer = loop.call_later(self._deadline_s, self._set_problem, hangs)
             try:
                 await loop.run_in_executor(self._thread, job.run)
-                self._last_error = ""
+                problem = ""
             except OSError as error:
-                self._log_once(f"cannot {job.description}: {error}")
-                if job.retry:
-                    await asyncio.sleep(self._retry_s)
-                    continue
+                problem = f"cannot {job.description}: {error}"
+            finally:
+                timer.cancel()
+            self._set_problem(problem)
+            if problem and job.retry:
+                await asyncio.sleep(self._retry_s)
+                continue
             self._jobs.popleft()
             job.done()
 
-    def _log_once(self, message: str) -> None:
-        if message != self._last_error:
-            self._last_error = message
-            logger.error("%s", message)
+    def _set_problem(self, problem: str) -> None:
+        previous, self.problem = self.problem, problem
+        if problem and problem != previous:
+            logger.error("%s", problem)
+        if bool(problem) != bool(previous):
+            self._changed(not problem)

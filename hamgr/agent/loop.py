@@ -21,6 +21,7 @@ from hamgr.model.events import (
     HeartbeatReceived,
     LoopDelayed,
     RecordRead,
+    StateDiskChanged,
     Tick,
     ZooKeeperChanged,
 )
@@ -52,6 +53,7 @@ class ReplayCache:
 
     def __init__(self) -> None:
         self.zookeeper: ZooKeeperChanged | None = None
+        self.disk: StateDiskChanged | None = None
         self.records: dict[str, RecordRead] = {}
         self.conditions: dict[GroupName, ConditionChanged] = {}
 
@@ -61,6 +63,8 @@ class ReplayCache:
             case ZooKeeperChanged():
                 self.zookeeper = event
                 self.records.clear()
+            case StateDiskChanged():
+                self.disk = event
             case RecordRead(path=path, record=None) if path.startswith(REQUESTS):
                 self.records.pop(path, None)
             case RecordRead(path=path):
@@ -72,8 +76,8 @@ class ReplayCache:
 
     def events(self) -> list[Event]:
         """Return the stored events in the order that an engine expects."""
-        connection = [] if self.zookeeper is None else [self.zookeeper]
-        return [*self.conditions.values(), *connection, *self.records.values()]
+        adapters = [event for event in (self.disk, self.zookeeper) if event is not None]
+        return [*self.conditions.values(), *adapters, *self.records.values()]
 
 
 class EngineLoop:

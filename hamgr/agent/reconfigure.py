@@ -69,6 +69,7 @@ class ConfigManager:
         configurator: Configurator,
         coordinator: Coordinator,
         disk: DiskWorker,
+        reader: DiskWorker,
         calls: PendingCalls,
     ) -> None:
         """Start from `initial`. `engine` returns the running engine, or None if there is none."""
@@ -77,7 +78,7 @@ class ConfigManager:
         self.refusal: Refusal | None = None
         self._engine, self._post = engine, post
         self._configurator, self._coordinator = configurator, coordinator
-        self._disk, self._calls = disk, calls
+        self._disk, self._reader, self._calls = disk, reader, calls
         self._last_read: RecordRead | None = None
         self._wakeup = asyncio.Event()
         self._lock = asyncio.Lock()
@@ -302,12 +303,12 @@ class ConfigManager:
         return await self._calls.write(self._coordinator, op)
 
     async def _sign(self, record: ConfigRecord) -> ConfigRecord:
-        return await self._disk.call(
+        return await self._reader.call(
             "sign the configuration", partial(self._configurator.sign, record)
         )
 
     async def _check(self, record: ConfigRecord, engine: Engine) -> NodeConfig:
-        """Verify in the disk thread that this node can use a configuration.
+        """Verify in a worker thread that this node can use a configuration.
 
         Raises ConfigRefusedError or OSError.
         """
@@ -320,7 +321,7 @@ class ConfigManager:
             except ConfigRefusedError as error:
                 return error
 
-        result = await self._disk.call("check the configuration", check)
+        result = await self._reader.call("check the configuration", check)
         if isinstance(result, ConfigRefusedError):
             raise result
         return result

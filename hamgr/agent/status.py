@@ -45,6 +45,7 @@ class StatusReporter:
         *,
         stopping: bool,
         startup_error: str,
+        disk_error: str,
         worst_lateness: Duration,
     ) -> AgentStatus:
         """Return the reply to the `status` command. `snapshot` is None if no engine runs."""
@@ -61,6 +62,7 @@ class StatusReporter:
             spec=config.spec,
             rings=config.rings,
             snapshot=snapshot,
+            disk_error=disk_error,
             zookeeper_error=ports.coordinator.access_error,
             unreadable_records=dict(islice(ports.coordinator.unreadable.items(), _MAX_UNREADABLE)),
             addresses=addresses,

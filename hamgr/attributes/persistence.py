@@ -60,11 +60,19 @@ class SavedAttributes(Struct, frozen=True, kw_only=True):
     """The local node's private attributes."""
 
 
+class FileCopy(NamedTuple):
+    """A copy of the attribute file in the run directory, and the function that replaces it."""
+
+    path: Path
+    write: Callable[[Path, bytes], None]
+
+
 class AttributeFile:
     """Reads and writes the attribute file in a state directory."""
 
-    def __init__(self, state_dir: Path) -> None:
-        self._path = state_dir / FILE
+    def __init__(self, state_dir: Path, copy: FileCopy | None = None) -> None:
+        """`copy` always has the newest content, because a cleanup changes only the copy."""
+        self._path, self._copy = state_dir / FILE, copy
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="hamgr-attributes")
         self._timer: asyncio.TimerHandle | None = None
         self._collect: Callable[[], SavedAttributes] | None = None
@@ -75,14 +83,20 @@ class AttributeFile:
 
     def load(self) -> SavedAttributes:
         """Return the saved state, or an empty state if the file is missing or unreadable."""
+        copy = self._copy
+        saved = self._read(copy.path if copy is not None and copy.path.exists() else self._path)
+        if copy is not None:
+            copy.write(copy.path, msgspec.json.encode(saved))
+        return saved
+
+    @staticmethod
+    def _read(path: Path) -> SavedAttributes:
         try:
-            return msgspec.json.decode(self._path.read_bytes(), type=SavedAttributes)
+            return msgspec.json.decode(path.read_bytes(), type=SavedAttributes)
         except FileNotFoundError:
             return SavedAttributes()
         except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
-            log.warning(
-                "ignoring %s and relying on ZooKeeper for attributes: %s", self._path, error
-            )
+            log.warning("ignoring %s and relying on ZooKeeper for attributes: %s", path, error)
             return SavedAttributes()
 
     def save_soon(self, collect: Callable[[], SavedAttributes]) -> None:
@@ -104,7 +118,12 @@ class AttributeFile:
     def _submit(self) -> None:
         assert self._collect is not None
         self._timer = None
-        self._writing = self._thread.submit(self._write, msgspec.json.encode(self._collect()))
+        content = msgspec.json.encode(self._collect())
+        if self._copy is not None:
+            self._copy.write(self._copy.path, content)
+        if self._writing is not None:
+            self._writing.cancel()  # Writes must not pile up behind a hanging disk.
+        self._writing = self._thread.submit(self._write, content)
 
     def _write(self, content: bytes) -> None:
         """Replace the file atomically. A repeated error is logged only once."""

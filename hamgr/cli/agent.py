@@ -6,6 +6,7 @@ from pathlib import Path
 import click
 
 from hamgr.adapters.runtime.lock import AgentAlreadyRunningError
+from hamgr.adapters.store import salvage
 from hamgr.cli.options import STATE_DIR
 from hamgr.client.agent import RUN_DIR
 from hamgr.config.load import (
@@ -83,6 +84,7 @@ def agent(
             run_dir,
             state_dir,
             files=not cleanup_only,
+            saved_in=salvage(state_dir, run_dir) if cleanup_only else None,
         )
         if cleanup_only:
             cleanup(startup)

@@ -1076,7 +1076,8 @@ def _voters(config: Config, issues: Issues) -> None:
         issues.warn(
             ("node",),
             "with two voters, the survivor of a failure has no majority and must fail over "
-            "through ZooKeeper, which takes seconds; add a third node with witness = true",
+            "through ZooKeeper, which takes seconds, and a crash of the idle node restarts the "
+            "services on the other; add a third node with witness = true",
         )
     elif voters % 2 == 0:
         issues.warn(

@@ -4,12 +4,13 @@ import asyncio
 import logging
 import sys
 from contextlib import closing
+from dataclasses import replace
 
 import hamgr
 from hamgr.adapters.runtime.lock import RunLock
 from hamgr.adapters.runtime.realtime import RealTime, become_realtime
 from hamgr.adapters.runtime.timer import PreciseTimer
-from hamgr.adapters.store import DirectoryStore
+from hamgr.adapters.store import DirectoryStore, copy_directory
 from hamgr.adapters.systemd import Notifier, log_handler
 from hamgr.adapters.watchdog.orphan import Leftover
 from hamgr.agent.agent import GRACE, Agent
@@ -58,15 +59,16 @@ def run(startup: StartupConfig) -> int:
 def cleanup(startup: StartupConfig) -> None:
     """Remove the VIPs and services that a dead agent left behind (rule 21).
 
-    Groups in maintenance are not touched. Raises AgentRunsError if an agent is running, and
+    The agent's state is taken from the copies in the run directory (`store.salvage`). Groups in
+    maintenance are not touched. Raises AgentRunsError if an agent is running, and
     OSError if something cannot be removed. Raises ConfigError, after the cleanup, if the
     configuration lacks a group or VIP that is in maintenance on this node.
     """
     configure_logging()
     lock = RunLock(startup.run_dir)
-    lock.take()
+    lock.take_for_cleanup()
     try:
-        store, watchdog = create_store(startup), Leftover(startup.run_dir)
+        store, watchdog = create_store(_on_copies(startup)), Leftover(startup.run_dir)
         # The old deadman keeps running during the cleanup, to enforce stop_within (rule 14).
         asyncio.run(_run_cleanup(startup, store, watchdog))
         lock.stop_previous_deadman(is_clean=True)
@@ -80,6 +82,10 @@ def configure_logging() -> None:
     """Log to the journal if standard error is connected to it, and otherwise to standard error."""
     logging.basicConfig(level=logging.INFO, handlers=[log_handler()], force=True)
     logging.getLogger("kazoo").setLevel(logging.WARNING)
+
+
+def _on_copies(startup: StartupConfig) -> StartupConfig:
+    return replace(startup, state_dir=copy_directory(startup.run_dir))
 
 
 def _check_maintenance(startup: StartupConfig, store: DirectoryStore) -> None:
@@ -116,7 +122,7 @@ async def _run_cleanup(startup: StartupConfig, store: DirectoryStore, watchdog: 
         calls.resolve(event)
 
     addresses = create_addresses(startup.merged, post)
-    drivers = create_drivers(startup, post, create_attributes(startup))
+    drivers = create_drivers(startup, post, create_attributes(_on_copies(startup)))
     await drivers.start_usable()
     try:
         job = Cleanup(

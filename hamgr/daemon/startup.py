@@ -50,6 +50,7 @@ def load_startup_config(
     state_dir: Path,
     *,
     files: bool,
+    saved_in: Path | None = None,
 ) -> StartupConfig:
     """Load the configuration that was last applied on this node, or else the local file.
 
@@ -60,10 +61,12 @@ def load_startup_config(
     Otherwise, and in saved configurations, a placeholder replaces each missing or broken driver, so
     that the node can still clean up all other services and its VIPs.
 
+    `saved_in` replaces `state_dir` as the source of the saved configuration.
+
     Raises ConfigError if neither configuration is valid, and OSError if the saved one cannot be
     read.
     """
-    saved = load_configuration(state_dir)
+    saved = load_configuration(saved_in or state_dir)
     local = read(config_file, files=files, placeholders=not files)
     applied = parse(saved.document, placeholders=True) if saved.revision else local
     config, text, revision = _choose(config_file, local, applied, saved)

@@ -14,14 +14,20 @@ from hamgr.adapters.net.vip import Vip
 from hamgr.adapters.runtime.lock import RunLock
 from hamgr.adapters.runtime.realtime import ManualCollector, RealTime
 from hamgr.adapters.runtime.timer import PreciseTimer
-from hamgr.adapters.store import Configuration, DirectoryStore, current_boot_id
+from hamgr.adapters.store import (
+    Configuration,
+    DirectoryStore,
+    copy_directory,
+    current_boot_id,
+    write_copy,
+)
 from hamgr.adapters.systemd import Notifier
 from hamgr.adapters.udp import UdpTransport
 from hamgr.adapters.watchdog import KernelWatchdog
 from hamgr.adapters.watchdog.feeder import Settings
 from hamgr.adapters.zookeeper import ZooKeeper, deadline_for
 from hamgr.attributes.gossip import AttributeGossip
-from hamgr.attributes.persistence import AttributeFile, boot_id
+from hamgr.attributes.persistence import FILE, AttributeFile, FileCopy, boot_id
 from hamgr.attributes.replication import SharedAttributes
 from hamgr.config.diff import missing_maintenance_items
 from hamgr.config.keys import read_keys, sign_config
@@ -337,7 +343,12 @@ class _Diagnostics:
 
 def create_store(startup: StartupConfig) -> DirectoryStore:
     """Return the object that persists this node's state in its state directory."""
-    return DirectoryStore(startup.state_dir, _vips_by_group(startup.config), boot=current_boot_id())
+    return DirectoryStore(
+        startup.state_dir,
+        _vips_by_group(startup.config),
+        boot=current_boot_id(),
+        copies=copy_directory(startup.run_dir),
+    )
 
 
 def create_attributes(startup: StartupConfig) -> SharedAttributes:
@@ -346,7 +357,9 @@ def create_attributes(startup: StartupConfig) -> SharedAttributes:
         startup.node,
         drivers_config(startup.config).node_attributes,
         boot_id(startup.run_dir, current_boot_id()),
-        AttributeFile(startup.state_dir),
+        AttributeFile(
+            startup.state_dir, FileCopy(copy_directory(startup.run_dir) / FILE, write_copy)
+        ),
     )
     # Values that are set before the first heartbeat need a timestamp too.
     attributes.time(time.monotonic_ns())
@@ -358,7 +371,12 @@ def create_drivers(
 ) -> DriverManager:
     """Return the drivers for the services of the current and former configurations."""
     return DriverManager(
-        startup.node, drivers_config(startup.merged), post, attributes, startup.state_dir
+        startup.node,
+        drivers_config(startup.merged),
+        post,
+        attributes,
+        startup.state_dir,
+        startup.run_dir,
     )
 
 

@@ -74,7 +74,11 @@ class DriverContext:
     secrets: ServiceSecrets
     """The values of the services' `secrets`. They are masked in the output of `runner`."""
     state_dir: Path
-    """Persistent directory reserved for this driver. The driver creates it if needed."""
+    """Persistent directory reserved for this driver. The driver creates it if needed. Its disk may
+    fail or hang, so never use it in the event loop's thread, and never make a stop depend on it."""
+    run_dir: Path
+    """Directory in memory reserved for this driver, which is kept until the machine reboots. The
+    driver creates it if needed. It may be mounted noexec."""
 
     def environment(self, effect: RunService) -> dict[str, str]:
         """Return the HAMGR_* variables that describe an action to a command."""

@@ -50,15 +50,16 @@ class DriverManager:
         post: Post,
         attributes: SharedAttributes,
         state_dir: Path,
+        run_dir: Path,
     ) -> None:
-        """Create the drivers. Each gets a subdirectory of `state_dir` that is named after it.
+        """Create the drivers. Each gets its own subdirectory of `state_dir` and of `run_dir`.
 
         A driver that cannot be created or configured is reported by `start`.
         """
         self._node = node
         self._post = post
         self._attributes = attributes
-        self._state_dir = state_dir
+        self._state_dir, self._run_dir = state_dir, run_dir
         self._topology: Callable[[], ClusterTopology] = partial(single_node_topology, node)
         self._cgroup_mount = cgroup.mount_point()
         self._drivers: dict[str, Driver[Any]] = {}
@@ -266,6 +267,7 @@ class DriverManager:
             ),
             secrets=self._secrets,
             state_dir=self._state_dir / driver,
+            run_dir=self._run_dir / driver,
         )
 
     def _current_topology(self) -> ClusterTopology:

@@ -199,6 +199,8 @@ class Engine:
                 self._loop_delayed(lateness, effects)
             case ev.ZooKeeperChanged(connected=connected):
                 self._zookeeper_changed(connected, effects)
+            case ev.StateDiskChanged(ok=ok):
+                self.view.disk_failed = not ok
             case ev.DeviceAnswered():
                 self.controller.fencing.answered(event)
             case ev.DeadlineSet(serial=serial):

@@ -11,6 +11,9 @@ from hamgr.model.reasons import Code, Reason, truncate
 from hamgr.model.records import UNPLANNED
 from hamgr.model.types import SECOND, Instant, Maintenance, OnFailure, Phase, Role
 
+DISK_PENALTY = 1
+"""Ranks a node whose state disk has failed below otherwise equal nodes (rule 18.14). It is small so
+that it never outweighs a promotion score: the node can still take over."""
 SLOW_SECONDS = (1, 10, 60, 600, 3600)
 """Durations at which a slow step is reported. They are coarse so that heartbeats rarely change."""
 
@@ -27,6 +30,7 @@ def build_report(
     plan = view.planned.get(group.name, UNPLANNED)
     ineligibility = eligibility.ineligibility(now)
     score = eligibility.promotion_score
+    health = eligibility.health - (DISK_PENALTY if view.disk_failed else 0)
     unexpected = _unexpected_instance(local)
     probe_pending = plan.maintenance is Maintenance.ON and _is_probe_pending(local)
     if not (
@@ -35,7 +39,7 @@ def build_report(
         or group.grants.released
         or ineligibility
         or score
-        or eligibility.health
+        or health
         or unexpected
         or probe_pending
         or own_grants(view, plan)
@@ -62,7 +66,7 @@ def build_report(
         up=local.is_up(),
         failed=eligibility.is_last_resort_only(now),
         score=score,
-        health=eligibility.health,
+        health=health,
         reason=truncate(reason, REASON_MAX) if reason else None,
         waiting=waiting,
         probe_pending=probe_pending,

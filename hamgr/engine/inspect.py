@@ -82,6 +82,7 @@ class PeerView(Struct, frozen=True, kw_only=True):
     reports: tuple[GroupReport, ...] = ()
     """The group reports in the peer's newest heartbeat."""
     has_orphans: bool = False
+    disk_failed: bool = False
 
 
 class ServiceView(Struct, frozen=True, kw_only=True):
@@ -220,6 +221,7 @@ def _peer(
         ackers=heartbeat.ackers,
         reports=heartbeat.groups,
         has_orphans=heartbeat.has_orphans,
+        disk_failed=heartbeat.disk_failed,
     )
 
 

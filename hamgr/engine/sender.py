@@ -287,6 +287,7 @@ class HeartbeatBuilder:
             shutting_down=self.shutting_down,
             fences=self._fencing.reports(),
             has_orphans=has_orphans(self._groups),
+            disk_failed=view.disk_failed,
         )
 
     def _group_reports(self, now: Instant) -> tuple[GroupReport, ...]:

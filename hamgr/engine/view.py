@@ -92,6 +92,8 @@ class ClusterView:
         self.refused = ""
         """The digest of an applied configuration that this node cannot use, if there is one."""
         self.configured_at = now
+        self.disk_failed = False
+        """Writes to this node's state directory fail or hang."""
 
         # The plan overrides these three as soon as it has been read.
         self.timing: Timing = spec.timing

@@ -153,6 +153,12 @@ class MaintenanceSaved(Struct, frozen=True, kw_only=True):
     on: bool
 
 
+class StateDiskChanged(Struct, frozen=True, kw_only=True):
+    """Writes to the state directory have begun to fail or hang, or succeed again."""
+
+    ok: bool
+
+
 class ConfigurationApplied(Struct, frozen=True, kw_only=True):
     """The node switches to this configuration. The adapters are already prepared for it."""
 
@@ -196,6 +202,7 @@ ChangeEvent = (
     | AttributeChanged
     | DeviceAnswered
     | MaintenanceSaved
+    | StateDiskChanged
     | ConfigurationApplied
     | StopRequested
 )

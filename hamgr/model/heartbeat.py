@@ -204,6 +204,8 @@ class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
     """
     has_orphans: bool = False
     """Services that were removed from the sender's configuration have not stopped yet."""
+    disk_failed: bool = False
+    """Writes to the sender's state directory fail or hang."""
 
     @property
     def lease_id(self) -> LeaseId:

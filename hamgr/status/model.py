@@ -43,6 +43,7 @@ class ProblemCode(StrEnum):
     HEARTBEATS_DROPPED = auto()
     KEY_MISSING = auto()
     FENCE_TEST_DUE = auto()
+    STATE_DISK_FAILED = auto()
 
     CONFIG_MISMATCH = auto()
     CONFIG_REJECTED = auto()

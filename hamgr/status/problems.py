@@ -54,6 +54,7 @@ def find_problems(
     if agent is not None and snapshot is not None:
         yield from _orphan_problems(agent, snapshot)
         yield from _ring_problems(agent)
+        yield from _disk_problems(agent)
         yield from _zookeeper_problems(agent, snapshot)
         yield from _config_problems(agent, snapshot.plan)
         yield from _drop_problems(agent)
@@ -190,6 +191,21 @@ def _ring_problems(agent: AgentStatus) -> Iterator[Problem]:
             ProblemCode.RING_DOWN,
             f"no heartbeats arrive from {', '.join(nodes)} on ring {ring}, although another ring "
             f"works; check {links}, switches and firewalls",
+        )
+
+
+def _disk_problems(agent: AgentStatus) -> Iterator[Problem]:
+    causes = {agent.node: agent.disk_error} if agent.disk_error else {}
+    causes |= {
+        peer.node: f"`hamgr status` on {peer.node} shows the error"
+        for peer in peers.reachable_peers(agent)
+        if peer.disk_failed
+    }
+    for node, cause in causes.items():
+        yield degraded(
+            ProblemCode.STATE_DISK_FAILED,
+            f"{node} cannot write to its state directory ({cause}); until the disk is repaired, "
+            "the node cannot rejoin, enter maintenance or apply a configuration",
         )
 
 

@@ -34,6 +34,7 @@ def driver_context(
         runner=CommandRunner(cgroup_parent),
         secrets=ServiceSecrets(),
         state_dir=state_dir,
+        run_dir=state_dir,
     )
 
 

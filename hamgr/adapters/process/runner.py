@@ -15,7 +15,8 @@ A file descriptor that accompanies a "run" request (SCM_RIGHTS) becomes the comm
 
 Each command gets its own session and process group. On timeout or cancellation, the process group
 receives SIGTERM, and then SIGKILL once the command has exited or GRACE_S has passed. A command that
-exits by itself may leave daemons behind, unless "kill_children" is set.
+exits by itself may leave daemons behind, unless "kill_children" is set. If they keep its
+output open, a cat(1) process discards that output until they close it. It outlives the agent.
 """
 
 import contextlib
@@ -78,6 +79,7 @@ class Child:
         """Monotonic time of the next call of `escalate`."""
         self.killed = False
         self.reported_timeout_s = timeout_s
+        self.cgroup = ""
 
     def escalate(self) -> bool:
         """Send SIGTERM on the first call and SIGKILL on the next. Return True if both failed."""
@@ -180,6 +182,7 @@ class RunnerProcess:
         os.close(stdin)
         child = Child(request["run"], request["timeout"], pid, output, request["kill_children"])
         child.reported_timeout_s = request["reported_timeout"]
+        child.cgroup = request["cgroup"]
         self._children[child.number] = child
         self._selector.register(child.process, selectors.EVENT_READ, lambda: self._on_exit(child))
         self._selector.register(output, selectors.EVENT_READ, lambda: self._drain(child))
@@ -187,10 +190,16 @@ class RunnerProcess:
     def _on_exit(self, child: Child) -> None:
         self._selector.unregister(child.process)
         self._reply(child, child.reap())
+        if child.output is not None and not child.killed and child.drain():
+            _discard_output(child.output, child.cgroup)
+        self._close_output(child)
 
     def _drain(self, child: Child) -> None:
-        """Read output, even after the command has exited: a daemon may still write to the pipe."""
-        if child.output is not None and not child.drain():
+        if not child.drain():
+            self._close_output(child)
+
+    def _close_output(self, child: Child) -> None:
+        if child.output is not None:
             self._selector.unregister(child.output)
             os.close(child.output)
             child.output = None
@@ -206,6 +215,20 @@ class RunnerProcess:
             # serve() will notice that the agent has gone
             with contextlib.suppress(ConnectionError):
                 self._agent.send(json.dumps(reply).encode())
+
+
+def _discard_output(pipe: int, cgroup: str) -> None:
+    """Start a detached reader of a pipe, so that the daemons that write to it never get SIGPIPE."""
+    pid = os.fork()
+    if pid == 0:
+        try:
+            if os.fork() == 0:
+                _join_cgroup(cgroup)
+                os.set_blocking(pipe, True)
+                _exec(["cat"], {"PATH": os.defpath}, pipe, os.open(os.devnull, os.O_WRONLY))
+        finally:
+            os._exit(0)
+    os.waitpid(pid, 0)
 
 
 def _inherited_environment() -> dict[str, str]:

@@ -1,7 +1,7 @@
 """The run directory's lock, which admits one agent and one deadman at a time.
 
-The lock file has two POSIX record locks (fcntl(2)): byte 0 for the agent and byte 1 for the
-deadman. The kernel releases a lock when its process exits and reports its holder (F_GETLK), so
+The lock file has POSIX record locks (fcntl(2)): byte 0 for the agent, 1 for the deadman and 2 for
+a cleanup. The kernel releases a lock when its process exits and reports its holder (F_GETLK), so
 there is no PID file that could go stale. Closing any descriptor of the file releases the process's
 locks, so this module opens it only once.
 """
@@ -18,6 +18,7 @@ from pathlib import Path
 from hamgr.deadman import DEADMAN_BYTE
 
 AGENT_BYTE = 0
+CLEANUP_BYTE = 2
 _FLOCK = struct.Struct("@hhqqi4x")
 """struct flock on 64-bit Linux: type, whence, start, length, process."""
 
@@ -40,14 +41,34 @@ class RunLock:
         return self._fd
 
     def take(self) -> None:
-        """Take the agent's lock. Raises AgentRunsError if another agent holds it."""
+        """Take the agent's lock. Raises AgentAlreadyRunningError if an agent or a cleanup runs."""
+        if not self._try_lock(AGENT_BYTE):
+            raise self._in_use(AGENT_BYTE)
+        if self._holder(CLEANUP_BYTE) is not None:
+            raise self._in_use(CLEANUP_BYTE)
+
+    def take_for_cleanup(self) -> None:
+        """Like `take`, but accept an agent that was killed and cannot exit.
+
+        A thread that waits for a hanging disk keeps its process, and the locks, in existence.
+        """
+        if not self._try_lock(CLEANUP_BYTE):
+            raise self._in_use(CLEANUP_BYTE)
+        if not self._try_lock(AGENT_BYTE) and not _has_ended(self._holder(AGENT_BYTE)):
+            raise self._in_use(AGENT_BYTE)
+
+    def _try_lock(self, byte: int) -> bool:
         try:
-            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, AGENT_BYTE)
+            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
         except (BlockingIOError, PermissionError):
-            raise AgentAlreadyRunningError(
-                f"another agent (process {self._holder(AGENT_BYTE)}) is using {self.path.parent}; "
-                "stop it, or give this agent its own --run-dir",
-            ) from None
+            return False
+        return True
+
+    def _in_use(self, byte: int) -> AgentAlreadyRunningError:
+        return AgentAlreadyRunningError(
+            f"another agent (process {self._holder(byte)}) is using {self.path.parent}; "
+            "stop it, or give this agent its own --run-dir",
+        )
 
     def stop_previous_deadman(self, within_s: float = 5.0, *, is_clean: bool = False) -> int:
         """Stop the deadman of a previous agent. Return its process id, or 0 if there is none.
@@ -90,3 +111,13 @@ class RunLock:
         asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, byte, 1, 0)
         kind, _, _, _, process = _FLOCK.unpack(fcntl.fcntl(self._fd, fcntl.F_GETLK, asked))
         return None if kind == fcntl.F_UNLCK else int(process)
+
+
+def _has_ended(process: int | None) -> bool:
+    """Return whether the main thread of a process is a zombie (proc(5)), or there is no process."""
+    if process is None:
+        return True
+    try:
+        return Path(f"/proc/{process}/stat").read_text().rpartition(") ")[2][0] == "Z"
+    except OSError:  # The process may be in another PID namespace.
+        return False

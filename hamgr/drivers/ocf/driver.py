@@ -118,7 +118,7 @@ class OcfDriver(Driver[OcfSettings]):
         return checks.diagnose(services, AgentCatalogue())
 
     def __init__(self, context: DriverContext, *, root: Path = OCF_ROOT) -> None:
-        """`context.state_dir` receives the emulated commands and must not be mounted noexec."""
+        """Create the driver. Its files are in `context.run_dir`, so no action waits for a disk."""
         super().__init__(context)
         self._node, self._attributes = context.node, context.attributes
         self._agents: dict[ServiceKey, ResourceAgent] = {}
@@ -131,7 +131,7 @@ class OcfDriver(Driver[OcfSettings]):
         """The runner's command number for each action in progress, by `RunService.run`."""
         self._aborted: dict[int, str] = {}
         """Aborted actions, which must not start further commands, with the reason."""
-        self._start_parameters = StartParameters(context.state_dir)
+        self._start_parameters = StartParameters(context.run_dir)
         self._unmatched_parameters: dict[str, Mapping[str, str]] = {}
         """New parameters with which a probe did not find the running instance. Monitors do not
         repeat that probe, because some resource agents reset their state when they are probed."""
@@ -142,7 +142,7 @@ class OcfDriver(Driver[OcfSettings]):
         self._notification_commands: dict[ServiceKey, int] = {}
         """The runner's command number for each running notification about another node."""
         handler = CommandHandler(self._node, self._attributes, self._topology, lambda: self._agents)
-        self._shims = ShimServer(context.state_dir, handler, self._attributes.unpublished)
+        self._shims = ShimServer(context.run_dir, handler, self._attributes.unpublished)
         self._paths = NodePaths(self._node, self._shims.commands, self._shims.socket, root)
         self._attributes.listen(self._on_attribute_changed)
 
@@ -227,7 +227,7 @@ class OcfDriver(Driver[OcfSettings]):
         await self._notifications.pause(key, wait_s, requeue=is_check)
 
         if effect.action == "start":
-            await self._start_parameters.save(instance, agent.parameters)
+            self._start_parameters.save(instance, agent.parameters)
         else:
             agent = await self._with_effective_parameters(effect, agent, deadline)
         if effect.action == "promote":
@@ -250,7 +250,7 @@ class OcfDriver(Driver[OcfSettings]):
         if result.ok and notifies and effect.action == "promote":
             self._markers.record_promotion(key, effect.epoch)
         if result.ok and effect.action == "stop":
-            await self._start_parameters.save(instance, None)
+            self._start_parameters.save(instance, None)
         return result
 
     async def _with_effective_parameters(
@@ -279,7 +279,7 @@ class OcfDriver(Driver[OcfSettings]):
         if new_state not in _RUNNING and old_state is not ObservedState.STOPPED:
             self._unmatched_parameters[instance] = agent.parameters
             return old_agent
-        await self._start_parameters.save(
+        self._start_parameters.save(
             instance, None if new_state is ObservedState.STOPPED else agent.parameters
         )
         return agent

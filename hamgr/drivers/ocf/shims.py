@@ -1,10 +1,11 @@
 """Installs the emulated Pacemaker commands, and serves their requests on a Unix socket.
 
-The command directory is recreated at each start, so that it matches the running version. It cannot
-be under /run, which Debian often mounts noexec. Only root can access the directory and the socket.
+The command directory is recreated at each start, so that it matches the running version. It is in
+the run directory. Only root can access the directory and the socket.
 """
 
 import asyncio
+import functools
 import logging
 import os
 import shutil
@@ -23,6 +24,9 @@ PUBLISH_WAIT_S = 0.5
 """How long a command that sets another node's attribute waits for the value to reach ZooKeeper.
 Once the command returns, a primary may acknowledge commits that the affected replica lacks."""
 POLL_INTERVAL_S = 0.01
+_MFD_EXEC = 0x10
+"""Keeps a memfd executable despite vm.memfd_noexec = 1 (memfd_create(2), Linux 6.3)."""
+_SOURCE = Path(shim.__file__).read_text()
 
 log = logging.getLogger(__name__)
 
@@ -106,16 +110,38 @@ def _encode_reply(output: CommandOutput) -> bytes:
 def install(directory: Path, names: Iterable[str]) -> None:
     """Recreate `directory` with one command for each name. Raises OSError.
 
-    The shebang names the real interpreter and disables site packages. Using the virtual environment
-    would double the time of each call.
+    Debian mounts /run noexec. The commands then link to a program in the agent's memory, which
+    exists as long as the socket that it needs.
     """
     shutil.rmtree(directory, ignore_errors=True)
-    directory.mkdir(parents=True, mode=0o700)
+    directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    directory.mkdir(mode=0o700)
     program = directory / ".shim"
-    interpreter = os.path.realpath(sys.executable)
-    program.write_text(f"#!{interpreter} -IS\n{Path(shim.__file__).read_text()}")
+    program.write_bytes(_program())
     program.chmod(0o700)
     if not os.access(program, os.X_OK):
-        raise PermissionError(f"cannot execute programs in {directory}: it is mounted noexec")
+        program.unlink()
+        program.symlink_to(_program_in_memory())
+    if not os.access(program, os.X_OK):
+        raise PermissionError(
+            f"cannot execute programs in {directory} or in memory; mount it without noexec, or "
+            "set vm.memfd_noexec to 1"
+        )
     for name in names:
         (directory / name).symlink_to(program.name)
+
+
+def _program() -> bytes:
+    """Return the shim. A shebang with the virtual environment would double the time of a call."""
+    return f"#!{os.path.realpath(sys.executable)} -IS\n{_SOURCE}".encode()
+
+
+@functools.cache
+def _program_in_memory() -> str:
+    """Return a path at which the agent's child processes can execute the shim."""
+    try:
+        descriptor = os.memfd_create("hamgr-shim", os.MFD_CLOEXEC | _MFD_EXEC)
+    except OSError:
+        descriptor = os.memfd_create("hamgr-shim", os.MFD_CLOEXEC)
+    os.write(descriptor, _program())
+    return f"/proc/{os.getpid()}/fd/{descriptor}"

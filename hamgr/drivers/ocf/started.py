@@ -2,16 +2,17 @@
 
 A new configuration may change the PID file or data directory of a running service. With the new
 parameters, the resource agent would report it as stopped, and hamgr would start a second instance
-without ever stopping the first. The parameters are saved in a file to survive an agent restart.
+without ever stopping the first. The parameters are saved in the run directory, so that they survive
+an agent restart. A reboot ends the instances too.
 """
 
-import asyncio
 import logging
-import os
 from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
+
+from hamgr.adapters.store import write_copy
 
 log = logging.getLogger(__name__)
 
@@ -38,20 +39,11 @@ class StartParameters:
         """Return the start parameters of an instance, or None if it is not recorded as started."""
         return self._parameters.get(name)
 
-    async def save(self, name: str, parameters: Parameters | None) -> None:
+    def save(self, name: str, parameters: Parameters | None) -> None:
         """Record the parameters with which an instance starts, or with None that it has stopped."""
         if self._parameters.get(name) == parameters:
             return
         self._parameters = {key: saved for key, saved in self._parameters.items() if key != name}
         if parameters is not None:
             self._parameters[name] = parameters
-        await asyncio.to_thread(self._write, msgspec.json.encode(self._parameters))
-
-    def _write(self, content: bytes) -> None:
-        temporary = self._path.with_name(f"{FILE}.{os.getpid()}")
-        try:
-            temporary.touch(mode=0o600)
-            temporary.write_bytes(content)
-            temporary.rename(self._path)
-        except OSError as error:
-            log.error("cannot save the start parameters of OCF services: %s", error)
+        write_copy(self._path, msgspec.json.encode(self._parameters))

@@ -223,7 +223,7 @@ def test_full_state_disk_is_logged_and_moves_nothing() -> None:
         wait(lambda: "write the flight recorder: [Errno 28]" in agent_log(lab, holder))
         harness.keep_writing(3)
         assert_no_suspicion(harness)
-        assert cli_status(lab, holder)["health"] == "healthy"
+        wait(lambda: cli_status(lab, holder)["health"] == "degraded")
         assert_uninterrupted(harness, holder)
         with settled_harness(lab) as later:
             target = run_operation(later, holder, "switchover", GROUP)

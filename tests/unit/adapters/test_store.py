@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.adapters.store import DirectoryStore, StoreError, current_boot_id
+from hamgr.adapters.store import Configuration, DirectoryStore, StoreError, current_boot_id, salvage
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -143,3 +143,23 @@ def test_reboot_is_detected(tmp_path):
 
 def test_boot_id_is_stable():
     assert current_boot_id() == current_boot_id() != ""
+
+
+@pytest.mark.parametrize("name", ["facts", "incarnation", "maintenance", "configuration"])
+def test_salvage_keeps_every_file_but_the_damaged_one(tmp_path: Path, name: str) -> None:
+    store = DirectoryStore(tmp_path / "state")
+    store.save_maintenance("crm", 7, True)
+    store.save_configuration(Configuration(3, "text"))
+    (tmp_path / "state" / f"{name}.json").write_text("{")
+    salvaged = DirectoryStore(salvage(tmp_path / "state", tmp_path / "run"))
+    assert salvaged.maintenance() == ({} if name == "maintenance" else {"crm": 7})
+    assert salvaged.configuration().revision == (0 if name == "configuration" else 3)
+
+
+def test_salvage_gives_up_on_a_read_that_hangs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("hamgr.adapters.store.SALVAGE_TIMEOUT_S", 0.05)
+    os.mkfifo(tmp_path / "maintenance.json")
+    assert DirectoryStore(salvage(tmp_path, tmp_path / "run")).maintenance() == {}
+    (tmp_path / "maintenance.json").write_text("")  # Ends the reading thread.

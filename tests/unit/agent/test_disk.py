@@ -95,3 +95,20 @@ def test_hanging_disk_does_not_block_the_event_loop() -> None:
         return still_hanging
 
     assert asyncio.run(scenario())
+
+
+def test_call_behind_a_hanging_job_fails_at_its_deadline_and_never_runs() -> None:
+    release, ran, changes = threading.Event(), list[str](), list[bool]()
+
+    async def scenario() -> None:
+        disk = DiskWorker(deadline_s=0.05, changed=changes.append)
+        disk.submit("save the plan revision", release.wait)
+        with pytest.raises(OSError):
+            await disk.call("save the configuration", lambda: ran.append("late"))
+        assert disk.problem and changes == [False]
+        release.set()
+        await disk.close(60)
+        assert not disk.problem
+
+    asyncio.run(scenario())
+    assert (ran, changes) == ([], [False, True])

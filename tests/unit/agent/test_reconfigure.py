@@ -56,6 +56,7 @@ class Harness:
             configurator=fake,
             coordinator=fake,
             disk=self.disk,
+            reader=self.disk,
             calls=self.calls,
         )
 

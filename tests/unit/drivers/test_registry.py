@@ -97,7 +97,7 @@ class Node:
         with pytest.MonkeyPatch.context() as patch:  # create no control groups on this machine
             patch.setattr("hamgr.adapters.process.cgroup.mount_point", lambda: None)
             self.manager = DriverManager(
-                "n1", drivers, self.events.put_nowait, self.attributes, state_dir
+                "n1", drivers, self.events.put_nowait, self.attributes, state_dir, state_dir
             )
 
     async def run(self, action: str, timeout_ns: int = 60 * SECOND) -> ServiceAnswered:

@@ -38,6 +38,7 @@ from hamgr.model.events import (
     MaintenanceSaved,
     RecordRead,
     ServiceAnswered,
+    StateDiskChanged,
     StopRequested,
     Tick,
     WriteAnswered,
@@ -266,6 +267,7 @@ responses = st.one_of(
     ),
     st.builds(DeviceAnswered, run=numbers, ok=st.booleans(), power=st.sampled_from(Power)),
     st.builds(MaintenanceSaved, group=groups, on=st.booleans()),
+    st.builds(StateDiskChanged, ok=st.booleans()),
     st.builds(DeadlineSet, serial=st.integers(0, 40)),
 )
 others = st.one_of(
