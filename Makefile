@@ -24,7 +24,7 @@ FUZZ ?=
 FAULTS ?= 100
 SEED ?= 1
 
-.PHONY: help demo demo-lab demo-simulated check format docs deb test test-integration test-all \
+.PHONY: help demo demo-lab demo-simulated check format docs deb test test-integration test-vagrant test-all \
 	sim soak fuzz fence-soak bench clean
 
 help: ## list the targets
@@ -82,6 +82,10 @@ test-integration: ## run a sample of each integration suite, or all of SUITE=nam
 	@.ci/setup --suites $(or $(SUITE),$(SUITES))
 	@$(MAKE) --no-print-directory --silent $(VENV)
 	@$(PYTEST) $(if $(SUITE),$(addprefix tests/integration/,$(SUITE)),-m sample tests/integration)
+
+test-vagrant: $(VENV) ## boot the Vagrant lab under emulation and fail it over (needs root)
+	@.ci/setup --suites vagrant-up
+	@$(BIN)/python -m tests.integration.vagrant
 
 test-all: check test sim ## run every test, including slow ones and whole suites (needs root)
 	@.ci/setup --suites $(SUITES) bench

@@ -1,51 +1,60 @@
 #!/bin/bash
-# Install ZooKeeper, and hamgr from the working tree, on this machine.
-# Usage: provision.sh NAME ADDRESS..., with the addresses of n1, n2, ... on ring 1. Safe to repeat.
+# Install hamgr as docs/how-to/install.md describes. The script can be repeated.
+#
+#   provision.sh init OPTION...   on the first machine, with the options of `hamgr init`
+#   provision.sh join ADDRESS     on the others, with the address of the first machine
 set -euo pipefail
-SOURCE=/usr/src/hamgr
-PREFIX=/opt/hamgr
-name=$1
-shift
 export DEBIAN_FRONTEND=noninteractive
+SOURCE=/usr/src/hamgr
+WORK=/root/hamgr-lab
+# With libvirt, the machines boot in parallel, and the first one may have to build the package.
+WAIT_S=3600
 
-set_up_zookeeper() {
-    apt-get install -qy --no-install-recommends zookeeper
-    local number=0 address
-    {
-        grep -v '^server\.' "$SOURCE/systemd/zoo.cfg"
-        for address in "$@"; do
-            printf 'server.%d=%s:2888:3888\n' $((number += 1)) "$address"
-        done
-    } >/etc/zookeeper/conf/zoo.cfg
-    install -d -o zookeeper -g zookeeper /var/lib/zookeeper
-    printf '%s\n' "${name#n}" >/var/lib/zookeeper/myid
-}
-
-set_up_hamgr() {
-    [[ -x $PREFIX/bin/python3 ]] || python3 -m venv "$PREFIX"
-    "$PREFIX/bin/pip" install -qq --disable-pip-version-check "$SOURCE"
-    ln -sf "$PREFIX/bin/hamgr" /usr/local/bin/hamgr
-    install -d -m 0755 /etc/hamgr
-    install -m 0644 "$SOURCE/vagrant/hamgr.toml" /etc/hamgr/hamgr.toml
-    if [[ -e /tmp/cluster.key ]]; then
-        install -m 0600 -o root -g root /tmp/cluster.key /etc/hamgr/cluster.key
-        rm /tmp/cluster.key
+install_package() {
+    # A box that already has the dependencies needs no package mirror.
+    if ! dpkg --install "$WORK/hamgr.deb" >/dev/null 2>&1; then
+        apt-get update -q
+        apt-get install -qy --no-install-recommends --fix-broken --reinstall "$WORK/hamgr.deb"
     fi
-    "$PREFIX/bin/hamgr" config check /etc/hamgr/hamgr.toml
 }
 
-start() {
-    install -m 0644 "$SOURCE"/systemd/*.service "$SOURCE"/systemd/*.socket /etc/systemd/system/
-    install -m 0644 "$SOURCE/systemd/hamgr.sysctl.conf" /etc/sysctl.d/60-hamgr.conf
-    sysctl -q --load /etc/sysctl.d/60-hamgr.conf
-    systemctl daemon-reload
-    systemctl enable --now hamgr-zookeeper.service hamgr-deadman.socket
-    systemctl enable hamgr.service
-    # Do not wait, because ZooKeeper has no quorum while only the first node is up.
-    systemctl restart --no-block hamgr.service
+build_package() {
+    apt-get update -q
+    apt-get install -qy --no-install-recommends make
+    rm -f "$SOURCE"/build/hamgr_*.deb
+    make -C "$SOURCE" deb
+    cp "$SOURCE"/build/hamgr_*.deb /tmp/hamgr.deb
 }
 
-"$SOURCE/.ci/setup" --packages
-set_up_zookeeper "$@"
-set_up_hamgr
-start
+# fetch ADDRESS FILE: copy a file from the first machine as soon as it exists there.
+fetch() {
+    local error
+    until error=$(scp -q -i lab_key -o BatchMode=yes -o StrictHostKeyChecking=accept-new \
+        "root@$1:$WORK/$2" . 2>&1); do
+        if ((SECONDS > WAIT_S)); then
+            echo "cannot fetch $2 from $1: $error; run \`vagrant up n1\` first" >&2
+            return 1
+        fi
+        sleep 15
+    done
+}
+
+install -d -m 0700 "$WORK" /root/.ssh
+cd "$WORK"
+install -m 0600 /tmp/lab_key lab_key
+rm /tmp/lab_key
+
+if [[ $1 == init ]]; then
+    [[ -e /tmp/hamgr.deb ]] || build_package
+    mv /tmp/hamgr.deb .
+    ssh-keygen -y -f lab_key >/root/.ssh/authorized_keys
+    install_package
+    hamgr "$@"
+else
+    fetch "$2" hamgr.deb
+    install_package
+    fetch "$2" hamgr.bundle
+    hamgr join hamgr.bundle
+    rm hamgr.bundle
+fi
+usermod --append --groups hamgr vagrant

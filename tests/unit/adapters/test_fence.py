@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.adapters.fence.devices import ABORTED
-from hamgr.adapters.fence.output import MASK
+from hamgr.adapters.process.masking import MASK
 from hamgr.model.events import DeviceAnswered
 from hamgr.model.types import MILLISECOND, SECOND, Power
 from tests.unit.adapters.fencing import (

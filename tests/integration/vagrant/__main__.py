@@ -1,0 +1,152 @@
+"""`make test-vagrant`: follow vagrant/README.md with libvirt and software emulation.
+
+The test runs in its own network, mount and PID namespaces, with a private libvirt daemon. Nothing
+that it starts outlives it. Emulation is about 20 times slower than hardware, so no time is checked.
+"""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+from hamgr.lab.netns import run
+from tests.integration.install.images import ROOT, build_package
+from tests.integration.vagrant.box import build_box
+
+VIP = "192.168.56.100"
+WAIT_S = 1800.0
+POLL_S = 10.0
+PRIVATE_DIRECTORIES = (
+    "/etc/libvirt",
+    "/run",
+    "/var/cache/libvirt",
+    "/var/lib/libvirt",
+    "/var/log/libvirt",
+)
+QEMU_SETTINGS = """\
+user = "root"
+group = "root"
+security_driver = "none"
+cgroup_controllers = []
+namespaces = []
+remember_owner = 0
+stdio_handler = "file"
+"""
+T = TypeVar("T")
+
+
+def main() -> int:
+    """Build the package and the box, then run `follow_readme` in new namespaces."""
+    package = build_package()
+    with tempfile.TemporaryDirectory(dir=ROOT / "build", prefix="vagrant-") as name:
+        work = Path(name)
+        log("building the box")
+        (work / "box").mkdir()
+        box = build_box(package, work / "box")
+        shutil.copytree(ROOT / "vagrant", work / "lab", ignore=shutil.ignore_patterns(".vagrant"))
+        environment = {
+            "VAGRANT_CWD": str(work / "lab"),
+            "VAGRANT_HOME": str(work / "home"),
+            "VAGRANT_CHECKPOINT_DISABLE": "1",
+            "VAGRANT_DEFAULT_PROVIDER": "libvirt",
+            "HAMGR_BOX": "emulated",
+            "HAMGR_PACKAGE": shutil.copy(package, str(work)),
+            "HAMGR_TIMING": "emulated",
+        }
+        return subprocess.call(
+            [
+                *("unshare", "--net", "--mount", "--pid", "--kill-child", "--mount-proc"),
+                # The shell remains as process 1 and reaps the daemons' orphans.
+                *("bash", "-c", '"$@"; exit $?', "init"),
+                *(sys.executable, "-m", __package__, name, str(box)),
+            ],
+            env=os.environ | environment,
+        )
+
+
+def start_libvirt(work: Path) -> None:
+    """Start a libvirt daemon whose files are below `work`."""
+    for name in PRIVATE_DIRECTORIES:
+        private = work / "libvirt" / name.lstrip("/")
+        private.mkdir(parents=True)
+        run("mount", "--bind", str(private), name)
+    Path("/etc/libvirt/qemu.conf").write_text(QEMU_SETTINGS)
+    Path("/etc/libvirt/libvirtd.conf").write_text('auth_unix_rw = "none"\nauth_unix_ro = "none"\n')
+    # libvirt finds its bridges in sysfs, which shows the network namespace of the mount.
+    run("mount", "-t", "sysfs", "sysfs", "/sys")
+    run("ip", "link", "set", "lo", "up")
+    run("libvirtd", "--daemon")
+
+
+def follow_readme(work: Path, box: str) -> None:
+    """Create the cluster, power off the holder, start it again, and move the group back."""
+    vagrant("box", "add", "--name", "emulated", box)
+    vagrant("up")
+    ssh_config = work / "ssh_config"
+
+    def ssh(node: str, command: str) -> subprocess.CompletedProcess[str]:
+        # `vagrant ssh` takes several seconds of CPU time, which the machines need.
+        argv = ["ssh", "-F", str(ssh_config), node, command]
+        return subprocess.run(argv, capture_output=True, text=True, check=False)
+
+    def holder(node: str, *health: str) -> str:
+        """Return the holder if the cluster has this health and the VIP answers, otherwise ""."""
+        result = ssh(node, "sudo hamgr status --json")
+        status: dict[str, Any] = json.loads(result.stdout or "{}")
+        problems = [problem["text"] for problem in status.get("problems", ())]
+        log(f"{node}: {status.get('health', result.stderr.strip())} {problems}")
+        if status.get("health") not in health:
+            return ""
+        ping = subprocess.call(["ping", "-c1", "-W5", VIP], stdout=subprocess.DEVNULL)
+        return "".join(status["groups"][0]["active"] or ()) if ping == 0 else ""
+
+    ssh_config.write_text(run("vagrant", "ssh-config"))
+    first = wait_for("a healthy cluster", lambda: holder("n2", "healthy"))
+    survivor = "n3" if first == "n2" else "n2"
+    print(ssh(survivor, "hamgr status").stdout, flush=True)
+
+    vagrant("halt", "--force", first)
+    wait_for("the failover", lambda: holder(survivor, "degraded") not in ("", first))
+
+    vagrant("up", first)
+    wait_for("the node to rejoin", lambda: holder(survivor, "healthy"))
+    switchover = ssh(survivor, f"sudo hamgr switchover demo --to {first} --yes --timeout 600")
+    assert switchover.returncode == 0, switchover.stdout + switchover.stderr
+    wait_for("the switchover", lambda: holder(survivor, "healthy") == first)
+    vagrant("destroy", "--force")
+    log("passed")
+
+
+def vagrant(*arguments: str) -> None:
+    """Run Vagrant with its output on the terminal. Raises CalledProcessError."""
+    log(f"vagrant {' '.join(arguments)}")
+    subprocess.run(["vagrant", *arguments], check=True)
+
+
+def wait_for(description: str, condition: Callable[[], T]) -> T:
+    """Return the first true result of `condition`. Raises TimeoutError."""
+    log(f"waiting for {description}")
+    deadline = time.monotonic() + WAIT_S
+    while not (result := condition()):
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"gave up waiting for {description} after {WAIT_S:g} s")
+        time.sleep(POLL_S)
+    return result
+
+
+def log(message: str) -> None:
+    """Print a progress message with the time."""
+    print(f"{time.strftime('%H:%M:%S')} test-vagrant: {message}", flush=True)
+
+
+if __name__ == "__main__":
+    if len(sys.argv) == 1:
+        sys.exit(main())
+    start_libvirt(Path(sys.argv[1]))
+    follow_readme(Path(sys.argv[1]), sys.argv[2])

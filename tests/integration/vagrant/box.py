@@ -1,0 +1,90 @@
+"""Builds a libvirt box of Debian 12 that boots quickly under software emulation.
+
+The box contains the dependencies of hamgr's package, but not hamgr. Format: vagrant-libvirt
+manual, "Box Formats", version 1.
+"""
+
+import json
+import shutil
+import uuid
+from pathlib import Path
+
+from hamgr.lab.netns import run
+from tests.integration.install.images import dependencies, root_file_system
+
+PACKAGES = ("linux-image-cloud-amd64", "udev", "sudo", "e2fsprogs")
+DISK_GIB = 3
+VAGRANTFILE = """\
+Vagrant.configure("2") do |config|
+  config.ssh.insert_key = false
+  config.ssh.connect_timeout = 120
+  config.vm.boot_timeout = 1800
+  config.vm.provider :libvirt do |libvirt|
+    libvirt.driver = "qemu"
+    libvirt.cpu_mode = "custom"
+    libvirt.cpu_model = "qemu64"
+    libvirt.graphics_type = "none"
+    libvirt.video_type = "none"
+    libvirt.random model: "random"
+    libvirt.kernel = "{directory}/vmlinuz"
+    libvirt.initrd = "{directory}/initrd.img"
+    libvirt.cmd_line = "root=/dev/vda rw net.ifnames=0 quiet mitigations=off noresume"
+  end
+end
+"""
+FILES = {
+    "etc/sudoers.d/vagrant": "Defaults !fqdn\nvagrant ALL=(ALL) NOPASSWD: ALL\n",
+    "etc/hosts": "127.0.0.1 localhost\n",
+    "etc/ssh/sshd_config.d/emulation.conf": "LoginGraceTime 0\n",
+    # The machines share a machine ID, from which the DHCP client would derive its identifier.
+    "etc/systemd/network/90-dhcp.network": (
+        "[Match]\nName=eth0\n[Network]\nDHCP=ipv4\n[DHCPv4]\nClientIdentifier=mac\n"
+    ),
+    "etc/systemd/system.conf.d/emulation.conf": "[Manager]\nDefaultTimeoutStartSec=15min\n",
+    "etc/systemd/system/hamgr.service.d/emulation.conf": "[Service]\nWatchdogSec=2min\n",
+}
+MASKED_UNITS = (
+    "apt-daily.timer",
+    "apt-daily-upgrade.timer",
+    "dpkg-db-backup.timer",
+    "e2scrub_all.timer",
+    "e2scrub_reap.service",
+    "fstrim.timer",
+    "ldconfig.service",
+    "systemd-journal-catalog-update.service",
+)
+
+
+def build_box(package: Path, directory: Path) -> Path:
+    """Create the box and its kernel in `directory`, and return the box file. Raises LabError."""
+    tree = directory / "root"
+    run("cp", "-a", str(root_file_system([*dependencies(package), *PACKAGES])), str(tree))
+    _configure(tree)
+    for name in ("vmlinuz", "initrd.img"):
+        shutil.copy(max((tree / "boot").glob(f"{name}-*")), directory / name)
+    raw, image, box = (str(directory / name) for name in ("disk.raw", "box.img", "debian.box"))
+    run("mkfs.ext4", "-q", "-d", str(tree), raw, f"{DISK_GIB}G")
+    run("qemu-img", "convert", "-O", "qcow2", raw, image)
+    metadata = {"provider": "libvirt", "format": "qcow2", "virtual_size": DISK_GIB}
+    (directory / "metadata.json").write_text(json.dumps(metadata))
+    (directory / "Vagrantfile").write_text(VAGRANTFILE.format(directory=directory))
+    run("tar", "-C", str(directory), "-cf", box, "metadata.json", "Vagrantfile", "box.img")
+    run("rm", "-r", str(tree), raw, image)
+    return Path(box)
+
+
+def _configure(tree: Path) -> None:
+    (public_key,) = (
+        name for name in run("dpkg", "-L", "vagrant").split() if name.endswith("keys/vagrant.pub")
+    )
+    run("chroot", str(tree), "useradd", "--create-home", "--shell=/bin/bash", "vagrant")
+    files = FILES | {
+        "home/vagrant/.ssh/authorized_keys": Path(public_key).read_text(),
+        "etc/machine-id": f"{uuid.uuid4().hex}\n",  # An ID spares the work of a first boot.
+    }
+    for name, text in files.items():
+        (tree / name).parent.mkdir(parents=True, exist_ok=True)
+        (tree / name).write_text(text)
+    run("chroot", str(tree), "chown", "-R", "vagrant:", "/home/vagrant")
+    run("systemctl", f"--root={tree}", "enable", "systemd-networkd")
+    run("systemctl", f"--root={tree}", "mask", *MASKED_UNITS)
