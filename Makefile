@@ -47,8 +47,9 @@ demo: ## show three failovers in a cluster on this machine (simulated if not pos
 		$(MAKE) --no-print-directory demo-simulated; \
 	fi
 
-demo-lab: $(VENV)
+demo-lab:
 	@.ci/setup --lab
+	@$(MAKE) --no-print-directory --silent $(VENV)
 	@$(BIN)/hamgr lab demo --json build/demo.json
 
 demo-simulated:

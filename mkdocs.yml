@@ -28,6 +28,7 @@ nav:
       - tutorial/first-failover.md
   - How-to guides:
       - how-to/install.md
+      - how-to/install-with-pip.md
       - how-to/operate.md
       - how-to/change-configuration.md
       - how-to/fencing.md
@@ -49,6 +50,7 @@ nav:
           - reference/drivers/hook.md
           - reference/drivers/systemd.md
           - reference/drivers/ocf.md
+      - reference/debian-package.md
       - reference/systemd-units.md
       - reference/log-messages.md
       - reference/ports.md

@@ -13,7 +13,7 @@ from hamgr.engine.inspect import Snapshot
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import DeviceName, GroupName, Instant, NodeName
-from hamgr.ports import FenceTestRecord, KernelAddress, RefusalCode, WatchdogStatus
+from hamgr.ports import FenceTestRecord, KernelAddress, Protection, RefusalCode, WatchdogStatus
 
 SOCKET = "control.sock"
 """File name of the control socket in the run directory."""
@@ -114,6 +114,8 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     snapshot: Snapshot | None
     """The engine's state; None during startup and between two incarnations."""
     addresses: tuple[KernelAddress, ...] = ()
+    failed_protections: dict[Protection, str] = field(default_factory=dict)
+    """The configured protections that cannot work on this node, with cause and remedy."""
     disk_error: str = ""
     """Why writes to the state directory fail or hang; empty if they succeed."""
     zookeeper_error: str = ""

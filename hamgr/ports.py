@@ -327,6 +327,8 @@ class RefusalCode(StrEnum):
     """A removed node is still a voter or still has a grant."""
     NO_INTERFACE = "no-interface"
     """This node has no interface for a new VIP."""
+    MISSING_CAPABILITY = "missing-capability"
+    """A service needs a capability that the agent's unit does not grant."""
     SYSTEM_ERROR = "system-error"
     """An operating system error occurred, for example a full disk."""
 
@@ -450,6 +452,15 @@ class KernelAddress(Struct, frozen=True, kw_only=True):
     """The remaining lifetime of a present VIP; None if it is unlimited."""
 
 
+class Protection(StrEnum):
+    """A mechanism that stops a node's groups if the agent cannot."""
+
+    DEADMAN = "deadman"
+    KILL = "kill"
+    """Killing the services that do not stop within `stop_within`."""
+    WATCHDOG = "watchdog"
+
+
 class AdapterStatus(Struct, frozen=True, kw_only=True):
     """Status data from the I/O components, for `hamgr status`. `hamgr.control` describes the
     fields.
@@ -460,6 +471,7 @@ class AdapterStatus(Struct, frozen=True, kw_only=True):
     memory_locked: bool
     deadman_alive: bool
     deadman_shares_cgroup: bool
+    failed_protections: dict[Protection, str]
     collections: tuple[tuple[Instant, Instant], ...]
     counters: dict[str, dict[str, int]]
     keys: dict[NodeName, tuple[str, ...]]

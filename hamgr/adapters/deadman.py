@@ -24,7 +24,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from hamgr import deadman
-from hamgr.adapters.process import cgroup
+from hamgr.adapters.process import cgroup, syscalls
 from hamgr.adapters.runtime.periodic import PeriodicTask
 from hamgr.model.events import DeadlineSet
 from hamgr.model.types import Duration, GroupName, Instant
@@ -66,7 +66,7 @@ class RunningDeadman:
     def kill(self) -> None:
         """Kill the process through its pidfd, which is safe against process id reuse."""
         with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self.pidfd, signal.SIGKILL)
+            syscalls.pidfd_send_signal(self.pidfd, signal.SIGKILL)
 
     def release(self) -> None:
         """Close the pidfd and the socket after the process has exited."""
@@ -129,7 +129,7 @@ async def _handshake(
         raise OSError("it runs in another network namespace and cannot remove this node's VIPs")
     return RunningDeadman(
         link=link,
-        pidfd=os.pidfd_open(int(process)),
+        pidfd=syscalls.pidfd_open(int(process)),
         process=int(process),
         home=home,
         child=child,
@@ -218,7 +218,7 @@ class DeadmanProcess:
         self._kill_rule = kill_rule
         self._post, self._on_death = post, on_death
         self._run_dir = run_dir
-        page = os.memfd_create("hamgr-deadman")
+        page = syscalls.memfd_create("hamgr-deadman")
         os.ftruncate(page, deadman.PAGE)
         self._page = memoryview(mmap.mmap(page, deadman.PAGE)).cast("q")
         mount = cgroup.mount_point()

@@ -250,7 +250,7 @@ class Agent:
                 logged = self._startup_error
                 logger.error("%s; retrying every second", logged)
                 self._runtime.notify(f"STATUS={logged}")
-            self._housekeeping.extend_systemd_timeout()
+            self._report_progress()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(RETRY_S):
                     await self._stopping.wait()
@@ -270,8 +270,18 @@ class Agent:
             )
             if done:
                 return
-            self._housekeeping.extend_systemd_timeout()
+            self._report_progress()
         self._end(StepTimeoutError(f"cannot {description}: timed out after {timeout_s} s"))
+
+    def _report_progress(self) -> None:
+        """Keep systemd waiting for a step, unless the step has failed and is only being retried.
+
+        `systemctl start` then fails after TimeoutStartSec=, and systemd starts the agent again.
+        """
+        if self._startup_error and not self._stopping.is_set():
+            self._housekeeping.feed_systemd_watchdog()
+        else:
+            self._housekeeping.extend_systemd_timeout()
 
     def _max_service_time(self) -> Duration:
         return max_service_time(self._config.current.merged_spec)

@@ -93,7 +93,7 @@ class Housekeeping:
         self._runtime.on_idle(now)
         if now - self._fed_at >= self._feed_interval:
             self._fed_at = now
-            self._feed_systemd_watchdog()
+            self.feed_systemd_watchdog()
         if now < self._stop_deadline and now - self._extended_at >= TIMEOUT_EXTENSION // 2:
             self._extended_at = now
             self.extend_systemd_timeout()
@@ -113,7 +113,7 @@ class Housekeeping:
 
     def extend_systemd_timeout(self) -> None:
         """Keep systemd from killing the agent while a startup or shutdown step is in progress."""
-        self._feed_systemd_watchdog()
+        self.feed_systemd_watchdog()
         self._runtime.notify(EXTEND_TIMEOUT)
 
     def flush(self, now: Instant) -> None:
@@ -134,7 +134,8 @@ class Housekeeping:
     def _on_flushed(self) -> None:
         self._is_flushing = False
 
-    def _feed_systemd_watchdog(self) -> None:
+    def feed_systemd_watchdog(self) -> None:
+        """Tell systemd that the agent does not hang."""
         if self._feed_interval:
             self._runtime.notify("WATCHDOG=1")
 

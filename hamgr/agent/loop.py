@@ -20,6 +20,7 @@ from hamgr.model.events import (
     Event,
     HeartbeatReceived,
     LoopDelayed,
+    ProtectionChanged,
     RecordRead,
     StateDiskChanged,
     Tick,
@@ -54,6 +55,7 @@ class ReplayCache:
     def __init__(self) -> None:
         self.zookeeper: ZooKeeperChanged | None = None
         self.disk: StateDiskChanged | None = None
+        self.protection: ProtectionChanged | None = None
         self.records: dict[str, RecordRead] = {}
         self.conditions: dict[GroupName, ConditionChanged] = {}
 
@@ -65,6 +67,8 @@ class ReplayCache:
                 self.records.clear()
             case StateDiskChanged():
                 self.disk = event
+            case ProtectionChanged():
+                self.protection = event
             case RecordRead(path=path, record=None) if path.startswith(REQUESTS):
                 self.records.pop(path, None)
             case RecordRead(path=path):
@@ -76,7 +80,9 @@ class ReplayCache:
 
     def events(self) -> list[Event]:
         """Return the stored events in the order that an engine expects."""
-        adapters = [event for event in (self.disk, self.zookeeper) if event is not None]
+        adapters = [
+            event for event in (self.disk, self.protection, self.zookeeper) if event is not None
+        ]
         return [*self.conditions.values(), *adapters, *self.records.values()]
 
 

@@ -62,6 +62,7 @@ class StatusReporter:
             spec=config.spec,
             rings=config.rings,
             snapshot=snapshot,
+            failed_protections=adapters.failed_protections,
             disk_error=disk_error,
             zookeeper_error=ports.coordinator.access_error,
             unreadable_records=dict(islice(ports.coordinator.unreadable.items(), _MAX_UNREADABLE)),

@@ -17,7 +17,9 @@ from hamgr.config.diff import (
 from hamgr.config.keys import INVALID_SIGNATURE, has_valid_signature, read_keys
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.schema import Config, Group
+from hamgr.config.specs import service_configs
 from hamgr.config.validate import check_files, check_secrets
+from hamgr.drivers.manager import missing_capabilities
 from hamgr.model.records import ConfigRecord, Plan
 from hamgr.model.types import GroupName, NodeName
 from hamgr.options.issues import ConfigIssue, Issues
@@ -110,6 +112,7 @@ def _checks(new: Config, state: NodeState) -> Iterator[tuple[RefusalCode, Iterab
         yield RefusalCode.UNUSABLE_FILE, _file_errors(new, check_secrets)
     yield RefusalCode.PLAN_CONFLICT, removed_voters(state.plan, new)
     yield RefusalCode.PLAN_CONFLICT, removed_grantees(state.plan, new)
+    yield RefusalCode.MISSING_CAPABILITY, missing_capabilities(service_configs(new), node)
     yield RefusalCode.NO_INTERFACE, _interface_errors(node, old, new)
 
 

@@ -35,6 +35,7 @@ from hamgr.config.load import digest, read
 from hamgr.config.schema import Config, Group
 from hamgr.config.specs import drivers_config
 from hamgr.config.wiring import configured_devices, fence_device_digests, zookeeper_access
+from hamgr.daemon.protections import ProtectionMonitor
 from hamgr.daemon.reload import LoadedConfig, NodeState, check_config, rings, vips
 from hamgr.daemon.startup import StartupConfig
 from hamgr.drivers.manager import DriverManager
@@ -109,6 +110,15 @@ class Adapters:
         self.drivers = create_drivers(startup, post, attributes)
         self.devices = Devices(configured_devices(config), post)
         self.store = create_store(startup)
+        self.protections = ProtectionMonitor(
+            startup.node,
+            lambda: self.config,
+            post,
+            deadman=self.deadman,
+            watchdog=self.watchdog,
+            drivers=self.drivers,
+            under_systemd=self.notifier.managed,
+        )
 
     def ports(self, alarm: PreciseTimer, realtime: RealTime) -> Ports:
         """Return these I/O components bundled as the `Ports` object that the agent uses."""
@@ -288,6 +298,7 @@ class _Runtime:
         adapters.addresses.renewal.awake(now)
         adapters.deadman.checking.awake(now)
         adapters.watchdog.progress(now)
+        adapters.protections.awake(now)
 
 
 class _Diagnostics:
@@ -329,6 +340,7 @@ class _Diagnostics:
             memory_locked=self._realtime.memory_locked,
             deadman_alive=adapters.deadman.alive,
             deadman_shares_cgroup=adapters.notifier.managed and deadman.home == "child",
+            failed_protections=adapters.protections.failures(),
             collections=tuple(adapters.garbage.collections),
             keys=transport.keys(),
             counters={

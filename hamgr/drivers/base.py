@@ -21,6 +21,7 @@ from typing import Any, ClassVar, Generic, NamedTuple
 from msgspec import Struct
 
 from hamgr.adapters.process import cgroup
+from hamgr.adapters.process.capabilities import Capability
 from hamgr.adapters.process.client import (
     STARTING_ACTIONS,
     CommandResult,
@@ -174,6 +175,14 @@ class Driver(ABC, Generic[SettingsT]):
         """Return the errors and warnings for `hamgr doctor`. May block and raise OSError."""
         return cls.missing_prerequisites(services)
 
+    @classmethod
+    def capabilities(cls, settings: SettingsT) -> frozenset[Capability]:
+        """Return the capabilities that a service's commands need in addition to the agent's own.
+
+        A node that lacks one rejects the configuration, and names the capability.
+        """
+        return frozenset()
+
     # ---- Inside the agent
 
     def __init__(self, context: DriverContext) -> None:
@@ -219,6 +228,10 @@ class Driver(ABC, Generic[SettingsT]):
         if any(service.group == group for service in self.services.values()):
             return [f"{cgroup.current()}/{cgroup_name(group)}".lstrip("/")]
         return []
+
+    def kill_obstacle(self) -> str:
+        """Return the reason why `control_groups` is incomplete, or "". `hamgr status` shows it."""
+        return ""
 
     async def close(self) -> None:
         """Abort all actions in progress and release resources. Services keep running."""

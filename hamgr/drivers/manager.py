@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamgr.adapters.process import cgroup
+from hamgr.adapters.process import capabilities, cgroup
 from hamgr.adapters.process.client import STARTING_ACTIONS, CommandRunner
 from hamgr.attributes.replication import SharedAttributes
 from hamgr.attributes.store import SCORE_PREFIX, Attributes, Lifetime
@@ -19,7 +19,7 @@ from hamgr.control import Attribute, AttributesCommand
 from hamgr.drivers import registry
 from hamgr.drivers.base import ActionResult, Driver, DriverContext, answer, internal_error
 from hamgr.drivers.secrets import ServiceSecrets
-from hamgr.drivers.settings import ACTIONS, DriversConfig
+from hamgr.drivers.settings import ACTIONS, DriversConfig, ServiceConfig
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeChanged, Event, ServiceAnswered
 from hamgr.model.topology import ClusterTopology, single_node_topology
@@ -34,6 +34,19 @@ class DriverError(OSError):
 
     This is an OSError so that the agent treats it like the failure of any other adapter.
     """
+
+
+def missing_capabilities(services: Iterable[ServiceConfig[Any]], node: NodeName) -> Iterator[str]:
+    """Yield an error for each service of `node` that needs capabilities that this process lacks."""
+    for service in services:
+        if node in service.nodes:
+            needed = registry.resolve(service.driver).capabilities(service.settings)
+            if names := capabilities.missing(needed):
+                yield (
+                    f"service {service.name} of group {service.group} needs {', '.join(names)}, "
+                    "which hamgr.service does not grant; install the drop-in hamgr.hooks.conf on "
+                    "each node and restart the agents (docs/reference/systemd-units.md)"
+                )
 
 
 class DriverManager:
@@ -173,6 +186,15 @@ class DriverManager:
                 paths += driver.control_groups(group)
         return tuple(dict.fromkeys(paths))
 
+    def kill_obstacle(self, groups: Container[GroupName]) -> str:
+        """Return the reason why services of these groups could not be killed, or ""."""
+        for name, driver in self._drivers.items():
+            if any(service.group in groups for service in driver.services.values()):
+                with _log_exception(name, "check its control groups"):
+                    if reason := cgroup.kill_obstacle(self._cgroup_mount) or driver.kill_obstacle():
+                        return reason
+        return ""
+
     def kill(self, group: GroupName) -> None:
         """Kill all processes of a group's services."""
         if self._cgroup_mount is None:
@@ -221,6 +243,8 @@ class DriverManager:
         for name, driver in list(self._drivers.items()):
             if name not in self._unusable:
                 with self._collect_error(name, "start", errors):
+                    for error in missing_capabilities(driver.services.values(), self._node):
+                        raise DriverError(error)
                     await driver.start()
         return errors
 

@@ -201,6 +201,8 @@ class Engine:
                 self._zookeeper_changed(connected, effects)
             case ev.StateDiskChanged(ok=ok):
                 self.view.disk_failed = not ok
+            case ev.ProtectionChanged(ok=ok):
+                self.view.protection_failed = not ok
             case ev.DeviceAnswered():
                 self.controller.fencing.answered(event)
             case ev.DeadlineSet(serial=serial):

@@ -83,6 +83,7 @@ class PeerView(Struct, frozen=True, kw_only=True):
     """The group reports in the peer's newest heartbeat."""
     has_orphans: bool = False
     disk_failed: bool = False
+    protection_failed: bool = False
 
 
 class ServiceView(Struct, frozen=True, kw_only=True):
@@ -222,6 +223,7 @@ def _peer(
         reports=heartbeat.groups,
         has_orphans=heartbeat.has_orphans,
         disk_failed=heartbeat.disk_failed,
+        protection_failed=heartbeat.protection_failed,
     )
 
 

@@ -288,6 +288,7 @@ class HeartbeatBuilder:
             fences=self._fencing.reports(),
             has_orphans=has_orphans(self._groups),
             disk_failed=view.disk_failed,
+            protection_failed=view.protection_failed,
         )
 
     def _group_reports(self, now: Instant) -> tuple[GroupReport, ...]:

@@ -94,6 +94,7 @@ class ClusterView:
         self.configured_at = now
         self.disk_failed = False
         """Writes to this node's state directory fail or hang."""
+        self.protection_failed = False
 
         # The plan overrides these three as soon as it has been read.
         self.timing: Timing = spec.timing

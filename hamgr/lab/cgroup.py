@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hamgr.adapters.process import cgroup
+from hamgr.adapters.process import cgroup, syscalls
 from hamgr.lab.netns import NETNS, run
 from hamgr.lab.spec import LabError
 
@@ -117,12 +117,12 @@ class Cgroup:
     def signal(self, pid: int, number: signal.Signals) -> None:
         """Send a signal to a process if it is still in this group."""
         try:
-            descriptor = os.pidfd_open(pid)
+            descriptor = syscalls.pidfd_open(pid)
         except ProcessLookupError:
             return
         try:
             if pid in self.pids():
-                signal.pidfd_send_signal(descriptor, number)
+                syscalls.pidfd_send_signal(descriptor, number)
         except ProcessLookupError:
             return
         finally:

@@ -159,6 +159,12 @@ class StateDiskChanged(Struct, frozen=True, kw_only=True):
     ok: bool
 
 
+class ProtectionChanged(Struct, frozen=True, kw_only=True):
+    """A configured protection, such as the watchdog, has failed, or all of them work again."""
+
+    ok: bool
+
+
 class ConfigurationApplied(Struct, frozen=True, kw_only=True):
     """The node switches to this configuration. The adapters are already prepared for it."""
 
@@ -203,6 +209,7 @@ ChangeEvent = (
     | DeviceAnswered
     | MaintenanceSaved
     | StateDiskChanged
+    | ProtectionChanged
     | ConfigurationApplied
     | StopRequested
 )

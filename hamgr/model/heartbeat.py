@@ -206,6 +206,8 @@ class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
     """Services that were removed from the sender's configuration have not stopped yet."""
     disk_failed: bool = False
     """Writes to the sender's state directory fail or hang."""
+    protection_failed: bool = False
+    """A configured protection cannot work on the sender. This affects only `hamgr status`."""
 
     @property
     def lease_id(self) -> LeaseId:

@@ -256,7 +256,8 @@ def _roles(row: NodeRow) -> Iterator[str]:
 
 
 def _suspicions(row: NodeRow) -> Iterator[str]:
-    if row.suspected_by:
+    # Peers also suspect a node that has left in order, but that says nothing about its health.
+    if row.suspected_by and row.state != "left":
         yield f"suspected by {', '.join(row.suspected_by)}"
 
 

@@ -232,12 +232,6 @@ def _failover_problems(
         return
     if {DEADMAN, DEADMAN_CHILD}.isdisjoint(group.guarded_by or ()):
         yield degraded(ProblemCode.DEADMAN_MISSING, f"{group.name} is not guarded by the deadman")
-    if agent.watchdog.error:
-        yield degraded(
-            ProblemCode.WATCHDOG_MISSING,
-            f"{group.name} is not guarded by the watchdog: {agent.watchdog.device} "
-            f"{agent.watchdog.error}",
-        )
 
 
 def _can_displace(cluster: ClusterSpec, plan: Plan | None, spec: GroupSpec) -> bool:

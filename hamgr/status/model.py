@@ -60,6 +60,8 @@ class ProblemCode(StrEnum):
     SERVICE_PROBLEM = auto()
     DEADMAN_MISSING = auto()
     WATCHDOG_MISSING = auto()
+    KILL_UNAVAILABLE = auto()
+    PEER_UNPROTECTED = auto()
 
     VIP_MISSING = auto()
     VIP_MISPLACED = auto()

@@ -13,6 +13,7 @@ from hamgr.model.records import Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, NodeName, majority
+from hamgr.ports import Protection
 from hamgr.status import peers
 from hamgr.status.formatting import format_duration, plural
 from hamgr.status.group_problems import group_notes, group_problems
@@ -34,6 +35,14 @@ _TRANSIENT_DROPS = {
     "repeated": "duplicated, reordered or replayed on the same ring",
 }
 """Causes in the network or in other hosts. They are reported as notes."""
+_PROTECTIONS = {
+    Protection.DEADMAN: (ProblemCode.DEADMAN_MISSING, "the deadman cannot guard {node}"),
+    Protection.KILL: (
+        ProblemCode.KILL_UNAVAILABLE,
+        "{node} cannot kill services that exceed stop_within, so they could run on two nodes",
+    ),
+    Protection.WATCHDOG: (ProblemCode.WATCHDOG_MISSING, "the watchdog cannot guard {node}"),
+}
 
 
 def find_problems(
@@ -59,10 +68,7 @@ def find_problems(
         yield from _config_problems(agent, snapshot.plan)
         yield from _drop_problems(agent)
         yield from _key_problems(agent)
-        if not agent.process.deadman_alive:
-            yield degraded(
-                ProblemCode.DEADMAN_MISSING, f"the deadman process is not running on {agent.node}"
-            )
+        yield from _protection_problems(agent)
     records = inputs.records
     has_current_records = snapshot is None or snapshot.zookeeper
     if records is not None and has_current_records and not (records.leader and records.leader.node):
@@ -79,11 +85,6 @@ def find_notes(
     """Yield information that is useful to the operator but does not affect the cluster's health."""
     agent = inputs.agent
     if agent is not None and agent.snapshot is not None:
-        if agent.process.deadman_alive and agent.process.deadman_shares_cgroup:
-            yield (
-                f"the deadman on {agent.node} is in the agent's control group and would be killed "
-                "with it; enable hamgr-deadman.socket and restart the agent"
-            )
         for group in groups:
             yield from group_notes(inputs, group)
         yield from _drop_notes(agent)
@@ -194,6 +195,19 @@ def _ring_problems(agent: AgentStatus) -> Iterator[Problem]:
         )
 
 
+def _protection_problems(agent: AgentStatus) -> Iterator[Problem]:
+    for protection, cause in agent.failed_protections.items():
+        code, impact = _PROTECTIONS[protection]
+        yield degraded(code, f"{impact.format(node=agent.node)}: {cause}")
+    for peer in peers.reachable_peers(agent):
+        if peer.protection_failed:
+            yield degraded(
+                ProblemCode.PEER_UNPROTECTED,
+                f"a configured protection cannot work on {peer.node}; `hamgr status` on "
+                f"{peer.node} shows the cause",
+            )
+
+
 def _disk_problems(agent: AgentStatus) -> Iterator[Problem]:
     causes = {agent.node: agent.disk_error} if agent.disk_error else {}
     causes |= {
@@ -216,7 +230,7 @@ def _zookeeper_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Prob
     code = reason.code if reason is not None else Code.ZK_DISCONNECTED
     data_unusable = code not in (Code.ZK_DISCONNECTED, Code.ZK_NOT_READ)
     if agent.zookeeper_error:
-        cause = f"ZooKeeper rejects this node ({agent.zookeeper_error})"
+        cause = f"this node cannot use ZooKeeper ({agent.zookeeper_error})"
     elif data_unusable:
         cause = f"the data in ZooKeeper is unusable ({reason})"
     elif code is Code.ZK_NOT_READ:

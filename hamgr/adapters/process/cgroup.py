@@ -3,6 +3,7 @@
 Source: the kernel documentation, "Control Group v2".
 """
 
+import os
 import socket
 import struct
 from pathlib import Path, PurePosixPath
@@ -26,6 +27,18 @@ def current() -> str:
     The result is the same in ExecStopPost=, which systemd runs in the subgroup ".control".
     """
     return _cgroup_of("self").removesuffix("/.control")
+
+
+def kill_obstacle(mount: Path | None) -> str:
+    """Return the reason why this process cannot create and kill control groups, or ""."""
+    if mount is None:
+        return "cgroup v2 is not mounted; boot with systemd.unified_cgroup_hierarchy=1"
+    own = mount / current()
+    if not os.access(own, os.W_OK):
+        return f"{own} is not writable; do not set ProtectControlGroups= for the agent"
+    if own != mount and not (own / "cgroup.kill").exists():
+        return "the kernel lacks cgroup.kill; use Linux 5.14 or later"
+    return ""
 
 
 def systemd_root(systemd: Path) -> str:

@@ -11,7 +11,7 @@ Each packet is one JSON object. `CommandRunner.start` and `CommandResult` descri
     request  {"cancel": 7}
     reply    {"run": 7, "code": 3, "abort_reason": "", "output": "no such table"}
 
-A file descriptor that accompanies a "run" request (SCM_RIGHTS) becomes the command's standard input.
+A file descriptor that accompanies a "run" request (SCM_RIGHTS) becomes the standard input.
 
 Each command gets its own session and process group. On timeout or cancellation, the process group
 receives SIGTERM, and then SIGKILL once the command has exited or GRACE_S has passed. A command that
@@ -35,6 +35,7 @@ from typing import Any
 if __name__ == "__main__":  # The runner starts without site-packages, which saves time and memory.
     sys.path.append(os.path.normpath(os.path.join(__file__, "../../../..")))
 
+from hamgr.adapters.process import syscalls
 from hamgr.options.permissions import unsafe_command
 
 GRACE_S = 1.0
@@ -70,7 +71,7 @@ class Child:
         self.number = number
         self.kill_children = kill_children
         self.pid = pid
-        self.process = os.pidfd_open(pid)
+        self.process = syscalls.pidfd_open(pid)
         self.output: int | None = output
         self.tail = b""
         self.abort_reason = ""
@@ -255,7 +256,7 @@ def _stdin_descriptor(text: str) -> int:
     """
     if not text:
         return os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
-    file = os.memfd_create("input", os.MFD_CLOEXEC)
+    file = syscalls.memfd_create("input")
     os.write(file, text.encode())
     os.lseek(file, 0, os.SEEK_SET)
     return file

@@ -15,6 +15,7 @@ import struct
 import time
 from pathlib import Path
 
+from hamgr.adapters.process import syscalls
 from hamgr.deadman import DEADMAN_BYTE
 
 AGENT_BYTE = 0
@@ -84,7 +85,7 @@ class RunLock:
         if old is None:
             return 0
         with contextlib.suppress(ProcessLookupError):
-            pidfd = os.pidfd_open(old)
+            pidfd = syscalls.pidfd_open(old)
             try:
                 self._end(old, pidfd, within_s, signal.SIGUSR1 if is_clean else signal.SIGTERM)
             finally:
@@ -101,7 +102,7 @@ class RunLock:
         for order in (first, signal.SIGKILL):
             if self._holder(DEADMAN_BYTE) != old:
                 return
-            signal.pidfd_send_signal(pidfd, order)
+            syscalls.pidfd_send_signal(pidfd, order)
             deadline = time.monotonic() + within_s / 2
             if select.select([pidfd], [], [], deadline - time.monotonic())[0]:
                 return

@@ -14,6 +14,7 @@ machine, unless the cleanup (`Leftover`) feeds or stops the device first.
 
 import asyncio
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -89,6 +90,19 @@ class KernelWatchdog:
             if facts.device
             else WatchdogStatus(device=settings.device, timeout_s=settings.timeout // SECOND)
         )
+
+    def obstacle(self) -> str:
+        """Return the reason why the configured device cannot guard a group, or "".
+
+        The device is not opened for this check, because that would start it.
+        """
+        if self._settings is None or self._feeder.facts.held:
+            return ""
+        if self._armed and self._feeder.facts.error:
+            return f"{self._settings.device} {self._feeder.facts.error}"
+        if not os.path.exists(self._settings.device):
+            return f"{self._settings.device} does not exist; load the driver of the device"
+        return ""
 
     def arm(self, group: GroupName) -> None:
         """Open the device, if necessary, before a group starts."""

@@ -87,7 +87,10 @@ def describe_refusal(error: BaseException, access: Access) -> str:
             return str(error)
         case _ if cause is None or isinstance(cause, CLOSED):
             cause_text = "rejects cert_file" if access.tls else "requires TLS (ca_file)"
-            return f"closed the connection; it has no quorum yet, or it {cause_text}"
+            return (
+                "closed the connection, which is normal until the ensemble has a quorum; if this "
+                f"continues, check whether it {cause_text}"
+            )
         case _ if isinstance(cause, ssl.SSLError):
             return describe_tls_error(cause)
     return ""

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from hamgr.adapters.process.capabilities import Capability
 from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult
 from hamgr.attributes.store import CLUSTER, INFINITY, SCORE_PREFIX, Lifetime, parse_score
 from hamgr.drivers.base import (
@@ -48,6 +49,7 @@ from hamgr.drivers.ocf.notifications import (
     NotificationMarkers,
     NotificationQueue,
 )
+from hamgr.drivers.ocf.privileges import needed_capabilities
 from hamgr.drivers.ocf.results import AgentResult, interpret
 from hamgr.drivers.ocf.shims import ShimServer
 from hamgr.drivers.ocf.started import StartParameters
@@ -116,6 +118,11 @@ class OcfDriver(Driver[OcfSettings]):
     def diagnose(cls, services: Sequence[OcfService]) -> Iterator[Diagnosis]:
         """Compare each service with the metadata of the installed resource agent."""
         return checks.diagnose(services, AgentCatalogue())
+
+    @classmethod
+    def capabilities(cls, settings: OcfSettings) -> frozenset[Capability]:
+        """Return the capabilities that the resource agent is known to need."""
+        return needed_capabilities(settings.agent)
 
     def __init__(self, context: DriverContext, *, root: Path = OCF_ROOT) -> None:
         """Create the driver. Its files are in `context.run_dir`, so no action waits for a disk."""

@@ -106,6 +106,7 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
         self._runtime_dir = directory.parent
         self._cgroup_root: str | None = None
         """The control group that contains all units, or None if it is unknown."""
+        self._cgroup_error = ""
         self._handlers: dict[str, _Handler] = {
             "start": self._start,
             "stop": self._stop,
@@ -134,6 +135,10 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
             if service.group == group
         )
         return [f"{self._cgroup_root}/{path}".lstrip("/") for path in paths if path]
+
+    def kill_obstacle(self) -> str:
+        """Return the reason why the control groups of the units are unknown, or ""."""
+        return self._cgroup_error
 
     async def start(self) -> None:
         """Connect to systemd, install the drop-ins and subscribe to all units.
@@ -328,13 +333,13 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
         for unit in self._units.values():
             unit.path, unit.missed_signals = "", True
         try:
-            self._cgroup_root = cgroup.systemd_root(self._runtime_dir)
+            self._cgroup_root, self._cgroup_error = cgroup.systemd_root(self._runtime_dir), ""
         except OSError as error:
             self._cgroup_root = None
+            self._cgroup_error = f"cannot locate the control groups of systemd units: {error}"
             log.warning(
-                "cannot locate the control groups of systemd units, so a unit that does not stop "
-                "within stop_within will not be killed: %s",
-                error,
+                "%s; a unit that does not stop within stop_within will not be killed",
+                self._cgroup_error,
             )
         await self._watch_new_units()
 

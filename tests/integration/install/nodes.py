@@ -77,7 +77,7 @@ class Node:
     def __init__(self, site: "Site", number: int) -> None:
         self.name = f"n{number}"
         self.address = f"10.0.0.{10 + number}"
-        self._site, self._number = site, number
+        self._site, self.number = site, number
         self._directory = site.directory / self.name
         self.root = self._directory / "root"
         """The node's disk, which does not include /run and /tmp."""
@@ -88,6 +88,12 @@ class Node:
 
     def __repr__(self) -> str:
         return self.name
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Node) and self.root == other.root
+
+    def __hash__(self) -> int:
+        return hash(self.root)
 
     def create_disk(self, image: Path) -> None:
         """Mount an empty overlay on `image`."""
@@ -170,7 +176,7 @@ class Node:
         # The machine's name must be unique on the host, and the host name must not depend on it.
         container += [f"--machine={self._machine}", f"--hostname={self.name}"]
         # linkwatch delays carrier changes if both ends of a veth pair have the same index.
-        link = (self.name, str(1000 + self._number), f"02:00:00:00:00:{self._number:02x}")
+        link = (self.name, str(1000 + self.number), f"02:00:00:00:00:{self.number:02x}")
         script = ("sh", "-c", _POWER_SUPPLY, "sh", self._site.switch, self._machine)
         supply = systemd.in_cgroups(self._groups, [*script, *link, self.address, *container])
         with (self._directory / "console").open("ab") as console:

@@ -354,3 +354,16 @@ def test_nowayout_device_is_not_opened(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(device, "attribute", lambda path, name: "1")
     with pytest.raises(OSError, match="nowayout"):
         device.KernelDevice(str(tmp_path / "dog"))
+
+
+def test_missing_device_is_an_obstacle_before_any_group_needs_it(tmp_path: Path) -> None:
+    setup = WatchdogSetup(tmp_path)
+    setup.configure(device=str(tmp_path / "device"))
+    assert str(tmp_path / "device") in setup.watchdog.obstacle()
+    (tmp_path / "device").touch()
+    assert (setup.watchdog.obstacle(), setup.settled()) == ("", [])
+    setup.fake.refusal = "busy"
+    setup.watchdog.arm("crm")
+    setup.settled()
+    assert "busy" in setup.watchdog.obstacle()
+    asyncio.run(setup.watchdog.close())

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from hamgr.adapters.process import capabilities
 from hamgr.config.keys import sign_config
 from hamgr.config.load import parse
 from hamgr.daemon import reload
@@ -90,3 +91,17 @@ def test_name_of_an_orphan_cannot_be_reused_with_another_driver() -> None:
     code, message = refusal(signed(GOOD), former)
     assert code is RefusalCode.UNSUPPORTED_CHANGE
     assert message.startswith("group.crm.service.app.driver")
+
+
+@pytest.mark.parametrize(("node", "refused"), [("n1", True), ("n2", False)])
+def test_local_service_that_needs_a_missing_capability_is_refused(
+    monkeypatch: pytest.MonkeyPatch, node: str, refused: bool
+) -> None:
+    monkeypatch.setattr(capabilities, "bounding_set", lambda: ~(1 << 7))
+    group = (
+        f'\n[group.db]\nnodes = ["{node}"]\n'
+        '[[group.db.service]]\nname = "db"\ndriver = "ocf"\nagent = "ocf:heartbeat:pgsql"\n'
+    )
+    code, message = refusal(signed(GOOD + group))
+    assert code is (RefusalCode.MISSING_CAPABILITY if refused else None)
+    assert ("CAP_SETUID" in message) is refused and "CAP_SETGID" not in message

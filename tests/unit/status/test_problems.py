@@ -14,6 +14,7 @@ from hamgr.model.reasons import Code
 from hamgr.model.records import Leader
 from hamgr.model.timing import timing_for_interval
 from hamgr.model.types import MILLISECOND, SECOND, Maintenance, MemberState
+from hamgr.ports import Protection
 from hamgr.status.inputs import LocalState
 from hamgr.status.model import ClusterStatus, ProbeResult
 from hamgr.status.model import ProblemCode as P
@@ -194,7 +195,6 @@ DEGRADED = [
         P.DEADMAN_MISSING,
         "crm",
     ),
-    (with_process(deadman_alive=False), P.DEADMAN_MISSING, "n2"),
     (
         without_agent(records=records(plan=IN_MAINTENANCE), local=local(True, lifetime_s=None)),
         P.VIP_UNGUARDED,
@@ -262,21 +262,24 @@ def test_lost_quorum_is_the_first_problem() -> None:
     assert "1 of 3 voters" in status.problems[0].text
 
 
-def test_deadman_in_the_agents_cgroup_counts_as_a_guard_but_gets_a_note() -> None:
-    layers = ("deadline", "deadman (child)", "lifetime")
-    process = replace(cluster.status().process, deadman_shares_cgroup=True)
-    status = from_agent(replace(on_holder(), process=process, layers={"crm": layers}), NO_REPLIES)
-    assert status.groups[0].guarded_by == layers
-    assert P.DEADMAN_MISSING not in codes(status)
-    [note] = status.notes
-    assert "enable hamgr-deadman.socket" in note
+@pytest.mark.parametrize("protection", Protection)
+def test_protection_that_cannot_work_degrades_the_status(protection: Protection) -> None:
+    status = from_agent(cluster.status(snapshot(), failed_protections={protection: "the cause"}))
+    [problem] = status.problems
+    assert status.health == "degraded" and "the cause" in problem.text
+
+
+def test_failed_protection_of_a_peer_degrades_the_status() -> None:
+    first, *others = snapshot().peers
+    status = with_view(peers=(replace(first, protection_failed=True), *others))
+    assert (status.health, codes(status)) == ("degraded", [P.PEER_UNPROTECTED])
 
 
 @pytest.mark.parametrize(
     ("error", "state", "problem"),
     [
         ("", "no server is reachable", "this node cannot reach ZooKeeper"),
-        ("zk1 has no TLS", "zk1 has no TLS", "ZooKeeper rejects this node (zk1 has no TLS)"),
+        ("zk1 has no TLS", "zk1 has no TLS", "this node cannot use ZooKeeper (zk1 has no TLS)"),
     ],
 )
 def test_cause_of_a_zookeeper_failure_is_shown(error: str, state: str, problem: str) -> None:

@@ -3,9 +3,8 @@
 import pytest
 
 from hamgr.ports import WatchdogStatus
-from hamgr.status.model import ProblemCode
 from tests.unit.status import cluster
-from tests.unit.status.cluster import from_agent, texts
+from tests.unit.status.cluster import from_agent
 
 DEVICE = "/dev/watchdog"
 BUSY = WatchdogStatus(device=DEVICE, error="cannot be opened: busy")
@@ -29,11 +28,3 @@ BUSY = WatchdogStatus(device=DEVICE, error="cannot be opened: busy")
 )
 def test_source_line_describes_the_watchdog(watchdog: WatchdogStatus, expected: str) -> None:
     assert expected in from_agent(cluster.status(watchdog=watchdog)).source_detail
-
-
-@pytest.mark.parametrize(("phase", "reported"), [("active", True), ("inactive", False)])
-def test_unavailable_watchdog_is_a_problem_only_on_the_holder(phase: str, reported: bool) -> None:
-    snapshot = cluster.snapshot(groups=(cluster.group(phase=phase),))
-    status = from_agent(cluster.status(snapshot, watchdog=BUSY))
-    expected = [f"crm is not guarded by the watchdog: {DEVICE} {BUSY.error}"] if reported else []
-    assert texts(status, ProblemCode.WATCHDOG_MISSING) == expected

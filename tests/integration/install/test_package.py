@@ -1,0 +1,104 @@
+"""The package's contents, and the agent's startup, on a single fresh node."""
+
+import subprocess
+
+import pytest
+
+from tests.integration.install import images
+from tests.integration.install.cluster import install_package, status
+from tests.integration.install.nodes import CONTAINER_DROP_IN, fresh_nodes, wait_for
+
+pytestmark = pytest.mark.timeout(900)
+
+SINGLE_NODE = """
+[cluster]
+name = "crm"
+[node.n1]
+addresses = ["10.0.0.11"]
+[group.crm]
+nodes = ["n1"]
+vips = ["10.0.0.100/24"]
+"""
+MOUNT = """
+[[group.crm.service]]
+name = "data"
+driver = "ocf"
+agent = "ocf:heartbeat:Filesystem"
+"""
+STAND_IN_AGENT = '#!/bin/sh\n[ "$1" != monitor ] || exit 7\n'
+
+
+@pytest.fixture
+def node():
+    with fresh_nodes(1, packages=("man-db", "zsh", "fish")) as site:
+        install_package(site["n1"])
+        yield site["n1"]
+
+
+def init(node, configuration):
+    node.write("/root/crm.toml", configuration)
+    node.run("hamgr init --from-file crm.toml --timing virtual-machine --no-start")
+
+
+def test_lintian_finds_no_errors_or_warnings():
+    command = ["lintian", "--allow-root", "--fail-on=error,warning", images.build_package()]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_container_drop_in_is_documented():
+    assert CONTAINER_DROP_IN in (images.ROOT / "docs/reference/systemd-units.md").read_text()
+
+
+def test_installation_sets_up_the_system_and_starts_nothing(node):
+    assert node.run("systemctl list-units --state=active --no-legend 'hamgr*'") == ""
+    assert node.run("sysctl -n net.ipv4.ip_nonlocal_bind").strip() == "1"
+    node.run("getent group hamgr; systemd-analyze verify /lib/systemd/system/hamgr*")
+    assert "--to" in node.run("man hamgr-switchover")
+    for library in ("click", "kazoo", "msgspec", "pyroute2"):
+        assert library in node.read("/usr/share/doc/hamgr/copyright")
+
+
+def test_modules_are_complete_and_byte_compiled(node):
+    node.write(
+        "/root/imports.py",
+        "import importlib, pkgutil, hamgr\n"
+        "for module in pkgutil.walk_packages(hamgr.__path__, 'hamgr.'):\n"
+        "    importlib.import_module(module.name)\n",
+    )
+    node.run("/usr/lib/hamgr/current/bin/python3 -I imports.py")
+    assert node.run("find /usr/lib/hamgr/current/ -name '*.pyc' -links 1") == ""
+
+
+def test_shells_complete_commands(node):
+    bash = (
+        ". /usr/share/bash-completion/completions/hamgr; COMP_WORDS=(hamgr swi); COMP_CWORD=1; "
+        '_hamgr_completion hamgr; echo "${COMPREPLY[@]}"'
+    )
+    assert node.run(bash).split() == ["switchover"]
+    assert node.run("fish -c 'complete -C \"hamgr swi\"'").split()[0] == "switchover"
+    assert node.run("zsh -c 'autoload compinit; compinit; echo $_comps[hamgr]'").strip() == "_hamgr"
+
+
+def test_start_fails_if_the_cleanup_keeps_failing(node):
+    service = '[[group.crm.service]]\nname = "app"\nstart = "/bin/true"\nstop = "/bin/false"\n'
+    init(node, SINGLE_NODE + service)
+    node.write("/etc/systemd/system/hamgr.service.d/short.conf", "[Service]\nTimeoutStartSec=15\n")
+    assert node.attempt("systemctl daemon-reload; systemctl start hamgr").returncode
+    assert "crm/app" in node.journal("-t", "hamgr")
+
+
+def test_missing_capabilities_are_named_before_the_first_start(node):
+    node.write("/usr/lib/ocf/resource.d/heartbeat/Filesystem", STAND_IN_AGENT, 0o755)
+    init(node, SINGLE_NODE)
+    node.run("systemctl start hamgr-zookeeper hamgr")
+    wait_for(lambda: status(node)["groups"][0]["active"], "the group")
+    node.write("/etc/hamgr/hamgr.toml", node.read("/etc/hamgr/hamgr.toml") + MOUNT)
+    refused = node.attempt("hamgr config apply --yes")
+    assert refused.returncode and "CAP_SYS_ADMIN" in refused.stdout + refused.stderr
+
+    node.run("cp /usr/share/hamgr/hamgr.hooks.conf /etc/systemd/system/hamgr.service.d/")
+    node.run("systemctl daemon-reload; systemctl restart hamgr")
+    wait_for(lambda: status(node)["groups"][0]["active"], "the group")
+    node.attempt("hamgr config apply --yes")
+    wait_for(lambda: "data" in node.run("hamgr config show"), "the new configuration")
