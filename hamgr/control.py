@@ -13,7 +13,14 @@ from hamgr.engine.inspect import Snapshot
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import DeviceName, GroupName, Instant, NodeName
-from hamgr.ports import FenceTestRecord, KernelAddress, Protection, RefusalCode, WatchdogStatus
+from hamgr.ports import (
+    FenceTestRecord,
+    KernelAddress,
+    Protection,
+    RefusalCode,
+    RejectedRecord,
+    WatchdogStatus,
+)
 
 SOCKET = "control.sock"
 """File name of the control socket in the run directory."""
@@ -120,7 +127,7 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     """Why writes to the state directory fail or hang; empty if they succeed."""
     zookeeper_error: str = ""
     """Which ZooKeeper server rejects this node, and why; empty if none does."""
-    unreadable_records: dict[str, str] = field(default_factory=dict)
+    rejected_records: dict[str, RejectedRecord] = field(default_factory=dict)
     """The ZooKeeper records that this agent cannot decode: the error by path."""
     layers: dict[GroupName, tuple[str, ...]] = field(default_factory=dict)
     """The protection layers that are in effect for each group that runs on this node."""

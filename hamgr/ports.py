@@ -26,6 +26,7 @@ from hamgr.model.types import (
     Instant,
     NodeName,
     ProbeMode,
+    Rejection,
 )
 
 Post = Callable[[Event], None]
@@ -46,6 +47,16 @@ class Transport(Protocol):
 
     async def close(self) -> None:
         """Close the sockets."""
+
+
+class RejectedRecord(Struct, frozen=True, kw_only=True):
+    """A ZooKeeper record that failed authentication or validation (protocol rule 29)."""
+
+    kind: Rejection
+    reason: str
+    """A clause that can follow "because", such as "it is not signed"."""
+    repaired: bool = False
+    """The record was replaced or removed within the last minute."""
 
 
 class Coordinator(Protocol):
@@ -70,8 +81,14 @@ class Coordinator(Protocol):
         """
 
     @property
-    def unreadable(self) -> Mapping[str, str]:
-        """The records that are ignored because they cannot be decoded: the error by path."""
+    def rejected(self) -> Mapping[str, RejectedRecord]:
+        """Some of the records that are rejected now or were repaired recently, by path."""
+
+    async def remove_rejected(self) -> list[str]:
+        """Delete all rejected records except the root, the leader record and the plan.
+
+        Returns their paths. Raises OSError if ZooKeeper is unavailable or refuses a deletion.
+        """
 
     async def close(self, within_s: float) -> None:
         """End the session. Returns within `within_s` seconds even if ZooKeeper does not respond."""
@@ -313,7 +330,6 @@ class NodeConfig:
 class RefusalCode(StrEnum):
     """Why a node cannot use a configuration."""
 
-    INVALID_SIGNATURE = "invalid-signature"
     INVALID = "invalid"
     """The text cannot be parsed or fails validation."""
     NODE_REMOVED = "node-removed"
@@ -368,11 +384,8 @@ class Configurator(Protocol):
     the disk thread.
     """
 
-    def sign(self, record: ConfigRecord) -> ConfigRecord:
-        """Return the record signed with the cluster key. Blocking; raises OSError."""
-
     def check(self, record: ConfigRecord, plan: Plan | None) -> NodeConfig:
-        """Verify and parse a record without changing anything.
+        """Parse and check a record without changing anything.
 
         Blocking. Raises ConfigRefusedError if this node cannot use the configuration, and OSError
         if the check itself fails.

@@ -63,6 +63,28 @@ class Notifier:
             self.lost += 1
 
 
+class EscapingFormatter(logging.Formatter):
+    """Escapes control characters, so that quoted input cannot forge lines or steer a terminal.
+
+    A traceback keeps its line breaks, and its lines are indented.
+    """
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides a method
+        """Return the record as one line."""
+        return escape(super().formatMessage(record))
+
+    def formatException(self, ei: Any) -> str:  # noqa: N802 - overrides a method
+        """Return the traceback of an exception."""
+        return "\n".join(f"  {escape(line)}" for line in super().formatException(ei).split("\n"))
+
+
+def escape(text: str) -> str:
+    """Replace each unprintable character with its escape sequence in Python's syntax."""
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
+
+
 class JournalHandler(logging.Handler):
     """Sends log records to journald with structured HAMGR_* fields.
 
@@ -72,7 +94,7 @@ class JournalHandler(logging.Handler):
 
     def __init__(self, path: str = JOURNAL, identifier: str = "hamgr") -> None:
         super().__init__()
-        self.setFormatter(logging.Formatter("%(message)s"))
+        self.setFormatter(EscapingFormatter("%(message)s"))
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
         self._path = path
@@ -114,6 +136,7 @@ class StreamHandler(logging.Handler):
 
     def __init__(self, stream: TextIO | None = None) -> None:
         super().__init__()
+        self.setFormatter(EscapingFormatter("%(message)s"))
         self._stream = stream or sys.stderr
         self._poll = select.poll()
         self._poll.register(self._stream.fileno(), select.POLLOUT)
@@ -138,7 +161,7 @@ def hamgr_fields(extras: Mapping[str, Any]) -> dict[str, str]:
     facts = extras.get("facts")
     if isinstance(facts, dict):
         values = {**facts, **values}
-    return {f"HAMGR_{name.upper()}": str(value) for name, value in values.items()}
+    return {f"HAMGR_{name.upper()}": escape(str(value)) for name, value in values.items()}
 
 
 def journal_field(name: str, value: str) -> bytes:
@@ -154,7 +177,7 @@ def log_handler() -> JournalHandler | StreamHandler:
     if _stderr_is_journal():
         return JournalHandler()
     handler = StreamHandler()
-    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+    handler.setFormatter(EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
     return handler
 
 

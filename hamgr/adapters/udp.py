@@ -5,7 +5,7 @@ its ring, so a failure of one ring does not affect another. If the address does 
 binding is retried every second.
 
 Network errors are counted, not raised. Each wake-up reads a limited number of datagrams, so that a
-flood cannot delay the lease timers.
+flood cannot delay the lease timers. The kernel drops datagrams from addresses of no node.
 """
 
 import asyncio
@@ -15,7 +15,10 @@ import socket
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
+from weakref import WeakKeyDictionary
 
+from hamgr.adapters.net.port_owner import describe_udp_owner
+from hamgr.adapters.net.source_filter import accept_only, kernel_drops
 from hamgr.model.codec import DATAGRAM_MAX, KEYS, DropReason, HeartbeatCodec, fingerprints
 from hamgr.model.events import HeartbeatReceived
 from hamgr.model.heartbeat import Heartbeat
@@ -34,6 +37,8 @@ TRAFFIC_CLASS = 0xC0
 PRIORITY = 6
 """The highest SO_PRIORITY that needs no privilege (socket(7))."""
 WINDOW_S = 60
+COUNT_DROPS_S = 5
+"""The interval at which the kernel's drop counters are read."""
 OUTAGE = 50
 """A gap of this many heartbeats counts as a ring outage, not as packet loss."""
 
@@ -68,6 +73,9 @@ class UdpTransport:
         """The incarnation, sequence and fragment of the newest datagram, by peer and ring."""
         self._keys: dict[NodeName, bytes] = {}
         """The key identifiers in each peer's last authenticated datagram."""
+        self._kernel_drops: WeakKeyDictionary[socket.socket, int] = WeakKeyDictionary()
+        """The drop counter of each socket, as last read."""
+        self._drops_counted_at = 0
         self._binding: list[asyncio.Task[None]] = []
 
     def _route(self, addresses: Mapping[NodeName, tuple[str, ...]]) -> None:
@@ -100,7 +108,9 @@ class UdpTransport:
         self._sockets = [sock if sock in kept else None for _, sock in before][: len(self._own)]
         self._sockets += [None] * (len(self._own) - len(self._sockets))
         for ring, sock in enumerate(self._sockets):
-            if sock is None and not self._reopened(ring):
+            if sock is not None:
+                self._filter(sock, ring)
+            elif not self._reopened(ring):
                 self._binding.append(asyncio.create_task(self._retry_open(ring)))
 
     def _reopened(self, ring: int) -> bool:
@@ -114,20 +124,30 @@ class UdpTransport:
     async def start(self) -> None:
         """Open one socket per ring. An address that does not exist yet is bound later.
 
-        Raises OSError if an existing address cannot be bound.
+        Raises OSError if an existing address cannot be bound. The message names the process that
+        occupies the port.
         """
         for ring, (_, end) in enumerate(self._own):
             try:
                 is_bound = self._open(ring)
-            except OSError:
+            except OSError as error:
                 await self.close()
-                raise
+                if error.errno != errno.EADDRINUSE:
+                    raise
+                owner = await asyncio.to_thread(describe_udp_owner, end[0], self._port)
+                raise OSError(
+                    error.errno,
+                    f"UDP port {self._port} of {end[0]} is in use by {owner or 'another process'}; "
+                    f"stop that process, which `ss -uapn sport = :{self._port}` shows",
+                ) from None
             if not is_bound:
                 log.warning("ring %d: local address %s does not exist yet; waiting", ring, end[0])
                 self._binding.append(asyncio.create_task(self._retry_open(ring)))
 
     def send(self, to: NodeName, heartbeat: Heartbeat) -> None:
         """Send a heartbeat on every ring. Failures are counted by peer, ring and error."""
+        if time.monotonic_ns() >= self._drops_counted_at + COUNT_DROPS_S * SECOND:
+            self._count_kernel_drops()
         datagram = self._wire.encode(self.add(to, heartbeat), to)
         for ring, (_, end) in enumerate(self._peers.get(to, ())):
             sock = self._sockets[ring]
@@ -162,13 +182,16 @@ class UdpTransport:
         late or replayed datagrams, which are still passed to the engine (rule 3). A late datagram
         counts as both.
         """
+        self._count_kernel_drops()
         return dict(self._counters)
 
     def recent_drops(self) -> Mapping[str, int]:
         """Return the last minute's dropped and repeated datagrams by `<reason>.<peer>`.
 
-        The key `source` counts datagrams from unknown addresses.
+        The key `source` counts datagrams from unknown addresses, and those that overflowed a
+        receive buffer. The kernel has one counter for both.
         """
+        self._count_kernel_drops()
         return self._recent_drops.sum()
 
     def recent_ring_counts(self) -> Mapping[str, int]:
@@ -196,6 +219,7 @@ class UdpTransport:
         sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
             _set_options(sock, family)
+            self._filter(sock, ring)
             sock.bind(end)
         except OSError as error:
             sock.close()
@@ -205,6 +229,26 @@ class UdpTransport:
         self._sockets[ring] = sock
         asyncio.get_running_loop().add_reader(sock.fileno(), self._drain, sock, ring)
         return True
+
+    def _filter(self, sock: socket.socket, ring: int) -> None:
+        try:
+            accept_only(sock, self._sources)
+        except OSError as error:
+            log.warning(
+                "ring %d: cannot filter source addresses in the kernel (%s), so a flood can "
+                "displace heartbeats; raise net.core.optmem_max or filter with nftables",
+                ring,
+                error.strerror,
+            )
+
+    def _count_kernel_drops(self) -> None:
+        self._drops_counted_at = time.monotonic_ns()
+        for sock in filter(None, self._sockets):
+            total = kernel_drops(sock)
+            if count := (total - self._kernel_drops.get(sock, 0)) % 2**32:
+                self._kernel_drops[sock] = total
+                self._counters["dropped.source"] += count
+                self._recent_drops.count("source", count)
 
     async def _retry_open(self, ring: int) -> None:
         while True:

@@ -1,4 +1,4 @@
-"""Executes `hamgr rebuild`, which recreates lost ZooKeeper data (rule 25)."""
+"""Executes `hamgr rebuild`, which recreates lost or rejected ZooKeeper data (rules 25, 29)."""
 
 import logging
 import secrets
@@ -9,8 +9,12 @@ from hamgr.agent.calls import PendingCalls
 from hamgr.control import CommandError, ErrorCode
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import check_rebuild, rebuild_operations
+from hamgr.model.reasons import Code
 from hamgr.model.types import NodeName, Outcome
 from hamgr.ports import Coordinator
+
+NAMED_MAX = 10
+"""The most removed records that the summary names."""
 
 logger = logging.getLogger("hamgr.agent")
 
@@ -35,6 +39,10 @@ class Rebuilder:
         if engine is None:
             raise CommandError(ErrorCode.NOT_READY, "the agent is starting; try again shortly")
         if reason := check_rebuild(engine, down, time.monotonic_ns()):
+            if reason.code is Code.REBUILD_NOT_NEEDED and (
+                summary := await self._remove_rejected()
+            ):
+                return summary
             raise CommandError(ErrorCode.NOT_ALLOWED, str(reason))
         ops, summary = rebuild_operations(engine, secrets.token_hex(16), down)
         progress(f"writing to ZooKeeper: {summary}")
@@ -52,4 +60,19 @@ class Rebuilder:
                 "check `hamgr status`",
             )
         logger.warning("an operator rebuilt the data in ZooKeeper: %s", summary)
-        return summary
+        return "; ".join(filter(None, (summary, await self._remove_rejected())))
+
+    async def _remove_rejected(self) -> str:
+        """Delete the rejected records that their owners can restore. Return a summary, or ""."""
+        try:
+            paths = await self._coordinator.remove_rejected()
+        except OSError as error:
+            raise CommandError(
+                ErrorCode.OUTCOME_UNKNOWN,
+                f"cannot remove the rejected ZooKeeper records ({error}); check `hamgr status`",
+            ) from error
+        if not paths:
+            return ""
+        names = ", ".join(map(repr, paths[:NAMED_MAX])) + ", ..." * (len(paths) > NAMED_MAX)
+        logger.warning("an operator removed rejected records from ZooKeeper: %s", names)
+        return f"removed the rejected records {names}"

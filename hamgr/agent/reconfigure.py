@@ -2,7 +2,7 @@
 
 A newer record is applied in these steps:
 
-1. `check`: verify the signature, parse the text, and test that this node can use it.
+1. `check`: parse the text, and test that this node can use it.
 2. `prepare`: add everything new to the adapters, so that a failover has nothing to prepare.
 3. `save`: write it to disk together with the former configurations.
 4. `commit`: make it current, and post ConfigurationApplied to the engine.
@@ -133,8 +133,8 @@ class ConfigManager:
             if self.current.has_former:
                 await self._prune()
 
-    async def apply(self, proposed: ConfigRecord, progress: Callable[[str], None]) -> ConfigRecord:
-        """Check and sign a configuration, write it to ZooKeeper, and return the written record.
+    async def apply(self, record: ConfigRecord, progress: Callable[[str], None]) -> ConfigRecord:
+        """Check a configuration, write it to ZooKeeper, and return the written record.
 
         Its revision must be the applied revision plus one. Raises CommandError if the record was
         not written or the outcome is unknown.
@@ -150,14 +150,13 @@ class ConfigManager:
                 ErrorCode.ZOOKEEPER_UNAVAILABLE,
                 f"this node cannot use ZooKeeper ({problem}); try again later",
             )
-        if proposed.revision != applied.revision + 1:
+        if record.revision != applied.revision + 1:
             raise CommandError(
                 ErrorCode.CONFLICT,
                 f"{applied.applied_by or 'another user'} applied revision {applied.revision} in "
                 "the meantime; review it with `hamgr config diff`, then apply again",
             )
         try:
-            record = await self._sign(proposed)
             await self._check(record, engine)
         except (ConfigRefusedError, OSError) as error:
             raise CommandError(
@@ -220,7 +219,8 @@ class ConfigManager:
             self._post(
                 ConfigurationApplied(spec=state.spec, digest=current.digest, refused=refused)
             )
-        if must_publish(state, record, current):
+        rejected = self._last_read.rejected
+        if must_publish(state, record, current) and (rejected is None or rejected.is_repairable):
             await self._publish(self._last_read.version)
 
     async def _switch_to(self, record: ConfigRecord, engine: Engine) -> None:
@@ -275,18 +275,12 @@ class ConfigManager:
         `version` is the expected version of the znode, or -1 to create it.
         """
         current = self.current.record
-        try:
-            record = await self._sign(
-                ConfigRecord(
-                    revision=max(1, current.revision),
-                    document=current.document,
-                    digest=current.digest,
-                    applied_by=current.applied_by or "the first leader",
-                )
-            )
-        except OSError as error:
-            logger.error("cannot store the configuration in ZooKeeper: %s", error)
-            return
+        record = ConfigRecord(
+            revision=max(1, current.revision),
+            document=current.document,
+            digest=current.digest,
+            applied_by=current.applied_by or "the first leader",
+        )
         await self._calls.write(
             self._coordinator,
             Op(kind=OpKind.CREATE, path=CONFIG, record=record)
@@ -301,11 +295,6 @@ class ConfigManager:
         assert self._last_read is not None
         op = Op(kind=OpKind.SET, path=CONFIG, record=record, version=self._last_read.version)
         return await self._calls.write(self._coordinator, op)
-
-    async def _sign(self, record: ConfigRecord) -> ConfigRecord:
-        return await self._reader.call(
-            "sign the configuration", partial(self._configurator.sign, record)
-        )
 
     async def _check(self, record: ConfigRecord, engine: Engine) -> NodeConfig:
         """Verify in a worker thread that this node can use a configuration.

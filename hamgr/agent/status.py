@@ -4,7 +4,6 @@ import os
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
-from itertools import islice
 from pathlib import Path
 
 from hamgr.agent.fence_test import wall_clock
@@ -14,9 +13,6 @@ from hamgr.control import DEADMAN, DEADMAN_CHILD, WATCHDOG, AgentStatus, Process
 from hamgr.engine.inspect import GroupView, Snapshot
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, NodeName
 from hamgr.ports import AdapterStatus, KernelAddress, Ports
-
-_MAX_UNREADABLE = 10
-"""The most unreadable records to report. Any ZooKeeper client could create thousands."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,7 +61,7 @@ class StatusReporter:
             failed_protections=adapters.failed_protections,
             disk_error=disk_error,
             zookeeper_error=ports.coordinator.access_error,
-            unreadable_records=dict(islice(ports.coordinator.unreadable.items(), _MAX_UNREADABLE)),
+            rejected_records=dict(ports.coordinator.rejected),
             addresses=addresses,
             watchdog=watchdog,
             layers=_protection_layers(snapshot, addresses, adapters, watchdog.held),

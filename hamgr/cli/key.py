@@ -100,7 +100,10 @@ def use(new: str, yes: bool, config: Path, run_dir: Path) -> None:
 @config_option
 @run_dir_option
 def drop(old: str, yes: bool, config: Path, run_dir: Path) -> None:
-    """Step 3: remove the key OLD once no node signs with it."""
+    """Step 3: remove the key OLD once no node signs with it.
+
+    The records in ZooKeeper are first signed with the new key, so ZooKeeper must be available.
+    """
     with _rotation(run_dir, config) as rotation:
         rotation.drop(old, _confirmation(yes))
     _echo_result(rotation, f"no longer accepts key {old}")

@@ -29,11 +29,11 @@ may become active on two nodes."""
 @json_option
 @run_dir_option
 def rebuild(down: tuple[str, ...], run_dir: Path, as_json: bool, yes: bool) -> None:
-    """Recreate the ZooKeeper data after it was lost or restored from an old backup.
+    """Recreate the ZooKeeper data after it was lost, damaged or restored from an old backup.
 
     Run this on one node once ZooKeeper is available again. Active groups keep running. The command
-    is refused if ZooKeeper has current data, another node has a newer plan, a majority of the
-    voters is unreachable, or a node named with --down is reachable.
+    is refused if ZooKeeper has valid and current data, another node has a newer plan, a majority
+    of the voters is unreachable, or a node named with --down is reachable.
     """
     started = time.monotonic()
     try:

@@ -8,15 +8,14 @@ from msgspec import Struct
 from hamgr.client import agent
 from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused, Progress
 from hamgr.client.operations import submit_to_agent
-from hamgr.config.keys import INVALID_SIGNATURE, has_valid_signature, read_keys, sign_config
 from hamgr.config.load import ParseResult, load, parse
 from hamgr.config.schema import Config
 from hamgr.control import ErrorCode
-from hamgr.model.records import ConfigRecord, Plan, Request
+from hamgr.model.records import CONFIG, ConfigRecord, Plan, Request
 from hamgr.model.types import NodeName
 from hamgr.options.issues import ConfigError
-from hamgr.options.secrets import SecretFileError
 from hamgr.status.peers import reachable_peers
+from hamgr.status.rejected_records import describe_rejection
 
 WRITE_TIMEOUT_S = 30.0
 
@@ -40,7 +39,6 @@ class AppliedConfig(Struct, frozen=True, kw_only=True):
     """The node of the local agent; empty if the source is ZooKeeper."""
     record: ConfigRecord
     parsed: ParseResult
-    """The parsed record. If its signature is invalid, the configuration that the agent uses."""
     in_use: Config | None
     """The configuration that the local agent uses; None if the source is ZooKeeper."""
     rejection: str
@@ -113,11 +111,9 @@ class ConfigClient:
             return
         from hamgr.client import zookeeper
 
-        local = self._local_config()
         try:
-            signed = sign_config(record, read_keys(local.cluster.key_file)[0])
-            written = zookeeper.write_config(local, signed)
-        except (zookeeper.ZooKeeperUnavailable, SecretFileError) as error:
+            written = zookeeper.write_config(self._local_config(), record)
+        except zookeeper.ZooKeeperUnavailable as error:
             raise StateUnknown(str(error)) from None
         if not written:
             raise ChangeRefused(
@@ -146,6 +142,8 @@ class ConfigClient:
         status = agent.status(self._run_dir)
         response = agent.configuration(self._run_dir)
         record, snapshot = response.applied, status.snapshot
+        if record is None and CONFIG in status.rejected_records:
+            raise StateUnknown(describe_rejection(CONFIG, status.rejected_records[CONFIG]))
         if snapshot is None or snapshot.plan is None or record is None:
             cause = status.process.reason or (
                 snapshot.zookeeper_reason if snapshot is not None else ""
@@ -159,15 +157,14 @@ class ConfigClient:
         if snapshot.has_orphans:
             stopping_orphans.append(status.node)
         in_use = parse(response.own.document)
-        invalid = in_use.config is not None and _has_invalid_signature(record, in_use.config)
         return AppliedConfig(
             source="agent",
             source_detail=f"agent on {status.node}",
             node=status.node,
             record=record,
-            parsed=in_use if invalid else parse(record.document),
+            parsed=parse(record.document),
             in_use=in_use.config,
-            rejection=INVALID_SIGNATURE if invalid else response.refused,
+            rejection=response.refused,
             plan=snapshot.plan,
             digests={
                 status.node: status.process.config_digest,
@@ -195,7 +192,7 @@ class ConfigClient:
             parsed=parse(record.document),
             in_use=None,
             plan=plan,
-            rejection=INVALID_SIGNATURE if _has_invalid_signature(record, local) else "",
+            rejection="",
             digests=dict.fromkeys(sessions, ""),
         )
 
@@ -204,11 +201,3 @@ class ConfigClient:
             return load(self._config_file)
         except ConfigError as error:
             raise StateUnknown(f"{self._agent_error}; cannot query ZooKeeper: {error}") from None
-
-
-def _has_invalid_signature(record: ConfigRecord, local: Config) -> bool:
-    """Return whether no local key verifies the record; False if the keys cannot be read."""
-    try:
-        return not has_valid_signature(record, read_keys(local.cluster.key_file))
-    except SecretFileError:
-        return False

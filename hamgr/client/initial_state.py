@@ -23,6 +23,7 @@ from hamgr.status.build import build_status
 from hamgr.status.initial_state import SCHEMA, ActionDuration, IneligibleNode, InitialState
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ClusterStatus
+from hamgr.status.rejected_records import describe_rejection
 
 SERVERS = 3
 """The number of ZooKeeper servers to assume if the configuration cannot be parsed."""
@@ -79,7 +80,7 @@ def _from_zookeeper(reason: str, config_file: Path) -> InitialState:
     if records.plan is None:
         raise StateUnavailable(
             f"{reason}; ZooKeeper has no plan for this cluster"
-            + "".join(f"; {problem}" for problem in records.errors)
+            + "".join(f"; {describe_rejection(*item)}" for item in records.rejected.items())
         )
     applied = parse(records.config.document).config if records.config is not None else None
     config = applied or config

@@ -75,7 +75,8 @@ class KeyRotation:
         except (AgentDown, AgentRefused) as error:
             self.agent_error = str(error)
         with _refuse_on_file_error():
-            self.file = Path(load(config_file).cluster.key_file)
+            self._config = load(config_file)
+            self.file = Path(self._config.cluster.key_file)
             self.keys: Fingerprints = tuple(map(fingerprint, read_keys(self.file)))
             """The keys that the file contained before the step."""
 
@@ -125,7 +126,10 @@ class KeyRotation:
         self._reload_until(lambda keys: keys[0] == key)
 
     def drop(self, key: str, confirm: Callable[[str], None]) -> None:
-        """Stop accepting `key`. `confirm` and the errors are as for `use`."""
+        """Sign the ZooKeeper records with the other key, and then stop accepting `key`.
+
+        `confirm` and the errors are as for `use`.
+        """
         if key == self.keys[0]:
             raise RotationRefused(
                 f"this node signs with key {key}; run `hamgr key use` with the new key first"
@@ -139,9 +143,21 @@ class KeyRotation:
                     "this node would reject; run `hamgr key use` there first"
                 )
             self._confirm_unchecked_nodes(key, confirm)
+            self._sign_records_again(key)
             with _refuse_on_file_error():
                 drop_other_key(self.file)
         self._reload_until(lambda keys: key not in keys)
+
+    def _sign_records_again(self, old: str) -> None:
+        from hamgr.client import zookeeper
+
+        try:
+            zookeeper.sign_again(self._config)
+        except zookeeper.ZooKeeperUnavailable as error:
+            raise RotationRefused(
+                f"records in ZooKeeper may still be signed with key {old} and cannot be signed "
+                f"again ({error}); repeat this step when ZooKeeper is usable"
+            ) from None
 
     def _confirm_unchecked_nodes(self, key: str, confirm: Callable[[str], None]) -> None:
         if self.status is None:

@@ -123,7 +123,8 @@ def _fallback_inputs(config_file: Path) -> StatusInputs:
 
 
 def _fence_tests(config: Config, records: ClusterRecords) -> FenceTestHistory:
-    """Return the last tests. No record means never tested; an unreadable record means unknown."""
+    """Return the last tests. No record means never tested; a rejected record means unknown."""
+    from hamgr.adapters.zookeeper.records import FENCE_TESTS
     from hamgr.config.wiring import fence_device_digests
 
     tests, digests = records.fence_tests, fence_device_digests(config)
@@ -133,7 +134,7 @@ def _fence_tests(config: Config, records: ClusterRecords) -> FenceTestHistory:
             if (test := tests.get(node))
             else None
             for node in config.node
-            if node not in tests or tests[node] is not None
+            if f"{FENCE_TESTS}/{node}" not in records.rejected
         },
         interval_s=int(config.fencing.test_interval) / SECOND,
         now=datetime.now(UTC).isoformat(timespec="seconds"),

@@ -1,23 +1,35 @@
 """Direct access to the cluster's ZooKeeper records, for use when the agent is down.
 
 Each function opens its own session, using the servers and credentials in `config`, and raises
-ZooKeeperUnavailable on failure. Importing this module loads kazoo, which is slow.
+ZooKeeperUnavailable on failure. The key file is needed to verify and sign the records. Importing
+this module loads kazoo, which is slow.
 """
 
 import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import TypeVar
 
-import msgspec
 from kazoo.exceptions import BadVersionError, KazooException, NoAuthError, NoNodeError
 
-from hamgr.adapters.fence.last_tests import record_of
-from hamgr.adapters.zookeeper import NotAnswered, NotSent, TimedHistoryEntry, Tree, connected
+from hamgr.adapters.zookeeper import (
+    AccessError,
+    NotAnswered,
+    NotSent,
+    RecordRejectedError,
+    TimedHistoryEntry,
+    Tree,
+    UnwritableRecordError,
+    connected,
+)
+from hamgr.adapters.zookeeper.records import ATTRIBUTES
+from hamgr.adapters.zookeeper.rejections import REPORTED_MAX
 from hamgr.client.agent import Progress
+from hamgr.config.keys import read_keys
 from hamgr.config.schema import Config
 from hamgr.config.wiring import zookeeper_access
+from hamgr.model.codec import encode
 from hamgr.model.records import (
     CONFIG,
     LEADER,
@@ -34,9 +46,11 @@ from hamgr.model.records import (
     bind_to_incarnation,
     member_path,
 )
-from hamgr.model.types import NodeName
-from hamgr.ports import FenceTestRecord
+from hamgr.model.types import NodeName, Rejection
+from hamgr.options.secrets import SecretFileError
+from hamgr.ports import RejectedRecord
 from hamgr.status.inputs import ClusterRecords
+from hamgr.status.rejected_records import describe_rejection
 
 POLL_S = 0.2
 T = TypeVar("T")
@@ -69,15 +83,12 @@ def read_history(config: Config, limit: int) -> list[TimedHistoryEntry]:
 def read_applied(config: Config) -> tuple[ConfigRecord | None, Plan | None, Sequence[NodeName]]:
     """Return the applied configuration, the plan, and the nodes that have a ZooKeeper session.
 
-    A missing record is returned as None. An unreadable one raises ZooKeeperUnavailable.
+    A missing record is returned as None. A rejected one raises ZooKeeperUnavailable.
     """
 
     async def read(tree: Tree) -> tuple[ConfigRecord | None, Plan | None, Sequence[NodeName]]:
-        errors: list[str] = []
-        record = await _read(tree, CONFIG, ConfigRecord, errors)
-        plan = await _read(tree, PLAN, Plan, errors)
-        if errors:
-            raise ZooKeeperUnavailable("; ".join(errors))
+        record = await _require(tree, CONFIG, ConfigRecord)
+        plan = await _require(tree, PLAN, Plan)
         return record, plan, tuple(await tree.sessions())
 
     return _with_tree(config, read)
@@ -88,16 +99,13 @@ def write_config(config: Config, record: ConfigRecord) -> bool:
 
     async def write(tree: Tree) -> bool:
         try:
-            stored = await tree.record(CONFIG)
-        except msgspec.MsgspecError as error:
-            raise ZooKeeperUnavailable(_decode_error(CONFIG, error)) from None
-        if (
-            not isinstance(stored.record, ConfigRecord)
-            or stored.record.revision != record.revision - 1
-        ):
+            stored, stat = await tree.read(CONFIG)
+        except RecordRejectedError as error:
+            raise _unusable(CONFIG, error) from None
+        if stored is None or stored.value.revision != record.revision - 1:
             return False
         try:
-            await tree.put(CONFIG, record, stored.version)
+            await tree.replace(CONFIG, encode(record), stat)
         except BadVersionError:
             return False
         return True
@@ -112,17 +120,31 @@ def submit_request(
     return _with_tree(config, lambda tree: _submit(tree, request, progress, timeout_s))
 
 
+def sign_again(config: Config) -> None:
+    """Sign all valid records with the signing key, so that the other key can be dropped."""
+    _with_tree(config, Tree.sign_again)
+
+
 def _with_tree(config: Config, operation: Callable[[Tree], Awaitable[T]]) -> T:
     """Connect, run `operation` on the cluster's subtree, and return its result."""
 
     async def run() -> T:
         servers = [str(server) for server in config.cluster.zookeeper]
         access = zookeeper_access(config.zookeeper)
-        async with connected(servers, config.cluster.name, access=access) as tree:
+        access.check()
+        keys = read_keys(config.cluster.key_file)
+        async with connected(servers, config.cluster.name, keys, access=access) as tree:
+            await _require(tree, ROOT, Root)
             return await operation(tree)
 
     try:
         return asyncio.run(run())
+    except SecretFileError as error:
+        raise ZooKeeperUnavailable(
+            f"the records in ZooKeeper need the cluster key: {error}"
+        ) from None
+    except (AccessError, UnwritableRecordError) as error:
+        raise ZooKeeperUnavailable(str(error)) from None
     except NoNodeError:
         raise ZooKeeperUnavailable(
             f"ZooKeeper holds no data for cluster {config.cluster.name}"
@@ -138,43 +160,31 @@ def _with_tree(config: Config, operation: Callable[[Tree], Awaitable[T]]) -> T:
 
 
 async def _read_records(tree: Tree) -> ClusterRecords:
-    errors: list[str] = []
-    return ClusterRecords(
-        root=await _read(tree, ROOT, Root, errors),
-        leader=await _read(tree, LEADER, Leader, errors),
-        plan=await _read(tree, PLAN, Plan, errors),
-        config=await _read(tree, CONFIG, ConfigRecord, errors),
-        members={
-            name: member
-            for name in await tree.names(MEMBERS)
-            if (member := await _read(tree, member_path(name), MemberRecord, errors)) is not None
-        },
-        requests=[
-            request
-            for name in await tree.names(REQUESTS)
-            if (request := await _read(tree, f"{REQUESTS}/{name}", Request)) is not None
-        ],
+    rejected: dict[str, RejectedRecord] = {}
+
+    def observe(path: str, error: RecordRejectedError | None) -> None:
+        if error is not None and len(rejected) < REPORTED_MAX:
+            rejected[path] = RejectedRecord(kind=error.kind, reason=str(error))
+
+    tree.observe = observe
+    records = ClusterRecords(
+        root=await _read(tree, ROOT, Root),
+        leader=await _read(tree, LEADER, Leader),
+        plan=await _read(tree, PLAN, Plan),
+        config=await _read(tree, CONFIG, ConfigRecord),
+        members=await tree.children(MEMBERS),
+        requests=list((await tree.children(REQUESTS)).values()),
         sessions=await _read_sessions(tree),
-        fence_tests={
-            node: _decode_fence_test(fields) for node, fields in (await tree.fence_tests()).items()
-        },
-        errors=errors,
+        fence_tests=await tree.fence_tests(),
+        rejected=rejected,
     )
-
-
-def _decode_fence_test(fields: dict[str, Any]) -> FenceTestRecord | None:
-    try:
-        return record_of(fields)
-    except msgspec.MsgspecError:
-        return None
+    await tree.audit((ATTRIBUTES,))
+    return records
 
 
 async def _read_sessions(tree: Tree) -> dict[NodeName, tuple[str, ...]]:
     """Return the published MAC addresses of each node that has a session."""
-    return {
-        node: tuple(map(str, macs)) if isinstance(macs := session.get("macs"), list) else ()
-        for node, session in (await tree.sessions()).items()
-    }
+    return {node: session.macs for node, session in (await tree.sessions()).items()}
 
 
 async def _submit(
@@ -200,18 +210,26 @@ async def _submit(
     return None
 
 
-async def _read(
-    tree: Tree, path: str, expected: type[T], errors: list[str] | None = None
-) -> T | None:
-    """Return a record, or None if it is missing or unreadable. Decoding errors go to `errors`."""
+async def _read(tree: Tree, path: str, expected: type[T]) -> T | None:
+    """Return a record, or None if it is missing or rejected."""
     try:
         record = (await tree.record(path)).record
-    except msgspec.MsgspecError as error:
-        if errors is not None:
-            errors.append(_decode_error(path, error))
+    except RecordRejectedError:
         return None
     return record if isinstance(record, expected) else None
 
 
-def _decode_error(path: str, error: Exception) -> str:
-    return f"cannot decode the ZooKeeper record {path or 'root'!r}: {error}"
+async def _require(tree: Tree, path: str, expected: type[T]) -> T | None:
+    """Return a record, or None if it is missing. Raises ZooKeeperUnavailable if it is rejected."""
+    try:
+        record = (await tree.record(path)).record
+    except RecordRejectedError as error:
+        if error.kind is Rejection.ACL and path == ROOT:
+            raise NoAuthError from None
+        raise _unusable(path, error) from None
+    return record if isinstance(record, expected) else None
+
+
+def _unusable(path: str, error: RecordRejectedError) -> ZooKeeperUnavailable:
+    rejected = RejectedRecord(kind=error.kind, reason=str(error))
+    return ZooKeeperUnavailable(describe_rejection(path, rejected))

@@ -1,29 +1,18 @@
-"""The cluster key file, and signatures of the applied configuration.
+"""The cluster key file.
 
 The file holds one or two keys, each a line of 64 to 128 hex digits. Blank lines and lines that
 begin with # are ignored. The first key signs, and both keys are accepted. A key can therefore be
 rotated without interruption in three steps, each completed on all nodes before the next: `add_key`,
 `use_other_key` and `drop_other_key`. Each step replaces the file atomically. Comments above a key
 stay with that key.
-
-A configuration contains commands that agents run as root, and agents read it from ZooKeeper, where
-other clients may be able to write. The record is therefore signed with a cluster key (keyed
-BLAKE2b, RFC 7693, section 2.9). The signature covers the revision, so an old configuration cannot
-be presented as a newer one.
 """
 
-import hmac
 import os
 import secrets
 import tempfile
-from collections.abc import Callable, Iterable
-from hashlib import blake2b
+from collections.abc import Callable
 from pathlib import Path
 
-import msgspec
-from msgspec.structs import replace
-
-from hamgr.model.records import ConfigRecord
 from hamgr.options.secrets import SecretFileError, read_private
 
 KEY_BYTES_MIN = 32
@@ -158,33 +147,3 @@ def _key(path: str | Path, line: str) -> bytes:
             f"{KEY_BYTES_MAX}; `hamgr config new-key` creates a valid key"
         )
     return key
-
-
-INVALID_SIGNATURE = (
-    "it is not signed with a key that this node has, so it cannot be trusted; run "
-    "`hamgr config apply` on a node that has the cluster key"
-)
-_SIGNATURE_BYTES = 16
-
-
-def sign_config(config: ConfigRecord, key: bytes) -> ConfigRecord:
-    """Return a copy of the record, signed with `key`."""
-    return replace(config, signature=_signature(config, key))
-
-
-def has_valid_signature(config: ConfigRecord, keys: Iterable[bytes]) -> bool:
-    """Return whether the record is signed with one of `keys`."""
-    return any(
-        hmac.compare_digest(config.signature.encode(), _signature(config, key).encode())
-        for key in keys
-    )
-
-
-def _signature(config: ConfigRecord, key: bytes) -> str:
-    derived = blake2b(key, digest_size=32, person=b"hamgr-seal").digest()
-    payload = msgspec.json.encode(
-        (config.revision, config.document, config.digest, config.applied_by)
-    )
-    return blake2b(
-        payload, key=derived, digest_size=_SIGNATURE_BYTES, person=b"hamgr-config"
-    ).hexdigest()

@@ -14,7 +14,7 @@ from hamgr.config.diff import (
     removed_voters,
     unsupported_changes,
 )
-from hamgr.config.keys import INVALID_SIGNATURE, has_valid_signature, read_keys
+from hamgr.config.keys import read_keys
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.schema import Config, Group
 from hamgr.config.specs import service_configs
@@ -64,19 +64,14 @@ class NodeState:
     """The groups that are in maintenance according to this node's state directory."""
     missing_in_maintenance: Callable[[Config], Sequence[ConfigIssue]]
     """Returns the groups and VIPs in maintenance on this node that a configuration lacks."""
-    keys: tuple[bytes, ...]
-    """The cluster keys. A configuration must be signed with one of them."""
 
 
 def check_config(record: ConfigRecord, state: NodeState) -> LoadedConfig:
-    """Verify, parse and check a proposed configuration, and return it.
+    """Parse and check a proposed configuration, and return it.
 
-    The signature is verified first, so that an attacker with write access to ZooKeeper cannot feed
-    input to the parser. Raises ConfigRefusedError for the first problem found, and OSError if the
-    network interfaces cannot be read.
+    Raises ConfigRefusedError for the first problem found, and OSError if the network interfaces
+    cannot be read.
     """
-    if not has_valid_signature(record, state.keys):
-        raise ConfigRefusedError(RefusalCode.INVALID_SIGNATURE, INVALID_SIGNATURE)
     parsed = parse(record.document)
     config = parsed.config
     if config is None:

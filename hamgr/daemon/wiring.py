@@ -25,12 +25,12 @@ from hamgr.adapters.systemd import Notifier
 from hamgr.adapters.udp import UdpTransport
 from hamgr.adapters.watchdog import KernelWatchdog
 from hamgr.adapters.watchdog.feeder import Settings
-from hamgr.adapters.zookeeper import ZooKeeper, deadline_for
+from hamgr.adapters.zookeeper import RecordCodec, ZooKeeper, deadline_for
 from hamgr.attributes.gossip import AttributeGossip
 from hamgr.attributes.persistence import FILE, AttributeFile, FileCopy, boot_id
 from hamgr.attributes.replication import SharedAttributes
 from hamgr.config.diff import missing_maintenance_items
-from hamgr.config.keys import read_keys, sign_config
+from hamgr.config.keys import read_keys
 from hamgr.config.load import digest, read
 from hamgr.config.schema import Config, Group
 from hamgr.config.specs import drivers_config
@@ -72,7 +72,9 @@ class Adapters:
         self._merged, self._text = startup.merged, startup.text
         self._node, self._config_file = startup.node, startup.config_file
         self._loop = asyncio.get_running_loop()
-        self._codec = _create_codec(config)
+        keys = read_keys(config.cluster.key_file)
+        self._codec = HeartbeatCodec(config.cluster.name, keys)
+        self.store = create_store(startup)
         self.notifier = Notifier()
         self.garbage = ManualCollector()
         attributes = create_attributes(startup)
@@ -89,6 +91,7 @@ class Adapters:
             config.cluster.name,
             [str(server) for server in config.cluster.zookeeper],
             post,
+            codec=RecordCodec(config.cluster.name, keys, lambda: self.store.revision()[0]),
             session_timeout_s=config.zookeeper.session_timeout / SECOND,
             deadline_s=deadline_for(config.timing),
             access=zookeeper_access(config.zookeeper),
@@ -109,7 +112,6 @@ class Adapters:
         self._configure_watchdog()
         self.drivers = create_drivers(startup, post, attributes)
         self.devices = Devices(configured_devices(config), post)
-        self.store = create_store(startup)
         self.protections = ProtectionMonitor(
             startup.node,
             lambda: self.config,
@@ -149,10 +151,6 @@ class Adapters:
 
         self.drivers.set_topology_source(topology)
 
-    def sign(self, record: ConfigRecord) -> ConfigRecord:
-        """Return a configuration record signed with the key file's first key. Raises OSError."""
-        return sign_config(record, self._read_keys()[0])
-
     def check(self, record: ConfigRecord, plan: Plan | None) -> LoadedConfig:
         """Verify that this node can use a configuration record. Raises ConfigRefusedError or
         OSError.
@@ -164,7 +162,6 @@ class Adapters:
             plan=plan,
             maintenance=tuple(self.store.maintenance()),
             missing_in_maintenance=lambda config: missing_in_maintenance(config, self.store),
-            keys=self._read_keys(),
         )
         return check_config(record, state)
 
@@ -183,6 +180,7 @@ class Adapters:
         self.devices.configure((*configured_devices(self.config), *configured_devices(new)))
         await self.devices.start()
         self.transport.configure(config.rings)
+        self.coordinator.configure(tuple(new.node))
         self.store.configure(_vips_by_group(new))
 
     def save(self, record: ConfigRecord, *, keep_former: bool) -> None:
@@ -218,24 +216,19 @@ class Adapters:
 
     def _reload_keys(self) -> tuple[ReloadNote, ...]:
         try:
-            codec = _create_codec(self.config)
+            keys = read_keys(self.config.cluster.key_file)
         except SecretFileError as error:
             return (ReloadNote(ReloadCode.KEYS_UNUSABLE, f"{error}; keeping the current keys"),)
+        codec = HeartbeatCodec(self.config.cluster.name, keys)
         if codec.keys == self._codec.keys:
             return ()
         self._codec = codec
-        # This runs in the disk thread, and the transport belongs to the event loop.
+        # This runs in the disk thread, and the adapters belong to the event loop.
         self._loop.call_soon_threadsafe(self.transport.use, codec)
+        self._loop.call_soon_threadsafe(self.coordinator.use_keys, keys)
         text = f"reloaded {self.config.cluster.key_file}: signing with key {codec.keys[0]}"
         text += "".join(f", also accepting {key}" for key in codec.keys[1:])
         return (ReloadNote(ReloadCode.KEYS_CHANGED, text),)
-
-    def _read_keys(self) -> tuple[bytes, ...]:
-        """Return the keys that are in the key file now. Raises OSError."""
-        try:
-            return read_keys(self.config.cluster.key_file)
-        except SecretFileError as error:
-            raise OSError(str(error)) from error
 
     async def _configure_addresses(self, groups: dict[GroupName, Group], config: Config) -> None:
         await self.addresses.configure(
@@ -426,11 +419,6 @@ def _vips_by_group(config: Config) -> dict[GroupName, tuple[str, ...]]:
         name: tuple(str(vip.address.ip) for vip in group.vips)
         for name, group in config.group.items()
     }
-
-
-def _create_codec(config: Config) -> HeartbeatCodec:
-    """Return a codec that uses the keys in the key file. Raises SecretFileError."""
-    return HeartbeatCodec(config.cluster.name, read_keys(config.cluster.key_file))
 
 
 def _compare_file(path: Path, current: Config) -> list[ReloadNote]:

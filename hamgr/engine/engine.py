@@ -363,7 +363,11 @@ class Engine:
         previous_problem = view.zk_problem()
         if event.path == member_path(self.node) and self.lease_manager.is_past(event.version):
             view.records.invalidate()
-        changed = view.apply_record(event.path, event.record, event.version, now)
+        changed = False
+        if event.rejected is not None:
+            view.records.reject(event.path, event.rejected, event.version)
+        else:
+            changed = view.apply_record(event.path, event.record, event.version, now)
         if event.path == member_path(self.node):
             self.lease_manager.on_member_record(now)
         if view.records.take_reread():

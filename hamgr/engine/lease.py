@@ -133,7 +133,7 @@ class WriteKind(str, Enum):
     REACQUIRE = "reacquire"
     """Acquire a ZooKeeper lease in the current generation, before a bump (rule 19.4)."""
     RESTORE = "restore"
-    """Write the current state again after ZooKeeper's data was rebuilt (rule 25.4)."""
+    """Write the current state again after the record was lost or rejected (rules 25.4, 29.5)."""
     LEFT = "left"
     """Record a clean shutdown (rule 21.5)."""
 
@@ -253,6 +253,12 @@ class LeaseManager:
     def on_member_record(self, now: Instant) -> None:
         """Update the lease state from this node's membership record in ZooKeeper."""
         member = self._view.members.get(self._view.node)
+        if rejected := self._view.records.rejected.get(member_path(self._view.node)):
+            rejection, version = rejected
+            # The record is replaced as if it had been lost (rule 29.5).
+            if rejection.is_repairable and (self._version is None or version > self._version):
+                self._version, self.record = version, None
+            return
         if member is None:
             self._version, self.record = -1, None
             return
@@ -431,9 +437,7 @@ class LeaseManager:
             return self._write(
                 WriteKind.LEFT, MemberState.LEFT, self.generation, now, resign, self._leave_reason
             )
-        is_outdated = self._version == -1 or (
-            self.record is not None and self.record.lease_id < self.lease_id
-        )
+        is_outdated = self.record is None or self.record.lease_id < self.lease_id
         if is_outdated and self.state in LEASED_STATES:
             # The data was rebuilt. The lease stays valid, so only the record changes (rule 25.4).
             state = MemberState.ONLINE if self.is_online() else MemberState.ZK_LEASE

@@ -14,7 +14,7 @@ from hamgr.model import records as rec
 from hamgr.model.effects import Op
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.timing import timing_violations
-from hamgr.model.types import Instant, NodeName
+from hamgr.model.types import Instant, NodeName, Rejection
 
 
 class KnownMember(NamedTuple):
@@ -54,6 +54,8 @@ class RecordCache:
         """Each request with its version, by request ID."""
         self.versions: dict[str, int] = {}
         """The version last read at each path, trusted or not. Requests are not included."""
+        self.rejected: dict[str, tuple[Rejection, int]] = {}
+        """The reason and the znode's version for each record whose last read was rejected."""
         self._leader_read = False
         self._plan_read = False
         self._revision_read = 0
@@ -77,8 +79,12 @@ class RecordCache:
             return Code.ZK_DISCONNECTED()
         if self._unsafe_times:
             return self._unsafe_times
-        if foreign := self.foreign_reason():
+        if rec.ROOT not in self.rejected and (foreign := self.foreign_reason()):
             return foreign
+        if self.rejected:
+            for path in (rec.ROOT, rec.PLAN, rec.LEADER):
+                if path in self.rejected:
+                    return Code.ZK_RECORD_REJECTED(path=path or "root")
         if not (self.root_read and self._plan_read and self._leader_read):
             return Code.ZK_NOT_READ()
         if self._revision_read < self.revision:
@@ -119,12 +125,24 @@ class RecordCache:
         needed, self._needs_reread = self._needs_reread, False
         return needed
 
+    def reject(self, path: str, rejection: Rejection, version: int) -> None:
+        """Note that a znode holds no usable record. The cached copy stays (rule 29.4)."""
+        self.rejected[path] = (rejection, version)
+
+    def stored_version(self, path: str) -> int | None:
+        """Return the version that a write must expect to replace whatever a znode holds.
+
+        The result is -1 if the znode does not exist, and None if it has not been read.
+        """
+        return self.rejected[path][1] if path in self.rejected else self.versions.get(path)
+
     def apply(self, path: str, record: rec.Record | None, version: int, now: Instant) -> Applied:
         """Cache a ZooKeeper record, unless it is outdated or belongs to another cluster.
 
         `record` is None if the path does not exist.
         """
         folder, _, name = path.partition("/")
+        self.rejected.pop(path, None)
         if folder != rec.REQUESTS:
             if path in self._conflicted and 0 <= version < self._trusted_version(path):
                 self.invalidate()

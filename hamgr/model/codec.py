@@ -19,7 +19,8 @@ and `GroupReport`, which older versions skip. Changing a tuple such as `Echo` ne
 Records are JSON objects. Unknown fields are preserved when a record is rewritten, so that different
 versions can run in one cluster. A version that changes the meaning of a field raises the record
 format. A node that refuses a record keeps its previous copy, and cannot overwrite the record
-because its compare-and-set uses the previous version.
+because its compare-and-set uses the previous version. `hamgr.adapters.zookeeper.records` signs the
+records.
 """
 
 import hmac
@@ -106,7 +107,7 @@ class HeartbeatCodec:
         if any(len(key) < KEY_MIN for key in keys):
             raise ValueError(f"a cluster key must have at least {KEY_MIN} bytes")
         self._cluster = _short_hash(cluster.encode(), b"hamgr-cluster")
-        self._macs = {_key_id(key): _mac_state(cluster, key) for key in keys}
+        self._macs = {_key_id(key): mac_state(cluster, key, b"hamgr-heartbeat") for key in keys}
         ids = [*map(_key_id, keys), _NO_KEY]
         self._header = _HEADER.pack(MAGIC, WIRE_FORMAT, self._cluster, ids[0], ids[1])
         self._signing_key = ids[0]
@@ -180,10 +181,13 @@ def _short_hash(data: bytes, purpose: bytes) -> bytes:
     return blake2b(data, digest_size=4, person=purpose).digest()
 
 
-def _mac_state(cluster: str, key: bytes) -> blake2b:
-    """Return a keyed hash object. Copying it for each datagram is cheaper than rekeying."""
+def mac_state(cluster: str, key: bytes, purpose: bytes) -> blake2b:
+    """Return a hash object whose key is derived for a cluster name and a purpose.
+
+    Copying the object for each message is cheaper than rekeying.
+    """
     root = blake2b(key, digest_size=32, person=b"hamgr-root").digest()
-    derived = blake2b(cluster.encode(), key=root, digest_size=32, person=b"hamgr-heartbeat")
+    derived = blake2b(cluster.encode(), key=root, digest_size=32, person=purpose)
     return blake2b(key=derived.digest(), digest_size=_MAC_SIZE)
 
 
@@ -206,6 +210,12 @@ _LISTED: dict[str, type[Record]] = {MEMBERS: MemberRecord, REQUESTS: Request, HI
 DEPTH_MAX = 32
 """The maximum nesting depth of a record, including unknown fields. Without a limit, a record near
 the parser's recursion limit could be read but not written back.
+"""
+
+
+COUNTER_LIMIT = 1 << 53
+"""The exclusive limit of revisions, epochs and other integers in the engine's records. It leaves
+room for arithmetic below the limit of heartbeats, and all JSON tools represent such integers.
 """
 
 
@@ -243,7 +253,7 @@ def decode(path: str, data: bytes) -> Record:
     kind = record_type(path)
     if kind is None:
         raise LookupError(f"{path!r} is not the path of a record")
-    raw = parse_json(data)
+    raw = parse_json(data, COUNTER_LIMIT)
     _check_format(raw.get("format", FORMAT))
     if kind is Plan and isinstance(raw.get("groups"), dict):
         raw["groups"] = {
@@ -270,10 +280,10 @@ def _check_format(number: object) -> None:
         )
 
 
-def parse_json(data: bytes) -> dict[str, Any]:
+def parse_json(data: bytes, limit: int = NEVER) -> dict[str, Any]:
     """Parse a JSON object. Raises msgspec.MsgspecError if it is invalid or exceeds the limits.
 
-    Integers must be in the range 0 to 2^62 - 1, and nesting must not exceed `DEPTH_MAX`.
+    Integers must be at least 0 and less than `limit`, and nesting must not exceed `DEPTH_MAX`.
     """
     try:
         raw = msgspec.json.decode(data, type=dict[str, Any])
@@ -284,8 +294,8 @@ def parse_json(data: bytes) -> dict[str, Any]:
     level: list[Any] = [raw]
     for _ in range(DEPTH_MAX):
         for value in level:
-            if isinstance(value, int) and not 0 <= value < NEVER:
-                raise msgspec.ValidationError(f"integer {value} is out of range (0 to 2^62 - 1)")
+            if isinstance(value, int) and not 0 <= value < limit:
+                raise msgspec.ValidationError(f"integer {value} is out of range (0 to {limit - 1})")
         level = [
             inner
             for value in level

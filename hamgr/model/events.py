@@ -14,6 +14,7 @@ from hamgr.model.types import (
     ObservedState,
     Outcome,
     Power,
+    Rejection,
     ServiceAction,
     ServiceName,
 )
@@ -48,6 +49,10 @@ class RecordRead(Struct, frozen=True, kw_only=True):
     path: str
     record: Record | None
     version: int
+    rejected: Rejection | None = None
+    """Why the znode's data is unusable (rule 29). `record` is then None, and `version` is the one
+    that a repair must replace.
+    """
 
 
 class WriteAnswered(Struct, frozen=True, kw_only=True):

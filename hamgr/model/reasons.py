@@ -259,6 +259,7 @@ class Code(Enum):
     ZK_PLAN_OUTDATED = "the stored plan has revision {stored}, but this node has seen {known}"
     ZK_ROOT_MISSING = "the cluster's root record is missing"
     ZK_OTHER_CLUSTER = "the stored cluster ID is {stored}, but this cluster's ID is {known}"
+    ZK_RECORD_REJECTED = "the record '{path}' is rejected"
     ZK_UNSAFE_TIMING = "the stored plan has unsafe timing settings: {detail}"
 
     # Why a group starts or stops.

@@ -198,13 +198,12 @@ class Plan(BaseRecord, frozen=True, kw_only=True):
 
 
 class ConfigRecord(BaseRecord, frozen=True, kw_only=True):
-    """The applied configuration as TOML text, signed with the cluster key."""
+    """The applied configuration as TOML text."""
 
     revision: int
     document: str
     digest: str = ""
     applied_by: str = ""
-    signature: str = ""
 
 
 class Request(BaseRecord, frozen=True, kw_only=True):

@@ -93,6 +93,26 @@ class Outcome(str, Enum):
     """Nothing was written, because there was no connection."""
 
 
+class Rejection(StrEnum):
+    """Why a ZooKeeper record is not used (rule 29)."""
+
+    INVALID = "invalid"
+    """The record is unsigned, forged, replayed, malformed or out of bounds."""
+    KEY = "key"
+    """The record names a key that this node does not have."""
+    CLUSTER = "cluster"
+    """The record is authentic, but has another cluster ID."""
+    FORMAT = "format"
+    """The record is authentic, but was written by a newer version of hamgr."""
+    ACL = "acl"
+    """ZooKeeper does not let this node read the record."""
+
+    @property
+    def is_repairable(self) -> bool:
+        """Whether an agent may replace the record. In the other cases, peers may be using it."""
+        return self is Rejection.INVALID
+
+
 class Maintenance(str, Enum):
     """The maintenance state of a group (rule 22)."""
 

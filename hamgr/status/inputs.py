@@ -10,7 +10,7 @@ from hamgr.engine.inspect import GroupView
 from hamgr.model.records import ConfigRecord, Leader, MemberRecord, Plan, Request, Root
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName, NodeName
-from hamgr.ports import FenceTestRecord, KernelAddress
+from hamgr.ports import FenceTestRecord, KernelAddress, RejectedRecord
 from hamgr.status.model import ProbeResult
 
 
@@ -26,10 +26,10 @@ class ClusterRecords(Struct, frozen=True, kw_only=True):
     """The applied configuration. This and the following fields are set only by a direct read."""
     sessions: Mapping[NodeName, Sequence[str]] = field(default_factory=dict)
     """The nodes whose agents have a ZooKeeper session, each with its published MAC addresses."""
-    fence_tests: Mapping[NodeName, FenceTestRecord | None] = field(default_factory=dict)
-    """The fence test record of each node that has one; None if the record is unreadable."""
-    errors: Sequence[str] = ()
-    """One message for each record that exists but cannot be decoded."""
+    fence_tests: Mapping[NodeName, FenceTestRecord] = field(default_factory=dict)
+    """The fence test record of each node that has a valid one."""
+    rejected: Mapping[str, RejectedRecord] = field(default_factory=dict)
+    """The records that failed authentication or validation, by path."""
 
 
 class LocalState(Struct, frozen=True, kw_only=True):

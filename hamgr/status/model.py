@@ -31,7 +31,7 @@ class ProblemCode(StrEnum):
     AGENT_UNAVAILABLE = auto()
     AGENT_NOT_READY = auto()
     ZOOKEEPER_UNAVAILABLE = auto()
-    RECORD_UNREADABLE = auto()
+    RECORD_REJECTED = auto()
     NO_QUORUM = auto()
     NO_LEADER = auto()
 

@@ -19,6 +19,7 @@ from hamgr.status.formatting import format_duration, plural
 from hamgr.status.group_problems import group_notes, group_problems
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import GroupRow, NodeRow, Problem, ProblemCode, degraded, failed, unknown
+from hamgr.status.rejected_records import rejected_record_problems
 
 RECENT_DROPS = "dropped_last_minute"
 """The agent's counters of dropped datagrams, keyed by "cause.peer"."""
@@ -97,15 +98,10 @@ def _source_problems(inputs: StatusInputs) -> Iterator[Problem]:
         if agent.snapshot is None:
             text = agent.process.reason or f"the agent on {agent.node} is {agent.process.phase}"
             yield unknown(ProblemCode.AGENT_NOT_READY, text)
-        for path, error in agent.unreadable_records.items():
-            yield degraded(
-                ProblemCode.RECORD_UNREADABLE,
-                f"the ZooKeeper record {path!r} is ignored because it cannot be read ({error}); "
-                "restore it, or delete it if it is a request",
-            )
+        yield from rejected_record_problems(agent.rejected_records)
     elif records is not None:
         yield degraded(ProblemCode.AGENT_UNAVAILABLE, inputs.agent_error)
-        yield from (failed(ProblemCode.RECORD_UNREADABLE, error) for error in records.errors)
+        yield from rejected_record_problems(records.rejected)
     else:
         yield unknown(ProblemCode.AGENT_UNAVAILABLE, inputs.agent_error)
         yield unknown(ProblemCode.ZOOKEEPER_UNAVAILABLE, inputs.zookeeper_error)
@@ -299,7 +295,7 @@ def _drop_problems(agent: AgentStatus) -> Iterator[Problem]:
 def _drop_notes(agent: AgentStatus) -> Iterator[str]:
     for cause, summary in _recent_drops(agent):
         if cause == "source":
-            yield summary
+            yield f"{summary}, including any that overflowed the receive buffer"
         elif cause not in _MISMATCH_DROPS:
             yield f"{summary}: {_TRANSIENT_DROPS.get(cause, cause)}"
 

@@ -11,6 +11,7 @@ from hamgr.model.effects import Op, Write
 from hamgr.model.events import Event, RecordRead, WriteAnswered, ZooKeeperChanged
 from hamgr.model.records import Leader, MemberRecord, Record
 from hamgr.model.types import MemberState, OpKind, Outcome
+from tests.support.records import codec
 from tests.support.zookeeper import Server, ensemble
 
 TIMEOUT_S = 60
@@ -38,7 +39,7 @@ class Node:
             cluster,
             hosts,
             self._post,
-            **{"session_timeout_s": 10.0, "deadline_s": 10.0, **options},
+            **{"codec": codec(cluster), "session_timeout_s": 10.0, "deadline_s": 10.0, **options},
         )
 
     def _post(self, event: Event) -> None:

@@ -3,6 +3,11 @@
 from hamgr.adapters.zookeeper.access import OPEN, Access, AccessError, describe_tls_error
 from hamgr.adapters.zookeeper.client import NotSent
 from hamgr.adapters.zookeeper.coordinator import ZooKeeper
+from hamgr.adapters.zookeeper.records import (
+    RecordCodec,
+    RecordRejectedError,
+    UnwritableRecordError,
+)
 from hamgr.adapters.zookeeper.session import NotAnswered, deadline_for
 from hamgr.adapters.zookeeper.tree import TimedHistoryEntry, Tree, connected
 
@@ -13,7 +18,10 @@ __all__ = [
     "TimedHistoryEntry",
     "NotAnswered",
     "NotSent",
+    "RecordCodec",
+    "RecordRejectedError",
     "Tree",
+    "UnwritableRecordError",
     "ZooKeeper",
     "connected",
     "deadline_for",

@@ -13,9 +13,9 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import msgspec
 from kazoo.exceptions import (
     BadVersionError,
+    KazooException,
     NodeExistsError,
     NoNodeError,
     NotEmptyError,
@@ -27,31 +27,35 @@ from hamgr.adapters.zookeeper.access import OPEN, Access
 from hamgr.adapters.zookeeper.client import NotSent
 from hamgr.adapters.zookeeper.permission import DENIED, Permission
 from hamgr.adapters.zookeeper.presence import SessionRecord
-from hamgr.adapters.zookeeper.session import DEADLINE_S, NotAnswered, Session
-from hamgr.adapters.zookeeper.shared_records import Owner, SharedRecords
-from hamgr.adapters.zookeeper.tree import (
+from hamgr.adapters.zookeeper.records import (
     ATTRIBUTES,
     FENCE_TESTS,
-    TimedHistoryEntry,
-    Tree,
-    decode_read,
+    RecordCodec,
+    RecordRejectedError,
+    UnwritableRecordError,
+    needs_placeholder,
 )
+from hamgr.adapters.zookeeper.rejections import Rejections
+from hamgr.adapters.zookeeper.session import DEADLINE_S, NotAnswered, Session
+from hamgr.adapters.zookeeper.shared_records import Owner, SharedRecords
+from hamgr.adapters.zookeeper.tree import FIXED, TimedHistoryEntry, Tree, record_read
 from hamgr.model.codec import encode
 from hamgr.model.effects import Op, Write
 from hamgr.model.events import RecordRead, WriteAnswered, ZooKeeperChanged
-from hamgr.model.records import CONFIG, LEADER, MEMBERS, PLAN, REQUESTS, ROOT, member_path
+from hamgr.model.records import HISTORY, MEMBERS, REQUESTS, ROOT, Root, member_path
 from hamgr.model.types import NodeName, Outcome
-from hamgr.ports import Post
+from hamgr.ports import Post, RejectedRecord
 
 log = logging.getLogger(__name__)
 
 SESSION_TIMEOUT_S = 4.0
 READ_AGAIN_S = 0.2
 """The delay before an unanswered read is retried on the same connection."""
+DENIED_AGAIN_S = 1.0
+"""The delay before a denied read is retried. ZooKeeper does not report changes of an ACL."""
 
 _WATCHED = (ROOT, MEMBERS, REQUESTS)
-_FIXED = (ROOT, LEADER, PLAN, CONFIG)
-_CONFLICT = (BadVersionError, NoNodeError, NodeExistsError, NotEmptyError)
+_CONFLICT = (BadVersionError, NoNodeError, NodeExistsError, NotEmptyError, FileExistsError)
 _BYSTANDERS = (RolledBackError, RuntimeInconsistency)
 """The results of the other operations in a transaction in which one operation failed."""
 
@@ -67,6 +71,7 @@ class ZooKeeper:
         hosts: Sequence[str],
         post: Post,
         *,
+        codec: RecordCodec,
         session_timeout_s: float = SESSION_TIMEOUT_S,
         deadline_s: float = DEADLINE_S,
         access: Access = OPEN,
@@ -95,7 +100,11 @@ class ZooKeeper:
             failed=self._failed,
         )
         self._session: Session | None = None
-        self._tree = Tree(cluster, self._current)
+        self._tree = Tree(cluster, self._current, codec)
+        self._rejections = Rejections(self._tree, lambda path: path in self._member_paths)
+        self._tree.observe = self._rejections.observe
+        self._cluster_ids = codec.cluster_ids
+        """The cluster IDs against which the records were last verified."""
         self._prefix = self._tree.at(ROOT) + "/"
         self._permission = Permission(self._tree, access, self._submit, self._permitted)
         self._presence = SessionRecord(node, self._tree, macs)
@@ -113,23 +122,38 @@ class ZooKeeper:
         """
         self._logged: set[str] = set()
         self._replace_timer: asyncio.TimerHandle | None = None
-        self._known: dict[str, tuple[bytes, int, int]] = {}
+        self._known: dict[str, tuple[RecordRead, int]] = {}
+        """The last event for each path, with the ID of the transaction that wrote the znode."""
         self._posted: dict[str, None] = {}
-        self.unreadable: dict[str, str] = {}
-        """The decoding error of each record that is currently being ignored, by path."""
+        self._denied: set[str] = set()
+        self._creating: set[asyncio.Future[Any]] = set()
 
     async def start(self) -> None:
         """Start connecting, and return without waiting."""
         self._begin()
+        self._rejections.start()
+
+    def configure(self, nodes: Sequence[NodeName]) -> None:
+        """Set the names of the configured nodes."""
+        self._member_paths = tuple(member_path(name) for name in nodes)
+
+    def use_keys(self, keys: Sequence[bytes]) -> None:
+        """Sign with the first of `keys`, accept all of them, and verify all records again."""
+        self._tree.codec.use_keys(keys)
+        self._verify_again()
 
     def write(self, write: Write) -> None:
         """Send a transaction. Exactly one WriteAnswered is posted within the call deadline."""
         assert all(op.version >= 0 for op in write.ops if op.kind != "create"), write
-        future = (
-            _not_sent(self._permission.reason)
-            if self._permission.reason
-            else self._submit(functools.partial(self._transaction, write.ops))
-        )
+        try:
+            future = (
+                _not_sent(self._permission.reason)
+                if self._permission.reason
+                else self._send(write.ops)
+            )
+        except UnwritableRecordError as error:
+            log.error("ZooKeeper: %s", error)
+            future = _not_sent(str(error))
         future.add_done_callback(functools.partial(self._wrote, write))
 
     def read(self, paths: tuple[str, ...]) -> None:
@@ -171,6 +195,18 @@ class ZooKeeper:
         return f"{reason}; no answer from {silent}" if reason and silent else reason
 
     @property
+    def rejected(self) -> dict[str, RejectedRecord]:
+        """Some of the records that are rejected now or were repaired recently, by path."""
+        return self._rejections.report()
+
+    async def remove_rejected(self) -> list[str]:
+        """Delete rejected records for a rebuild, and return their paths. Raises OSError."""
+        try:
+            return await self._tree.remove_rejected()
+        except (NotSent, NotAnswered, KazooException) as error:
+            raise OSError(str(error) or type(error).__name__) from error
+
+    @property
     def tree(self) -> Tree:
         """Direct access to the records through the agent's session."""
         return self._tree
@@ -180,6 +216,7 @@ class ZooKeeper:
         session, self._session = self._session, None
         self._connected = False
         self._permission.stop()
+        self._rejections.stop()
         self._stop_following()
         if self._replace_timer is not None:
             self._replace_timer.cancel()
@@ -227,10 +264,16 @@ class ZooKeeper:
         self._logged.clear()
         self._post_usable()
         self._permission.ask()
-        self._presence.begin(session)
-        self._watch_all()
-        for records in self._shared.values():
-            records.begin(session)
+        self._verify_again()
+
+    def _verify_again(self) -> None:
+        """Read all records and rewrite the session record, for a new session, key or ID."""
+        self._cluster_ids = self._tree.codec.cluster_ids
+        if self._session is not None and self._connected:
+            self._presence.begin(self._session)
+            self._watch_all()
+            for records in self._shared.values():
+                records.begin(self._session)
 
     def _lost(self) -> None:
         self._permission.stop()
@@ -285,7 +328,8 @@ class ZooKeeper:
         """Read and watch everything. Parents come first, so that no new child is missed."""
         for folder in _WATCHED:
             self._list(folder)
-        for path in dict.fromkeys((*_FIXED, *self._member_paths, *self._posted, *self.unreadable)):
+        rejected = [path for path in self._rejections.paths() if path.startswith(_WATCHED[1:])]
+        for path in dict.fromkeys((*FIXED, *self._member_paths, *self._posted, *rejected)):
             self._read(path)
 
     def _list(self, folder: str) -> None:
@@ -303,9 +347,11 @@ class ZooKeeper:
                 self._permission.ask()
             self._retry_read(error, folder or "the root", functools.partial(self._list, folder))
             return
+        if folder == ROOT and ROOT not in self._posted:
+            self._read(ROOT)  # A read of a missing znode has set no watch.
         for name in sorted(future.result()):
             path = f"{folder}/{name}" if folder else name
-            if (folder or path in _FIXED) and path not in self._posted:
+            if (folder or path in FIXED) and path not in self._posted:
                 self._read(path)
 
     def _read(self, path: str, force: bool = False) -> None:
@@ -320,42 +366,61 @@ class ZooKeeper:
         error = future.exception()
         if session is not self._session or not self._connected:
             return
-        if error is not None and not isinstance(error, NoNodeError):
-            self._retry_read(error, path, functools.partial(self._read, path, force))
-            return
-        data, version, changed = b"", -1, -1
-        if error is None:
-            data, stat = future.result()
-            version, changed = stat.version, stat.mzxid
-        is_changed = self._known.get(path) != (data, version, changed)
-        self._known[path] = (data, version, changed)
-        if is_changed or force:
-            self._post_record(path, data, version, is_changed)
-
-    def _post_record(self, path: str, data: bytes, version: int, is_changed: bool) -> None:
         try:
-            read = RecordRead(path=path, record=None, version=-1)
-            if version >= 0:
-                read = decode_read(path, data, version)
-        except msgspec.MsgspecError as error:
-            self.unreadable[path] = reason = str(error) if data else "it has no data"
-            if is_changed:
-                log.error("ignoring the unreadable ZooKeeper record %r: %s", path, reason)
+            found, stat = self._tree.verify(path, future)
+            read = record_read(path, found, stat)
+        except RecordRejectedError as rejection:
+            stat = future.result()[1] if error is None else None
+            if error is not None:
+                self._read_later(DENIED_AGAIN_S, functools.partial(self._read_denied, path))
+            read = self._rejected_read(path, rejection, stat)
+        except (NotSent, NotAnswered, KazooException) as failure:
+            self._retry_read(failure, path, functools.partial(self._read, path, force))
             return
-        self.unreadable.pop(path, None)
-        if version < 0:
-            self._posted.pop(path, None)
-        else:
+        self._post_record(read, stat.mzxid if stat is not None else -1, force)
+        if self._cluster_ids != self._tree.codec.cluster_ids:
+            self._verify_again()
+
+    def _rejected_read(self, path: str, error: RecordRejectedError, stat: Any) -> RecordRead:
+        """Return the event for a rejected record. Only the version of its znode is passed on."""
+        if stat is None:
+            self._denied.add(path)
+        if path in FIXED or path in self._member_paths:
+            version = -1 if stat is None else stat.version
+            return RecordRead(path=path, record=None, version=version, rejected=error.kind)
+        return RecordRead(path=path, record=None, version=-1)
+
+    def _read_denied(self, path: str) -> None:
+        """Poll a znode whose ACL forbids reading, once per interval however often it was read."""
+        if path in self._denied:
+            self._denied.remove(path)
+            self._read(path)
+
+    def _post_record(self, read: RecordRead, written: int, force: bool) -> None:
+        path = read.path
+        is_expected = path in FIXED or path in self._member_paths or path in self._posted
+        if read.record is None and not (is_expected or force):
+            return
+        is_changed = self._known.get(path) != (read, written)
+        self._known[path] = (read, written)
+        if read.record is not None:
             self._posted[path] = None
-        self._post(read)
+        else:
+            self._posted.pop(path, None)
+        if is_changed or force:
+            self._post(read)
 
     def _retry_read(self, error: BaseException, what: str, read: Any) -> None:
         """Retry a failed read, because its watch may not have been set either."""
-        if not isinstance(error, NotSent | NotAnswered | NoNodeError):
+        if not isinstance(error, NotSent | NotAnswered | NoNodeError) and what not in self._logged:
+            self._logged.add(what)
             log.error("cannot read %s from ZooKeeper, retrying: %r", what, error)
+        self._read_later(READ_AGAIN_S, read)
+
+    def _read_later(self, delay_s: float, read: Any) -> None:
         session = self._session
         asyncio.get_running_loop().call_later(
-            READ_AGAIN_S, lambda: read() if session is self._session and self._connected else None
+            delay_s, lambda: read() if session is self._session and self._connected else None
         )
 
     def _record_changed(self, event: Any) -> None:
@@ -371,11 +436,32 @@ class ZooKeeper:
 
     # Writing
 
-    def _transaction(self, ops: tuple[Op, ...], client: Any) -> Any:
+    def _send(self, ops: tuple[Op, ...]) -> "asyncio.Future[Any]":
+        """Sign and submit a transaction. Raises UnwritableRecordError."""
+        if any(op.kind == "create" and needs_placeholder(op.path) for op in ops):
+            (op,) = ops  # Such a record takes two steps, so it cannot be part of a transaction.
+            task = asyncio.ensure_future(self._create(op))
+            self._creating.add(task)
+            task.add_done_callback(self._creating.discard)
+            return task
+        root = next((op.record for op in ops if isinstance(op.record, Root)), None)
+        signed = [self._sign(op, root.cluster_id if root is not None else "") for op in ops]
+        return self._submit(functools.partial(self._transaction, ops, signed))
+
+    async def _create(self, op: Op) -> list[int]:
+        assert op.record is not None
+        return [await self._tree.create(op.path, op.record)]
+
+    def _sign(self, op: Op, cluster_id: str) -> bytes:
+        if op.record is None:
+            return b""
+        replaces = op.version if op.kind == "set" else 0 if op.path == ROOT else -1
+        return self._tree.sign(op.path, encode(op.record), replaces, cluster_id)
+
+    def _transaction(self, ops: tuple[Op, ...], signed: list[bytes], client: Any) -> Any:
         transaction = client.transaction()
-        for op in ops:
+        for op, data in zip(ops, signed, strict=True):
             path = self._tree.at(op.path)
-            data = encode(op.record) if op.record is not None else b""
             if op.kind == "create" and op.path == ROOT:
                 # The root exists already, without data.
                 transaction.set_data(path, data, version=0)
@@ -387,13 +473,19 @@ class ZooKeeper:
                 transaction.check(path, op.version)
             else:
                 assert op.kind == "delete", op
-                transaction.delete(path, op.version)
+                # A key rotation raises the versions of history entries, which no leader reads.
+                transaction.delete(path, -1 if op.path.startswith(HISTORY) else op.version)
         return transaction.commit_async()
 
     def _wrote(self, write: Write, future: "asyncio.Future[Any]") -> None:
+        if future.cancelled():
+            return  # The event loop is shutting down.
         error = future.exception() or _failure(future.result())
         outcome = _outcome(error)
         versions = tuple(map(_version, write.ops, future.result())) if error is None else ()
+        for op in write.ops:
+            if error is None and isinstance(op.record, Root):
+                self._tree.codec.adopt(op.record)  # The engine may write again before it is read.
         self._post(WriteAnswered(write=write.write, outcome=outcome, versions=versions))
         if isinstance(error, DENIED):
             self._permission.denied(error)
@@ -421,13 +513,15 @@ def _outcome(error: BaseException | None) -> Outcome:
         return Outcome.DONE
     if isinstance(error, (*_CONFLICT, *_BYSTANDERS)):
         return Outcome.CONFLICT
-    if isinstance(error, (NotSent, *DENIED)):
+    if isinstance(error, (NotSent, UnwritableRecordError, *DENIED)):
         return Outcome.REFUSED
     return Outcome.UNKNOWN
 
 
 def _version(op: Op, result: Any) -> int:
     """Return a record's version after an operation, or -1 for checks and deletes."""
+    if isinstance(result, int) and op.kind == "create":
+        return result
     if op.kind == "set" or (op.kind == "create" and op.path == ROOT):
         return int(result.version)
     return 0 if op.kind == "create" else -1

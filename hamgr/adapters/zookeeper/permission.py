@@ -26,14 +26,14 @@ from kazoo.security import ACL
 from hamgr.adapters.zookeeper.access import Access
 from hamgr.adapters.zookeeper.client import NotSent
 from hamgr.adapters.zookeeper.session import NotAnswered
-from hamgr.adapters.zookeeper.tree import ATTRIBUTES, BASE, FENCE_TESTS, SESSIONS, Tree
-from hamgr.model.records import HISTORY, MEMBERS, REQUESTS, ROOT
+from hamgr.adapters.zookeeper.tree import BASE, FOLDERS, Tree
+from hamgr.model.records import ROOT
 
 log = logging.getLogger(__name__)
 
 ASK_AGAIN_S = 5.0
 DENIED = (NoAuthError, InvalidACLError, BadArgumentsError)
-_FOLDERS = (ROOT, MEMBERS, REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, FENCE_TESTS)
+_FOLDERS = (ROOT, *FOLDERS)
 _OUTSIDE = 2
 """The number of leading probe paths (BASE and ROOT) whose parent may belong to another user."""
 

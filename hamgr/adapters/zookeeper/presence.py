@@ -9,13 +9,13 @@ import logging
 from collections.abc import Callable, Sequence
 
 import msgspec
-from kazoo.exceptions import KazooException, NodeExistsError, NoNodeError
+from kazoo.exceptions import KazooException, NoNodeError
 
 import hamgr
 from hamgr.adapters.zookeeper.client import NotSent
+from hamgr.adapters.zookeeper.records import PLACEHOLDER, SESSIONS, AgentSession
 from hamgr.adapters.zookeeper.session import NotAnswered, Session
-from hamgr.adapters.zookeeper.tree import SESSIONS, Tree
-from hamgr.model.records import FORMAT
+from hamgr.adapters.zookeeper.tree import Tree
 from hamgr.model.types import NodeName
 
 log = logging.getLogger(__name__)
@@ -27,14 +27,15 @@ class SessionRecord:
     def __init__(self, node: NodeName, tree: Tree, macs: Callable[[], Sequence[str]]) -> None:
         """`macs` returns the MAC addresses with which this node answers for VIPs."""
         self._node = node
-        self._path = tree.at(f"{SESSIONS}/{node}")
+        self._tree, self._path = tree, f"{SESSIONS}/{node}"
         self._macs = macs
         self._task: asyncio.Task[None] | None = None
 
     def begin(self, session: Session) -> None:
         """Start creating or updating the record, cancelling any earlier attempt."""
         self.cancel()
-        self._task = asyncio.create_task(self._announce(session))
+        if self._tree.codec.cluster_ids:
+            self._task = asyncio.create_task(self._announce(session))
 
     def cancel(self) -> None:
         """Cancel the current attempt."""
@@ -48,23 +49,16 @@ class SessionRecord:
 
     async def _announce(self, session: Session) -> None:
         """Write this session's record, replacing one that an earlier session left."""
-        payload = msgspec.json.encode(
-            {
-                "format": FORMAT,
-                "node": self._node,
-                "version": hamgr.__version__,
-                "macs": self._macs(),
-            }
+        tree, path = self._tree, self._path
+        body = msgspec.json.encode(
+            AgentSession(node=self._node, version=hamgr.__version__, macs=tuple(self._macs()))
         )
         try:
-            while await _other_owner(session, self._path):
-                with contextlib.suppress(NodeExistsError):
-                    await session.submit(
-                        lambda zk: zk.create_async(self._path, payload, ephemeral=True)
-                    )
-            data, stat = await session.submit(lambda zk: zk.get_async(self._path))
-            if data != payload:
-                await session.submit(lambda zk: zk.set_async(self._path, payload, stat.version))
+            while await _other_owner(session, tree.at(path)):
+                await tree.create_znode(path, PLACEHOLDER, ephemeral=True)
+            stat = await session.submit(lambda zk: zk.exists_async(tree.at(path)))
+            if stat is not None:
+                await tree.replace(path, body, stat)
         except (KazooException, NotSent, NotAnswered) as error:
             log.warning("cannot write the session record of %s: %r", self._node, error)
 

@@ -3,7 +3,7 @@
 The records are the children of one znode. An `Owner` computes the new contents of a record from its
 current contents. If another node wrote first, the record is read and merged again, so no update is
 lost. Changes within WAIT_S are combined into one write. After an outage, all records are read and
-merged again.
+merged again. The owner never sees a rejected record, and does not write until it is removed.
 """
 
 import asyncio
@@ -12,10 +12,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
-from kazoo.exceptions import BadVersionError, NodeExistsError, NoNodeError
+from kazoo.exceptions import BadVersionError, KazooException, NodeExistsError, NoNodeError
 
 from hamgr.adapters.zookeeper.client import NotSent
 from hamgr.adapters.zookeeper.permission import DENIED
+from hamgr.adapters.zookeeper.records import RecordRejectedError, UnwritableRecordError
 from hamgr.adapters.zookeeper.session import NotAnswered, Session
 from hamgr.adapters.zookeeper.tree import Tree
 
@@ -53,6 +54,7 @@ class SharedRecords:
         """A connection counter, used to ignore responses from earlier connections."""
         self._known: dict[str, tuple[bytes | None, int]] = {}
         """The data and version of each record, as last read or written."""
+        self._rejected: set[str] = set()
         self._reading: set[str] = set()
         self._busy: set[str] = set()
         self._due: dict[str, asyncio.TimerHandle] = {}
@@ -61,6 +63,8 @@ class SharedRecords:
     def begin(self, session: Session) -> None:
         """Read all records on a new connection, and write any pending changes."""
         self.stop()
+        if not self._tree.codec.cluster_ids:
+            return
         self._session = session
         self._list()
         for name in self._owner.names():
@@ -71,6 +75,7 @@ class SharedRecords:
         self._connection += 1
         self._session = None
         self._known.clear()
+        self._rejected.clear()
         self._reading.clear()
         self._busy.clear()
         for timer in self._due.values():
@@ -141,16 +146,23 @@ class SharedRecords:
 
     def _on_read(self, name: str, answered: "asyncio.Future[Any]") -> None:
         self._reading.discard(name)
-        error = answered.exception()
-        if error is not None and not isinstance(error, NoNodeError):
+        try:
+            found, stat = self._tree.verify(f"{self._folder}/{name}", answered)
+        except RecordRejectedError:
+            self._rejected.add(name)
+            self._known.pop(name, None)
+            if answered.exception() is not None:  # A denied read sets no watch.
+                self._later(DENIED_S, name, self._read)
+            return
+        except (NotSent, NotAnswered, KazooException) as error:
             self._failed(error, f"cannot read {self._folder}/{name}")
             self._later(AGAIN_S, name, self._read)
             return
-        data, version = None, -1
-        if error is None:
-            data, stat = answered.result()
-            version = stat.version
-        self._store(name, data, version)
+        self._rejected.discard(name)
+        if found is None and name not in self._owner.names():
+            self._known[name] = (None, -1)
+        else:
+            self._store(name, *((None, -1) if found is None else (found.body, stat.version)))
         self._write(name)
 
     def _store(self, name: str, data: bytes | None, version: int) -> None:
@@ -163,17 +175,27 @@ class SharedRecords:
         if name in self._reading or name in self._busy:
             return  # The pending call merges the record again when it completes.
         if name not in self._known:
-            self._read(name)
+            if name not in self._rejected:
+                self._read(name)
+            elif name not in self._due:
+                self._later(DENIED_S, name, self._read)
             return
         before, version = self._known[name]
         data = self._owner.merged(name, before)
         if data is None:
             return
+        try:
+            signed = self._tree.sign(f"{self._folder}/{name}", data, version)
+        except UnwritableRecordError as error:
+            self._failed(error, f"cannot write {self._folder}/{name}")
+            return
         path = self._tree.at(f"{self._folder}/{name}")
         self._busy.add(name)
         self._call(
             lambda zk: (
-                zk.create_async(path, data) if version < 0 else zk.set_async(path, data, version)
+                zk.create_async(path, signed)
+                if version < 0
+                else zk.set_async(path, signed, version)
             ),
             partial(self._wrote, name, data),
         )

@@ -1,27 +1,38 @@
 """The layout of a cluster's znodes, and one-off reads and writes of its records."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+import contextlib
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
-import msgspec
-from kazoo.exceptions import NodeExistsError, NoNodeError
+from kazoo.exceptions import BadVersionError, NoAuthError, NodeExistsError, NoNodeError
 
 from hamgr.adapters.zookeeper.access import OPEN, Access, AccessError
 from hamgr.adapters.zookeeper.client import NotSent
+from hamgr.adapters.zookeeper.records import (
+    ATTRIBUTES,
+    FENCE_TESTS,
+    PLACEHOLDER,
+    SESSIONS,
+    AgentSession,
+    RecordCodec,
+    RecordRejectedError,
+    Verified,
+    Znode,
+    needs_placeholder,
+)
 from hamgr.adapters.zookeeper.session import Session
-from hamgr.model.codec import decode, encode, parse_json
+from hamgr.model.codec import encode
 from hamgr.model.events import RecordRead
-from hamgr.model.records import HISTORY, ROOT, Record
+from hamgr.model.records import CONFIG, HISTORY, LEADER, MEMBERS, PLAN, REQUESTS, ROOT, Record
 from hamgr.model.records import History as HistoryRecord
+from hamgr.model.types import NodeName, Rejection
+from hamgr.ports import FenceTestRecord
 
 BASE = "/hamgr"
-SESSIONS = "sessions"
-ATTRIBUTES = "attributes"
-"""The parent of the attribute records: one per node, and one for the whole cluster."""
-FENCE_TESTS = "fence-tests"
-"""The parent of the fence test records: one per node that has passed a test."""
+FIXED = (ROOT, LEADER, PLAN, CONFIG)
+FOLDERS = (MEMBERS, REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, FENCE_TESTS)
 _DIGITS_MAX = 18
 """The maximum length of a history entry's numeric name. Longer names are ignored."""
 
@@ -36,28 +47,76 @@ class TimedHistoryEntry(NamedTuple):
 class Tree:
     """Direct reads and writes of one cluster's records.
 
-    Every call raises NotSent without a connection, NotAnswered after a timeout, and a
-    KazooException for any other error from the server.
+    All znode data passes through `verify` or `sign`. Every call raises NotSent without a
+    connection, NotAnswered after a timeout, and a KazooException for any other error from the
+    server. Writes also raise UnwritableRecordError.
     """
 
-    def __init__(self, cluster: str, session: Callable[[], Session]) -> None:
+    def __init__(self, cluster: str, session: Callable[[], Session], codec: RecordCodec) -> None:
         """`session` returns the current session. Raises ValueError for an invalid name."""
         if not cluster or "/" in cluster or cluster in (".", ".."):
             raise ValueError(f"a cluster cannot be named {cluster!r}")
         self._root = f"{BASE}/{cluster}"
         self._session = session
+        self.codec = codec
+        self._created: dict[str, int] = {}
+        """The czxid of each znode, as last read."""
+        self.has_own_root = False
+        """The root record, as last read, is authentic and names this cluster."""
+        self.observe: Callable[[str, RecordRejectedError | None], None] = lambda path, error: None
+        """Called for each znode that was read, with the reason if its record was rejected."""
 
     def at(self, path: str) -> str:
         """Return the absolute ZooKeeper path for a path relative to the cluster's root."""
         return f"{self._root}/{path}" if path else self._root
 
-    async def record(self, path: str) -> RecordRead:
-        """Read one record. Also raises msgspec.MsgspecError if its data is invalid."""
+    def verify(self, path: str, answered: "asyncio.Future[Any]") -> tuple[Verified | None, Any]:
+        """Return the record in a completed read, and the znode's stat.
+
+        Both are None if the znode does not exist. The record alone is None if it has not been
+        written yet. Raises RecordRejectedError, or the error with which the read failed.
+        """
         try:
-            data, stat = await self._get(path)
+            found, stat = self._verify(path, answered)
+        except RecordRejectedError as error:
+            self.has_own_root &= path != ROOT
+            self.observe(path, error)
+            raise
+        if path == ROOT:
+            self.has_own_root = found is not None and self.codec.adopt(found.value)
+        self.observe(path, None)
+        return found, stat
+
+    def _verify(self, path: str, answered: "asyncio.Future[Any]") -> tuple[Verified | None, Any]:
+        try:
+            data, stat = answered.result()
         except NoNodeError:
-            return RecordRead(path=path, record=None, version=-1)
-        return decode_read(path, data, stat.version)
+            self._created.pop(path, None)
+            return None, None
+        except NoAuthError:
+            raise RecordRejectedError(Rejection.ACL, "its ACL forbids reading it") from None
+        if not path.startswith(HISTORY):  # Entries are pruned unread, and would accumulate here.
+            self._created[path] = stat.czxid
+        return self.codec.verify(path, Znode(data, stat.version, stat.czxid)), stat
+
+    def sign(self, path: str, body: bytes, replaces: int, cluster_id: str = "") -> bytes:
+        """Return the data that replaces version `replaces` of a znode, or creates it if -1."""
+        if replaces < 0:
+            self._created.pop(path, None)
+        return self.codec.sign(path, body, replaces + 1, self._created.get(path, 0), cluster_id)
+
+    async def read(self, path: str) -> tuple[Verified | None, Any]:
+        """Read a znode. Returns and raises like `verify`."""
+        answered = asyncio.ensure_future(
+            self._session().submit(lambda zk: zk.get_async(self.at(path)))
+        )
+        with contextlib.suppress(NoNodeError, NoAuthError):
+            await answered
+        return self.verify(path, answered)
+
+    async def record(self, path: str) -> RecordRead:
+        """Read one record. Also raises RecordRejectedError."""
+        return record_read(path, *await self.read(path))
 
     async def names(self, folder: str) -> list[str]:
         """Return the sorted children of a znode, or an empty list if it does not exist."""
@@ -68,86 +127,156 @@ class Tree:
         return sorted(found)
 
     async def history(self, limit: int) -> list[TimedHistoryEntry]:
-        """Return the readable entries among the last `limit` of the history, oldest first."""
-        revisions = sorted(
-            int(name)
+        """Return the last `limit` history entries that are not rejected, oldest first."""
+        names = [
+            name
             for name in await self.names(HISTORY)
             if name.isdecimal() and len(name) <= _DIGITS_MAX
-        )
-        paths = [f"{HISTORY}/{revision}" for revision in revisions[-limit:]]
-        found = await asyncio.gather(*(self._history_entry(path) for path in paths))
-        return [entry for entry in found if entry is not None]
+        ]
+        entries: list[TimedHistoryEntry] = []
+        for name in sorted(names, key=int, reverse=True):
+            if len(entries) == limit:
+                break
+            found, stat = await self._read_valid(f"{HISTORY}/{name}")
+            if found is not None:
+                entries.append(TimedHistoryEntry(stat.ctime, found.value))
+        return entries[::-1]
 
-    async def sessions(self) -> dict[str, dict[str, Any]]:
-        """Return the session record of each connected agent. An unreadable record is empty."""
-        return await self._fields(SESSIONS)
+    async def sessions(self) -> dict[NodeName, AgentSession]:
+        """Return the session record of each connected agent, except rejected records."""
+        return await self.children(SESSIONS)
 
-    async def fence_tests(self) -> dict[str, dict[str, Any]]:
-        """Return the fields of each node's fence test record. An unreadable record is empty."""
-        return await self._fields(FENCE_TESTS)
+    async def fence_tests(self) -> dict[NodeName, FenceTestRecord]:
+        """Return each node's fence test record, except rejected records."""
+        return await self.children(FENCE_TESTS)
 
-    async def _fields(self, folder: str) -> dict[str, dict[str, Any]]:
+    async def children(self, folder: str) -> dict[str, Any]:
+        """Return the decoded records below a znode by name, except rejected records."""
         records = {}
         for name in await self.names(folder):
-            try:
-                data, _ = await self._get(f"{folder}/{name}")
-            except NoNodeError:
-                continue  # The record has been deleted.
-            try:
-                records[name] = parse_json(data)
-            except msgspec.MsgspecError:
-                records[name] = {}
+            found, _ = await self._read_valid(f"{folder}/{name}")
+            if found is not None:
+                records[name] = found.value
         return records
 
-    async def create(self, path: str, record: Record) -> None:
-        """Create a record, such as an operator's request. Raises FileExistsError if it exists.
+    async def create(self, path: str, record: Record) -> int:
+        """Create a record and return its version. Raises FileExistsError if the record exists.
 
-        After NotAnswered, read the record to find out whether it was created.
+        After NotAnswered, repeat the call. FileExistsError then means that the first one worked.
         """
+        if not needs_placeholder(path):
+            if not await self.create_znode(path, encode(record)):
+                raise FileExistsError(path)
+            return 0
+        await self.create_znode(path, PLACEHOLDER)
         try:
-            await self._session().submit(lambda zk: zk.create_async(self.at(path), encode(record)))
-        except NodeExistsError:
+            found, stat = await self.read(path)
+            if found is not None:
+                raise FileExistsError(path)
+            if stat is None:
+                raise NoNodeError(path)
+            await self.replace(path, encode(record), stat)
+        except (RecordRejectedError, BadVersionError):
             raise FileExistsError(path) from None
+        return 1
 
-    async def put(self, path: str, record: Record, version: int) -> None:
-        """Replace a record if it has this version. Raises BadVersionError otherwise."""
-        await self._session().submit(
-            lambda zk: zk.set_async(self.at(path), encode(record), version)
-        )
-
-    async def _get(self, path: str) -> Any:
-        return await self._session().submit(lambda zk: zk.get_async(self.at(path)))
-
-    async def _history_entry(self, path: str) -> TimedHistoryEntry | None:
+    async def create_znode(self, path: str, body: bytes, *, ephemeral: bool = False) -> bool:
+        """Create a znode with a signed JSON record. Return False if the znode exists."""
+        data = self.codec.sign(path, body, 0, 0)
         try:
-            data, stat = await self._get(path)
-            record = decode(path, data)
-        except (NoNodeError, msgspec.MsgspecError):
-            return None  # The entry has been pruned, or has another format.
-        assert isinstance(record, HistoryRecord)
-        return TimedHistoryEntry(stat.ctime, record)
+            await self._session().submit(
+                lambda zk: zk.create_async(self.at(path), data, ephemeral=ephemeral)
+            )
+        except NodeExistsError:
+            return False
+        return True
+
+    async def replace(self, path: str, body: bytes, stat: Any) -> None:
+        """Replace the record that was read with `stat`. Raises BadVersionError if it changed."""
+        data = self.codec.sign(path, body, stat.version + 1, stat.czxid)
+        await self._session().submit(lambda zk: zk.set_async(self.at(path), data, stat.version))
+
+    async def audit(self, folders: Iterable[str], paths: Iterable[str] = ()) -> None:
+        """Read all records in `folders` and at `paths`, so that `observe` learns their state."""
+        listed = [f"{folder}/{name}" for folder in folders for name in await self.names(folder)]
+        for path in dict.fromkeys((*listed, *paths)):
+            await self._read_valid(path)
+
+    async def sign_again(self) -> None:
+        """Rewrite every valid record that is not signed with the signing key (rule 29.7)."""
+        async for path in self._paths():
+            while True:
+                found, stat = await self._read_valid(path)
+                if found is None or found.key == self.codec.signing_key:
+                    break
+                with contextlib.suppress(BadVersionError, NoNodeError):
+                    await self.replace(path, found.body, stat)
+
+    async def remove_rejected(self) -> list[str]:
+        """Delete the rejected records that a rebuild does not write, and return their paths."""
+        await self._read_valid(ROOT)
+        return [
+            path
+            async for path in self._paths()
+            if self.has_own_root
+            and path not in (ROOT, LEADER, PLAN)
+            and await self.remove_if_rejected(path, repairable_only=False)
+        ]
+
+    async def remove_if_rejected(self, path: str, *, repairable_only: bool) -> bool:
+        """Delete a znode if its record is still rejected. Return whether it was."""
+        # The version is read first, so that a valid record that is written meanwhile survives.
+        version = await self._version(path)
+        try:
+            await self.read(path)
+        except RecordRejectedError as error:
+            if version is not None and (error.kind.is_repairable or not repairable_only):
+                with contextlib.suppress(BadVersionError, NoNodeError):
+                    await self._session().submit(lambda zk: zk.delete_async(self.at(path), version))
+                    self.observe(path, None)
+                    return True
+        return False
+
+    async def _version(self, path: str) -> int | None:
+        try:
+            stat = await self._session().submit(lambda zk: zk.exists_async(self.at(path)))
+        except NoAuthError:
+            return -1  # Since ZooKeeper 3.8.4, this call needs the permission to read.
+        return None if stat is None else int(stat.version)
+
+    async def _paths(self) -> AsyncIterator[str]:
+        """Yield the path of every record, starting with the root."""
+        for path in FIXED:
+            yield path
+        for folder in FOLDERS:
+            for name in await self.names(folder):
+                yield f"{folder}/{name}"
+
+    async def _read_valid(self, path: str) -> tuple[Verified | None, Any]:
+        try:
+            return await self.read(path)
+        except RecordRejectedError:
+            return None, None
 
 
-def decode_read(path: str, data: bytes, version: int) -> RecordRead:
-    """Decode a znode into a RecordRead event. Raises msgspec.MsgspecError for invalid data.
-
-    A root znode without data counts as missing, because agents create it before its record.
-    """
-    if path == ROOT and not data:
+def record_read(path: str, found: Verified | None, stat: Any) -> RecordRead:
+    """Return the event for a result of `Tree.verify`. An unwritten record counts as missing."""
+    if found is None:
         return RecordRead(path=path, record=None, version=-1)
-    return RecordRead(path=path, record=decode(path, data), version=version)
+    return RecordRead(path=path, record=found.value, version=stat.version)
 
 
 @asynccontextmanager
 async def connected(
     hosts: Sequence[str],
     cluster: str,
+    keys: Sequence[bytes],
     *,
     within_s: float = 5.0,
     session_timeout_s: float = 4.0,
     access: Access = OPEN,
 ) -> AsyncIterator[Tree]:
-    """Yield a Tree with its own session, for use by a command.
+    """Yield a Tree with its own session, for use by a command. The first of `keys` signs.
 
     Raises NotSent, with the reason, if a local certificate or password file is unusable or if no
     server accepts the connection within `within_s` seconds.
@@ -166,7 +295,7 @@ async def connected(
         stalled=lambda _: None,
         failed=lambda _, server, reason: refusals.update({server: reason}),
     )
-    tree = Tree(cluster, lambda: session)
+    tree = Tree(cluster, lambda: session, RecordCodec(cluster, keys))
     session.start()
     try:
         try:
@@ -177,6 +306,8 @@ async def connected(
                 "; ".join(dict.fromkeys(filter(None, refusals.values())))
                 or f"no ZooKeeper server ({', '.join(hosts)}) answered within {within_s:g} s"
             ) from None
+        with contextlib.suppress(RecordRejectedError):
+            await tree.read(ROOT)  # The cluster ID is needed to verify the other records.
         yield tree
     finally:
         await session.close(1.0)

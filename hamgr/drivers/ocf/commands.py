@@ -2,6 +2,9 @@
 
 Only the options that the resource agents of Debian 12 use are supported. Syntax, output and exit
 statuses (crm_exit_t) match Pacemaker 2.1.5. Anything else fails with an error message.
+
+Unlike Pacemaker, the commands neither store nor print a value that could end a quoted string.
+Resource agents pass values to `eval` and into SQL statements.
 """
 
 import re
@@ -47,6 +50,8 @@ MON = options.table("one-shot,1 as-xml,X inactive,r output-as= quiet,Q verbose,V
 RESOURCE = options.table("resource=,r locate,W ban,B node=,N quiet,Q force,f verbose,V version,$")
 CIBADMIN = options.table("query,Q xpath=,A verbose,V version,$")
 _NVPAIR = re.compile(r"//nvpair\[@name=(['\"])(?P<name>[^'\"]+)\1\]$")
+_UNSAFE = re.compile(r"""[$`"'\\\x00-\x1f\x7f]|^[^ ]* .*[*?[]""")
+"""Quotes, expansions, control characters, and a file name pattern in a word of its own."""
 
 
 class CommandOutput(NamedTuple):
@@ -125,6 +130,11 @@ class CommandHandler:
     def _unsupported(self, message: str) -> Callable[[tuple[str, ...], str], CommandOutput]:
         return lambda arguments, resource: CommandOutput(UNSUPPORTED, "", message)
 
+    def _get(self, node: NodeName, name: str, lifetime: Lifetime) -> str | None:
+        """Return an attribute for a resource agent. Raises InvalidAttributeError if unsafe."""
+        value = self._attributes.get(node, name, lifetime)
+        return None if value is None else _safe(name, value)
+
     def _crm_master(self, call: Invocation) -> CommandOutput:
         """Translate crm_master to `crm_attribute --promotion RESOURCE`."""
         promotion = call.get("resource") or call.resource
@@ -144,7 +154,7 @@ class CommandHandler:
         if name == "standby" and call.has("update"):
             return CommandOutput(UNSUPPORTED, "", _UNSUPPORTED["crm_standby"])
         if call.has("update"):
-            self._attributes.set(node, name, call.get("update"), lifetime)
+            self._attributes.set(node, name, _safe(name, call.get("update")), lifetime)
         elif call.has("delete"):
             self._attributes.set(node, name, None, lifetime)
         else:
@@ -170,7 +180,7 @@ class CommandHandler:
     def _value(
         self, call: Invocation, node: NodeName, name: str, lifetime: Lifetime
     ) -> CommandOutput:
-        value = self._attributes.get(node, name, lifetime)
+        value = self._get(node, name, lifetime)
         if value is None and not call.has("default"):
             return CommandOutput(
                 NO_SUCH, "", "Error performing operation: No such device or address"
@@ -201,12 +211,15 @@ class CommandHandler:
         if not call.has("update") and not call.has("delete"):
             return CommandOutput(USAGE, "", "one of --update, --delete and --query is required")
         self._attributes.set(
-            node, name, None if call.has("delete") else call.get("update"), Lifetime.REBOOT
+            node,
+            name,
+            None if call.has("delete") else _safe(name, call.get("update")),
+            Lifetime.REBOOT,
         )
         return CommandOutput()
 
     def _values(self, name: str, nodes: tuple[NodeName, ...]) -> CommandOutput:
-        values = [(node, self._attributes.get(node, name, Lifetime.REBOOT)) for node in nodes]
+        values = [(node, self._get(node, name, Lifetime.REBOOT)) for node in nodes]
         lines = [
             f'name="{name}" host="{node}" value="{value}"\n'
             for node, value in values
@@ -304,7 +317,7 @@ class CommandHandler:
         nodes = self._attributes.nodes_with(name, Lifetime.REBOOT)
         if "@crmd='online'" in call.get("xpath"):
             nodes = tuple(node for node in nodes if node in online)
-        values = [self._attributes.get(node, name, Lifetime.REBOOT) or "" for node in nodes]
+        values = [self._get(node, name, Lifetime.REBOOT) or "" for node in nodes]
         lines = [
             f"  <nvpair id={quoteattr(f'status-{node}-{name}')} name={quoteattr(name)} "
             f"value={quoteattr(value)}/>\n"
@@ -331,6 +344,16 @@ _UNSUPPORTED = {
     "crm_ticket": "hamgr does not support tickets",
     "stonith_admin": "resource agents cannot fence nodes; configure fencing in hamgr instead",
 }
+
+
+def _safe(name: str, value: str) -> str:
+    """Return an attribute's value. Raises InvalidAttributeError if a shell could interpret it."""
+    if _UNSAFE.search(value):
+        raise InvalidAttributeError(
+            f"the value of {name!r} is unsafe for a resource agent; remove quotes, backslashes, "
+            "$, control characters and file name patterns from it"
+        )
+    return value
 
 
 def _attribute_name(call: Invocation) -> str:

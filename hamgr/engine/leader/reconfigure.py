@@ -339,6 +339,11 @@ def rebuild_transaction(
         _put(rec.ROOT, view, root),
         _put(rec.LEADER, view, leader),
         _put(rec.PLAN, view, plan),
+        *(
+            Op(kind=OpKind.DELETE, path=path, version=version)
+            for path, version in _rejected_members(view).items()
+            if version >= 0 and path not in map(rec.member_path, down)
+        ),
         *_dead_member_ops(view, down),
     )
     return ops, str(Code.REBUILD_DONE(old=view.plan.revision, new=plan.revision))
@@ -346,12 +351,12 @@ def rebuild_transaction(
 
 def rebuild_refusal(view: ClusterView, down: tuple[NodeName, ...], now: Instant) -> Reason | None:
     """Return why recreating the cluster's ZooKeeper data is unnecessary or unsafe, or None."""
-    if not view.zk_problem():
+    if not view.zk_problem() and not _rejected_members(view):
         return Code.REBUILD_NOT_NEEDED()
     if (
         not view.records.connected
-        or not view.records.root_read
-        or rec.PLAN not in view.records.versions
+        or view.records.stored_version(rec.ROOT) is None
+        or view.records.stored_version(rec.PLAN) is None
     ):
         return Code.REBUILD_NO_ZOOKEEPER()
     if view.plan is None:
@@ -376,6 +381,15 @@ def rebuild_refusal(view: ClusterView, down: tuple[NodeName, ...], now: Instant)
     return None
 
 
+def _rejected_members(view: ClusterView) -> dict[str, int]:
+    """Return the version of each rejected member record, by path."""
+    return {
+        path: version
+        for path, (_, version) in view.records.rejected.items()
+        if path.startswith(f"{rec.MEMBERS}/")
+    }
+
+
 def _rebuilt_plan(plan: rec.Plan, by: str) -> rec.Plan:
     groups: dict[str, rec.GroupPlan] = {
         name: replace(group, max_epoch=group.max_epoch + rec.EPOCHS_SKIPPED)
@@ -391,8 +405,8 @@ def _rebuilt_plan(plan: rec.Plan, by: str) -> rec.Plan:
 
 
 def _put(path: str, view: ClusterView, record: rec.Record) -> Op:
-    version = view.records.versions.get(path, -1)
-    if version >= 0:
+    version = view.records.stored_version(path)
+    if version is not None and version >= 0:
         return Op(kind=OpKind.SET, path=path, version=version, record=record)
     return Op(kind=OpKind.CREATE, path=path, record=record)
 

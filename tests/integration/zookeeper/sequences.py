@@ -6,32 +6,29 @@ from typing import NamedTuple
 
 from hamgr.model.effects import Op
 from hamgr.model.records import (
-    CONFIG,
     LEADER,
     ROOT,
-    ConfigRecord,
     History,
     Leader,
     MemberRecord,
     Record,
-    Request,
     Root,
 )
-from hamgr.model.types import MemberState, OpKind, RequestKind
+from hamgr.model.types import MemberState, OpKind
+from tests.support.records import CLUSTER_ID
 
 NAMES = ("n1", "n2", "n3")
 PATHS = (
     ROOT,
     LEADER,
     LEADER,
-    CONFIG,
     "members/n1",
     "members/n2",
     "members/other",
-    "requests/a",
-    "requests/b",
+    "members/more",
     "history/1",
 )
+"""The adapter creates requests and the configuration in two steps, which the model omits."""
 Versions = Mapping[str, int]
 """The version of every existing record, by path."""
 
@@ -138,6 +135,8 @@ def _op(rng: random.Random, versions: Versions) -> Op:
     there = versions.get(path, -1)
     likely = "create" if there < 0 else rng.choice(("set", "set", "check", "delete"))
     kind = likely if rng.random() < 0.85 else rng.choice(("create", "set", "check", "delete"))
+    if kind == "delete" and path.startswith("history"):
+        kind = "check"  # The adapter deletes history entries regardless of their version.
     version = there if there >= 0 and rng.random() < 0.9 else rng.randint(0, 3)
     record = record_for(path, rng) if kind in ("create", "set") else None
     return Op(
@@ -149,14 +148,10 @@ def record_for(path: str, rng: random.Random) -> Record:
     """Return a random record for a path. There are few variants, so equal records occur."""
     number = rng.randint(1, 4)
     if path == ROOT:
-        return Root(cluster_id=f"c{number}")
+        return Root(cluster_id=CLUSTER_ID, extra={"number": number})
     if path == LEADER:
         return Leader(term=number, node="n1")
-    if path == CONFIG:
-        return ConfigRecord(revision=number, document=f"# {number}")
     folder, _, name = path.partition("/")
     if folder == "members":
         return MemberRecord(incarnation=1, generation=number, state=MemberState.ZK_LEASE, by=name)
-    if folder == "requests":
-        return Request(id=name, kind=RequestKind.STANDBY, node=f"n{number}")
     return History(revision=1, by="n1", lines=(f"{number}",))

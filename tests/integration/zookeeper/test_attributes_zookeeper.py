@@ -63,7 +63,7 @@ class AttributeNode(Node):
         await self.until(lambda: not self._pending)
 
     async def version(self, record: str) -> int:
-        _, stat = await self.coordinator.zk.tree._get(f"attributes/{record}")
+        _, stat = await self.coordinator.zk.tree.read(f"attributes/{record}")
         return int(stat.version)
 
 

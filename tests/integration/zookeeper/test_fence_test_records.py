@@ -55,8 +55,7 @@ def test_successful_fence_test_is_replicated_to_all_nodes(server: Server) -> Non
             await n2.wait_for_test("n2", CYCLE)
             assert await n2.passed("n2", TEST)
             await n1.wait_for_test("n2", replace(TEST, cycle_at=CYCLE.at))
-            fields = (await n1.node.zk.tree.fence_tests())["n2"]
-            assert (fields["format"], fields["by"]) == (1, "n2")
+            assert (await n1.node.zk.tree.fence_tests())["n2"].by == "n2"
         finally:
             for follower in (n1, n2):
                 await follower.node.zk.close(1.0)

@@ -11,12 +11,11 @@ from kazoo.client import KazooClient
 from kazoo.security import make_acl
 
 from hamgr.adapters.zookeeper import NotSent, ZooKeeper, connected, deadline_for
-from hamgr.model.codec import encode
 from hamgr.model.effects import Op
 from hamgr.model.events import RecordRead, ZooKeeperChanged
 from hamgr.model.records import History, Leader, Request, Root
 from hamgr.model.timing import Timing
-from hamgr.model.types import MILLISECOND
+from hamgr.model.types import MILLISECOND, Rejection
 from tests.support.coordinator import (
     CONFLICT,
     DONE,
@@ -29,6 +28,7 @@ from tests.support.coordinator import (
     set_leader,
     wait_for_sessions,
 )
+from tests.support.records import CLUSTER_ID, KEY, codec
 from tests.support.zookeeper import Server, ensemble
 
 pytestmark = pytest.mark.sample
@@ -134,7 +134,7 @@ async def test_creation_and_deletion_of_requests_are_reported(server: Server) ->
         request = Request(id="r1", kind="standby", node="n2")
         await n1.zk.tree.create("requests/r1", request)
         assert (await n1.read("requests/r1")).record == request
-        await n1.write(Op(kind="delete", path="requests/r1", version=0))
+        await n1.write(Op(kind="delete", path="requests/r1", version=1))
         assert (await n1.read("requests/r1", version=-1)).record is None
         await n1.zk.tree.create("requests/r1", request)
         await n1.until(lambda e: len(n1.reads("requests/r1")) == 3)
@@ -188,10 +188,10 @@ def test_znode_without_data_is_reported_and_skipped(
             assert all(read.record is None for read in n1.reads(path))
             await n1.write(set_leader(2, 0))
             assert (await n1.read("leader", version=1)).record == Leader(term=2)
-            assert list(n1.zk.unreadable) == [path]
+            assert list(n1.zk.rejected) == [path]
             await submit(lambda zk: zk.delete_async(znode))
             async with asyncio.timeout(TIMEOUT_S):
-                while n1.zk.unreadable:  # noqa: ASYNC110 - no event exists
+                while n1.zk._rejections.paths():  # noqa: ASYNC110 - no event exists
                     await asyncio.sleep(0.01)
 
     asyncio.run(run())
@@ -220,12 +220,12 @@ async def test_undecodable_record_is_logged_once_and_skipped(server: Server) -> 
             n1.zk.read(("leader", "plan"))
             await n1.until(lambda e: len(n1.reads("plan")) == 2)
             await asyncio.wait_for(error_logged.wait(), 10)
-            assert n1.reads("leader")[-1].version == 0
-            assert len(logged) == 1 and "'leader'" in logged[0]
-            repaired = await submit(
-                lambda zk: zk.set_async(n1.zk.tree.at("leader"), encode(Leader(term=3)))
+            assert n1.reads("leader")[-1] == RecordRead(
+                path="leader", record=None, version=1, rejected=Rejection.INVALID
             )
-            assert (await n1.read("leader", version=repaired.version)).record == Leader(term=3)
+            assert len(logged) == 1 and "'leader'" in logged[0]
+            await n1.write(set_leader(3, 1))
+            assert (await n1.read("leader", version=2)).record == Leader(term=3)
     finally:
         logging.getLogger("hamgr.adapters.zookeeper").removeHandler(handler)
 
@@ -249,13 +249,13 @@ async def test_history_is_ordered_and_has_timestamps(server: Server) -> None:
 async def test_cli_client_reads_records_and_sessions_and_creates_requests(server: Server) -> None:
     cluster = uuid.uuid4().hex
     async with nodes([server], "n1", cluster=cluster) as (n1,):
-        await n1.write(create("members/n1", MEMBER))
-        async with connected([server.host], cluster) as tree:
+        await n1.write(create("", Root(cluster_id=CLUSTER_ID)), create("members/n1", MEMBER))
+        async with connected([server.host], cluster, [KEY]) as tree:
             assert await tree.names("members") == ["n1"]
             assert (await tree.record("members/n1")).record == MEMBER
             assert (await tree.record("members/n2")).record is None
             await wait_for_sessions(n1, ["n1"])
-            assert (await tree.sessions())["n1"]["node"] == "n1"
+            assert (await tree.sessions())["n1"].node == "n1"
             request = Request(id="r", kind="resume", node="n1")
             await tree.create("requests/r", request)
             with pytest.raises(FileExistsError):
@@ -265,7 +265,7 @@ async def test_cli_client_reads_records_and_sessions_and_creates_requests(server
 
 def test_cli_client_error_names_unreachable_server() -> None:
     async def connect() -> None:
-        async with connected(["127.0.0.1:1"], "crm", within_s=0.3):
+        async with connected(["127.0.0.1:1"], "crm", [KEY], within_s=0.3):
             raise AssertionError("connected although no server is listening")
 
     with pytest.raises(NotSent, match=r"127\.0\.0\.1:1"):
@@ -281,13 +281,15 @@ def test_call_deadline_is_at_most_half_of_lease_ttl() -> None:
 @pytest.mark.parametrize("name", ["", "a/b", "..", "."])
 def test_cluster_name_must_be_valid_znode_name(name: str) -> None:
     with pytest.raises(ValueError, match="cluster"):
-        ZooKeeper("n1", ("n1",), name, ["127.0.0.1:1"], print)
+        ZooKeeper("n1", ("n1",), name, ["127.0.0.1:1"], print, codec=codec())
 
 
 @async_test
 async def test_too_short_session_timeout_is_rejected(server: Server) -> None:
     with pytest.raises(ValueError, match="at least 1 s"):
-        await ZooKeeper("n1", ("n1",), "crm", [server.host], print, session_timeout_s=0.5).start()
+        await ZooKeeper(
+            "n1", ("n1",), "crm", [server.host], print, codec=codec(), session_timeout_s=0.5
+        ).start()
 
 
 @async_test
@@ -328,7 +330,8 @@ async def test_session_record_lists_current_mac_addresses(server: Server) -> Non
     async with nodes([server], macs=lambda: macs) as (n1,):
 
         async def published_macs() -> object:
-            return (await n1.zk.tree.sessions()).get("n1", {}).get("macs")
+            session = (await n1.zk.tree.sessions()).get("n1")
+            return session and list(session.macs)
 
         async def wait_for_macs(wanted: list[str]) -> None:
             async with asyncio.timeout(TIMEOUT_S):

@@ -40,6 +40,7 @@ from tests.support.coordinator import (
     set_leader,
     wait_for_sessions,
 )
+from tests.support.records import KEY
 from tests.support.zookeeper import Server, ensemble
 
 PROTECTED_ACL = {make_acl("sasl", secured.USER, all=True), make_acl("world", "anyone", read=True)}
@@ -106,7 +107,7 @@ def test_created_znodes_are_writable_only_by_cluster_user(server: Server, cluste
     async def run() -> None:
         async with nodes([server], cluster=cluster, access=access(server)) as (n1,):
             await write_records(n1)
-            async with connected([server.host], cluster, access=access(server)) as tree:
+            async with connected([server.host], cluster, [KEY], access=access(server)) as tree:
                 await tree.create("requests/q", Request(id="q", kind="resume"))
             async with async_client(server) as anonymous:
                 acls = await asyncio.to_thread(read_acls, anonymous, "/hamgr")
@@ -207,7 +208,7 @@ def test_rejected_connection_reports_server_and_cause_once(
             await asyncio.sleep(0.7)  # Allow several connection attempts.
             assert not [event for event in node.events if isinstance(event, ZooKeeperChanged)]
         with pytest.raises(NotSent) as raised:
-            async with connected([server.host], cluster, access=settings, within_s=0.7):
+            async with connected([server.host], cluster, [KEY], access=settings, within_s=0.7):
                 raise AssertionError("the server accepted the connection")
         assert detail in str(raised.value)
 

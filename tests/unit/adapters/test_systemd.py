@@ -12,7 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.adapters.systemd import JournalHandler, Notifier, StreamHandler, log_handler
+from hamgr.adapters.systemd import (
+    EscapingFormatter,
+    JournalHandler,
+    Notifier,
+    StreamHandler,
+    hamgr_fields,
+    journal_field,
+    log_handler,
+)
 from hamgr.agent.dispatch import report
 from hamgr.model.effects import Log
 from hamgr.model.reasons import Code
@@ -148,9 +156,8 @@ def test_empty_extras_are_omitted(listener, logger):
 def test_a_message_of_several_lines_stays_one_entry(listener, logger):
     logger.addHandler(JournalHandler(listener.getsockname()))
     logger.error("first\nPRIORITY=0")
-    assert listener.recv(65536).startswith(
-        b"MESSAGE\n" + len(b"first\nPRIORITY=0").to_bytes(8, "little") + b"first\nPRIORITY=0\n"
-    )
+    assert listener.recv(65536).startswith(b"MESSAGE=first\\nPRIORITY=0\nPRIORITY=3\n")
+    assert journal_field("A", "b\nc") == b"A\n" + (3).to_bytes(8, "little") + b"b\nc\n"
 
 
 def test_stalled_journal_does_not_block(listener, logger):
@@ -190,3 +197,13 @@ def test_the_journal_is_used_only_where_standard_error_leads_there(monkeypatch):
     assert isinstance(with_journal, JournalHandler)
     with_journal.close()
     assert isinstance(log_handler(), StreamHandler)
+
+
+def test_control_characters_in_log_messages_are_escaped() -> None:
+    hostile = "x\x1b[2J\nFORGED\x9b\u2028"
+    failure = (ValueError, ValueError(hostile), None)
+    record = logging.LogRecord("hamgr", logging.INFO, "", 1, "by %s", (hostile,), failure)
+    first, *traceback = EscapingFormatter().format(record).split("\n")
+    assert "FORGED" in first and first.isprintable()
+    assert traceback and all(line.isprintable() and line.startswith(" ") for line in traceback)
+    assert hamgr_fields({"facts": {"operator": hostile}})["HAMGR_OPERATOR"].isprintable()

@@ -1,12 +1,15 @@
 """Heartbeats over real UDP sockets on loopback."""
 
 import asyncio
+import os
 import socket
 import time
 
 import pytest
 from msgspec.structs import replace
 
+from hamgr.adapters.net.port_owner import describe_udp_owner
+from hamgr.adapters.net.source_filter import accept_only, kernel_drops
 from hamgr.adapters.udp import DRAINED_MAX, OUTAGE, UdpTransport
 from hamgr.model.codec import HeartbeatCodec, fingerprint
 from hamgr.model.types import SECOND
@@ -241,3 +244,40 @@ def test_address_in_use_fails_the_start() -> None:
 def test_host_name_is_rejected_as_an_address() -> None:
     with pytest.raises(ValueError, match="localhost"):
         UdpTransport("n1", {"n1": ("localhost",)}, 7410, WIRE, print)
+
+
+def test_flood_from_an_unknown_address_does_not_displace_a_heartbeat() -> None:
+    async def scenario() -> None:
+        async with pair(rings=1) as both:
+            (target,) = both.addresses["n2"]
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+                sock.bind((loopback(), 0))
+                for _ in range(2000):  # The receiver does not run meanwhile.
+                    sock.sendto(bytes(1000), (target, both.port))
+            both.node["n1"].send("n2", heartbeat("n1"))
+            assert (await both.inbox["n2"].next()).heartbeat.sender == "n1"
+
+    asyncio.run(scenario())
+
+
+def test_source_filter_accepts_any_listed_address() -> None:
+    listed = [loopback() for _ in range(3)]
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as receiver:
+        accept_only(receiver, [*listed, "fd00::1"])
+        receiver.bind(("127.0.0.1", 0))
+        receiver.settimeout(30)
+        for source in (loopback(), *listed):
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
+                sender.bind((source, 0))
+                sender.sendto(b"x", receiver.getsockname())
+        assert {receiver.recvfrom(1)[1][0] for _ in listed} == {*listed}
+        assert kernel_drops(receiver) == 1
+
+
+def test_process_that_occupies_a_port_is_named() -> None:
+    address = loopback()
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.bind((address, 0))
+        port = sock.getsockname()[1]
+        assert f"user ID {os.getuid()}" in describe_udp_owner(address, port)
+        assert describe_udp_owner(loopback(), port) == ""

@@ -27,6 +27,9 @@ class FakeCoordinator:
         self.written.append(effect)
         self._calls.resolve(WriteAnswered(write=effect.write, outcome=self._outcome))
 
+    async def remove_rejected(self) -> list[str]:
+        return []
+
 
 def cluster_without_data() -> Cluster:
     cluster = settled(Cluster(SPEC))

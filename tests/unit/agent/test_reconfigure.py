@@ -60,9 +60,6 @@ class Harness:
             calls=self.calls,
         )
 
-    def sign(self, record: ConfigRecord) -> ConfigRecord:
-        return record
-
     def check(self, record: ConfigRecord, plan: object) -> NodeConfig:
         self.steps.append(f"check {record.document}")
         if reason := self.refusals.get(record.document):

@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from hamgr.cli.apply import apply, diff
-from hamgr.config.keys import INVALID_SIGNATURE, new_key, read_keys, sign_config
+from hamgr.config.keys import new_key
 from hamgr.config.load import cluster_spec, digest, parse
 from hamgr.config.schema import Config
 from hamgr.model.records import ConfigRecord, Plan, Voters
@@ -43,7 +43,6 @@ def invoke(text: str, tmp_path: Path, agent: Callable[[bytes], Path]) -> Invoke:
     """Return a function that runs a command on the file. The fake agent uses the same content."""
     file = tmp_path / "hamgr.toml"
     file.write_text(text)
-    key = read_keys(tmp_path / "cluster.key")[0]
     config = document(text)
     spec, own = cluster_spec(config), ConfigRecord(revision=7, document=text, digest=digest(config))
     plan = Plan(revision=9, by="n1", voters=Voters(number=1, names=spec.voters), times=spec.timing)
@@ -54,8 +53,6 @@ def invoke(text: str, tmp_path: Path, agent: Callable[[bytes], Path]) -> Invoke:
     def run(
         *args: str,
         command: click.Command = diff,
-        key: bytes = key,
-        signed: bool = True,
         refused: str = "",
         orphans_on: str = "",
         **changes: Any,
@@ -67,7 +64,7 @@ def invoke(text: str, tmp_path: Path, agent: Callable[[bytes], Path]) -> Invoke:
             "status": replace(status, snapshot=snapshot),
             "own": own,
             "refused": refused,
-            "applied": sign_config(record, key) if signed else record,
+            "applied": record,
         }
         run_dir = agent(msgspec.json.encode(response) + b"\n")
         return CliRunner().invoke(command, [str(file), "--run-dir", str(run_dir), *args])
@@ -87,35 +84,13 @@ def test_apply_of_an_unchanged_file_needs_no_confirmation(invoke: Invoke) -> Non
 
 
 def test_apply_of_a_change_requires_confirmation(invoke: Invoke) -> None:
-    result = invoke("--json", command=apply, signed=False)
+    result = invoke("--json", command=apply, refused="no interface")
     assert (result.exit_code, json.loads(result.output)["state"]) == (1, "refused")
 
 
-@pytest.mark.parametrize(
-    "changes",
-    [{"signed": False, "revision": 8}, {"key": bytes(32)}],
-    ids=["unsigned", "replaced-key"],
-)
-def test_record_with_an_invalid_signature_must_be_applied_again(
-    invoke: Invoke, changes: dict[str, Any]
-) -> None:
-    """Applying the file is the documented remedy, even if the content is identical."""
-    result = invoke(**changes)
-    assert result.exit_code == 1, result.output
-    assert INVALID_SIGNATURE in result.output
-    assert result.output.endswith("not all nodes have adopted this configuration yet\n")
-
-
 def test_json_includes_the_rejection(invoke: Invoke) -> None:
-    payload = json.loads(invoke("--json", signed=False).output)
-    assert (payload["result"], payload["rejection"]) == ("differs", INVALID_SIGNATURE)
-
-
-@pytest.mark.parametrize("document", ["", "rubbish", GOOD.replace("crm", "other")])
-def test_unsigned_record_does_not_prevent_applying_a_file(invoke: Invoke, document: str) -> None:
-    result = invoke(signed=False, revision=8, document=document)
-    assert result.exit_code == 1, result.output
-    assert "cannot be applied" not in result.output
+    payload = json.loads(invoke("--json", refused="no interface").output)
+    assert (payload["result"], payload["rejection"]) == ("differs", "no interface")
 
 
 def test_configuration_rejected_by_the_agent_counts_as_a_difference(invoke: Invoke) -> None:

@@ -14,6 +14,7 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from hamgr.cli.main import main
+from hamgr.client import zookeeper
 from hamgr.config.keys import read_keys
 from hamgr.model.codec import fingerprint
 from hamgr.model.types import SECOND
@@ -25,6 +26,11 @@ OLD, NEW, THIRD = (bytes([number]) * 32 for number in (1, 2, 3))
 OLD_ID, NEW_ID = fingerprint(OLD), fingerprint(NEW)
 BEFORE, BOTH, USED, AFTER = (OLD_ID,), (OLD_ID, NEW_ID), (NEW_ID, OLD_ID), (NEW_ID,)
 Stage = tuple[str, ...]
+
+
+@pytest.fixture(autouse=True)
+def working_zookeeper(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(zookeeper, "sign_again", lambda config: None)
 
 
 class Machine:
@@ -183,3 +189,15 @@ def test_show_lists_the_keys_of_the_file_and_of_each_node(machine: Machine) -> N
         "in_file": [OLD_ID, NEW_ID],
         "in_use": {"n1": list(BOTH), "n2": [OLD_ID], "n3": [NEW_ID]},
     }
+
+
+def test_key_is_not_dropped_until_the_records_are_signed_again(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unavailable(config: object) -> None:
+        raise zookeeper.ZooKeeperUnavailable("no server answered")
+
+    monkeypatch.setattr(zookeeper, "sign_again", unavailable)
+    machine.write_keys(NEW, OLD)
+    assert machine.run("drop", OLD_ID, "--yes").exit_code == 1
+    assert read_keys(machine.file) == (NEW, OLD)

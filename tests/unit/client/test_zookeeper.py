@@ -17,7 +17,7 @@ from hamgr.cli.status import status
 from hamgr.client import zookeeper
 from hamgr.config.load import cluster_spec, parse
 from hamgr.model.records import ConfigRecord
-from tests.support.records import tree
+from tests.support.records import Unsigned, tree
 from tests.unit.config.files import GOOD
 
 CONFIG = parse(GOOD).config
@@ -35,12 +35,13 @@ def store(monkeypatch: pytest.MonkeyPatch) -> Store:
             yield tree(**records)
 
         monkeypatch.setattr(zookeeper, "connected", connected)
+        monkeypatch.setattr(zookeeper, "read_keys", lambda path: ())
 
     return set_records
 
 
 @pytest.mark.parametrize(
-    ("config", "reason"), [(NEWER, "upgrade hamgr"), (b"rubbish", "JSON is malformed")]
+    ("config", "reason"), [(NEWER, "upgrade hamgr"), (Unsigned(b"rubbish"), "not signed")]
 )
 def test_unreadable_record_is_distinguished_from_a_missing_one(
     store: Store, tmp_path: Path, config: bytes, reason: str
@@ -51,9 +52,7 @@ def test_unreadable_record_is_distinguished_from_a_missing_one(
     args = [str(file), "--run-dir", str(tmp_path), "--config", str(file)]
     result = CliRunner().invoke(diff, args)
     assert result.exit_code == 3
-    assert (
-        "cannot decode the ZooKeeper record 'config'" in result.output and reason in result.output
-    )
+    assert "the ZooKeeper record 'config' is ignored" in result.output and reason in result.output
     assert "holds no configuration" not in result.output
     store()
     assert "holds no configuration" in CliRunner().invoke(diff, args).output
@@ -89,7 +88,7 @@ def record(**fields: Any) -> bytes:
 def test_escape_sequences_from_zookeeper_do_not_reach_the_terminal(
     store: Store, tmp_path: Path, command: click.Command
 ) -> None:
-    """The records are untrusted, and root runs the commands."""
+    """Records quote the output of services, and root runs the commands."""
     assert CONFIG is not None
     group = {"reason": f"why {ESCAPE}"}
     store(

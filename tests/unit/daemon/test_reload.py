@@ -1,29 +1,19 @@
 """Tests of checking a configuration from ZooKeeper, which may come from an attacker."""
 
 from pathlib import Path
-from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from hamgr.adapters.process import capabilities
-from hamgr.config.keys import sign_config
 from hamgr.config.load import parse
-from hamgr.daemon import reload
 from hamgr.daemon.reload import NodeState, check_config
 from hamgr.model.records import ConfigRecord
 from hamgr.ports import ConfigRefusedError, RefusalCode
 from tests.unit.config.files import GOOD
 
-KEY = bytes(range(32))
 
-
-def unsigned(text: str) -> ConfigRecord:
+def config_record(text: str) -> ConfigRecord:
     return ConfigRecord(revision=2, document=text, digest="d")
-
-
-def signed(text: str) -> ConfigRecord:
-    return sign_config(unsigned(text), KEY)
 
 
 def refusal(record: ConfigRecord, merged_text: str = GOOD) -> tuple[RefusalCode | None, str]:
@@ -37,7 +27,6 @@ def refusal(record: ConfigRecord, merged_text: str = GOOD) -> tuple[RefusalCode 
         plan=None,
         maintenance=(),
         missing_in_maintenance=lambda config: (),
-        keys=(KEY,),
     )
     try:
         check_config(record, state)
@@ -46,29 +35,17 @@ def refusal(record: ConfigRecord, merged_text: str = GOOD) -> tuple[RefusalCode 
     return None, ""
 
 
-def test_unsigned_configuration_is_refused_without_parsing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Write access to ZooKeeper must not give access to a parser that runs as root."""
-
-    def fail(*arguments: Any) -> None:
-        raise AssertionError("the configuration was parsed")
-
-    monkeypatch.setattr(reload, "parse", fail)
-    assert refusal(unsigned(GOOD))[0] is RefusalCode.INVALID_SIGNATURE
-
-
 @pytest.mark.parametrize(
     "text",
     ["x = " + "1" * 5000, "x = " + "[" * 20_000, "x = " + "[" * 20_000 + "]" * 20_000, "\0"],
     ids=["long number", "unclosed arrays", "deep nesting", "zero byte"],
 )
 def test_malformed_configuration_is_refused(text: str) -> None:
-    assert refusal(unsigned(text))[0] is RefusalCode.INVALID_SIGNATURE
-    assert refusal(signed(text))[0] is RefusalCode.INVALID
+    assert refusal(config_record(text))[0] is RefusalCode.INVALID
 
 
-def test_signature_of_another_configuration_is_refused() -> None:
-    assert refusal(signed(GOOD)) == (None, "")
-    assert refusal(replace(signed(GOOD), document=GOOD + "# "))[0] is RefusalCode.INVALID_SIGNATURE
+def test_valid_configuration_is_accepted() -> None:
+    assert refusal(config_record(GOOD)) == (None, "")
 
 
 def test_fence_device_with_a_missing_secret_is_refused(tmp_path: Path) -> None:
@@ -77,18 +54,18 @@ def test_fence_device_with_a_missing_secret_is_refused(tmp_path: Path) -> None:
         f'[fence.pdu]\ncommand = "/bin/true"\nnodes = ["n1"]\n'
         f'secrets = {{ password = "{secret}" }}\n'
     )
-    code, message = refusal(signed(GOOD + device))
+    code, message = refusal(config_record(GOOD + device))
     assert code is RefusalCode.UNUSABLE_FILE
     assert f"fence.pdu.secrets.password: {secret}" in message
     secret.write_text("secret")
     secret.chmod(0o600)
-    assert refusal(signed(GOOD + device)) == (None, "")
+    assert refusal(config_record(GOOD + device)) == (None, "")
 
 
 def test_name_of_an_orphan_cannot_be_reused_with_another_driver() -> None:
     """Only the original driver can stop a removed service that is still running."""
     former = GOOD[: GOOD.index('promote = "')] + 'driver = "ocf"\nagent = "ocf:heartbeat:Dummy"\n'
-    code, message = refusal(signed(GOOD), former)
+    code, message = refusal(config_record(GOOD), former)
     assert code is RefusalCode.UNSUPPORTED_CHANGE
     assert message.startswith("group.crm.service.app.driver")
 
@@ -102,6 +79,6 @@ def test_local_service_that_needs_a_missing_capability_is_refused(
         f'\n[group.db]\nnodes = ["{node}"]\n'
         '[[group.db.service]]\nname = "db"\ndriver = "ocf"\nagent = "ocf:heartbeat:pgsql"\n'
     )
-    code, message = refusal(signed(GOOD + group))
+    code, message = refusal(config_record(GOOD + group))
     assert code is (RefusalCode.MISSING_CAPABILITY if refused else None)
     assert ("CAP_SETUID" in message) is refused and "CAP_SETGID" not in message

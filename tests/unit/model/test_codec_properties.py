@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from hamgr.model import codec
-from hamgr.model.codec import DATAGRAM_MAX, DropReason, HeartbeatCodec
+from hamgr.model.codec import COUNTER_LIMIT, DATAGRAM_MAX, DropReason, HeartbeatCodec
 from hamgr.model.heartbeat import (
     BODY_MAX,
     ROOM_MIN,
@@ -196,7 +196,7 @@ def test_sixteen_nodes_leave_room_for_reports_unless_names_are_very_long(
     assert fixed_bytes(names) == fixed_bytes(reversed(names))
 
 
-numbers = st.integers(0, NEVER - 1)
+numbers = st.integers(0, COUNTER_LIMIT - 1)
 small = st.integers(0, 5)
 text = st.text(max_size=8)
 extras = st.dictionaries(st.sampled_from(("mood", "colour")), st.none() | text | small, max_size=2)

@@ -3,7 +3,14 @@
 import msgspec
 import pytest
 
-from hamgr.model.codec import DEPTH_MAX, NewerFormatError, OlderFormatError, decode, encode
+from hamgr.model.codec import (
+    COUNTER_LIMIT,
+    DEPTH_MAX,
+    NewerFormatError,
+    OlderFormatError,
+    decode,
+    encode,
+)
 from hamgr.model.records import (
     CONFIG,
     FORMAT,
@@ -19,7 +26,6 @@ from hamgr.model.records import (
     Voters,
 )
 from hamgr.model.timing import Timing
-from hamgr.model.types import NEVER
 
 PATHS = (ROOT, LEADER, PLAN, CONFIG, f"{MEMBERS}/n1", f"{REQUESTS}/1", f"{HISTORY}/1")
 
@@ -71,7 +77,7 @@ def test_invalid_utf8_raises_msgspec_error(path: str, data: bytes) -> None:
         decode(path, data)
 
 
-@pytest.mark.parametrize("number", [-1, NEVER, 2**63, 2**64, 10**30])
+@pytest.mark.parametrize("number", [-1, COUNTER_LIMIT, 2**63, 2**64, 10**30])
 def test_integer_out_of_heartbeat_range_is_rejected(number: int) -> None:
     """Record values are copied into heartbeats, which peers would then drop as malformed."""
     for text in (
@@ -80,7 +86,7 @@ def test_integer_out_of_heartbeat_range_is_rejected(number: int) -> None:
     ):
         with pytest.raises(msgspec.MsgspecError, match=f"{number} is out of range"):
             decode(LEADER, text.encode())
-    decode(LEADER, f'{{"term": {NEVER - 1}, "node": "n1", "incarnation": 0}}'.encode())
+    decode(LEADER, f'{{"term": {COUNTER_LIMIT - 1}, "node": "n1", "incarnation": 0}}'.encode())
 
 
 def test_newer_format_is_rejected_with_upgrade_advice() -> None:

@@ -13,8 +13,8 @@ from hamgr.model.heartbeat import GroupReport
 from hamgr.model.reasons import Code
 from hamgr.model.records import Leader
 from hamgr.model.timing import timing_for_interval
-from hamgr.model.types import MILLISECOND, SECOND, Maintenance, MemberState
-from hamgr.ports import Protection
+from hamgr.model.types import MILLISECOND, SECOND, Maintenance, MemberState, Rejection
+from hamgr.ports import Protection, RejectedRecord
 from hamgr.status.inputs import LocalState
 from hamgr.status.model import ClusterStatus, ProbeResult
 from hamgr.status.model import ProblemCode as P
@@ -36,6 +36,7 @@ from tests.unit.status.cluster import (
     without_agent,
 )
 
+REJECTED = RejectedRecord(kind=Rejection.INVALID, reason="it has no data")
 VIP = cluster.VIPS[0].address
 N1, N3, STRANGER = ("02:00:00:00:00:01", "n1"), ("02:00:00:00:00:03", "n3"), ("de:ad:be:ef:0:1", "")
 ACTIVE = GroupReport("crm", 7, 0, True, True)
@@ -110,7 +111,11 @@ FAILED = [
     ),
     (with_service("starting", state="stopped", failures=4), P.SERVICE_PROBLEM, "after 4 failures"),
     (without_agent(records=records(sessions={})), P.GROUP_NOT_RUNNING, "assigned to n1"),
-    (without_agent(records=records(plan=None, errors=["bad"])), P.RECORD_UNREADABLE, "bad"),
+    (
+        without_agent(records=records(plan=None, rejected={"plan": REJECTED})),
+        P.RECORD_REJECTED,
+        "plan",
+    ),
     (without_agent(local=local(True)), P.VIP_UNGUARDED, "expires in 2 s"),
     (without_agent(local=local(True, lifetime_s=None)), P.VIP_UNGUARDED, "hamgr agent --cleanup"),
     (without_agent(local=local(True, N1)), P.VIP_CONFLICT, "n2, n1"),
@@ -291,8 +296,8 @@ def test_cause_of_a_zookeeper_failure_is_shown(error: str, state: str, problem: 
 
 
 def test_record_that_the_agent_cannot_read_degrades_the_status() -> None:
-    status = from_agent(cluster.status(snapshot(), unreadable_records={"plan": "it has no data"}))
-    (text,) = texts(status, P.RECORD_UNREADABLE)
+    status = from_agent(cluster.status(snapshot(), rejected_records={"plan": REJECTED}))
+    (text,) = texts(status, P.RECORD_REJECTED)
     assert "plan" in text and status.health == "degraded"
 
 

@@ -1,0 +1,56 @@
+"""Identifies the process that has bound a UDP port, from /proc (proc(5))."""
+
+import contextlib
+import struct
+from collections.abc import Iterator
+from ipaddress import IPv6Address, ip_address
+from pathlib import Path
+
+_PROC = Path("/proc")
+
+
+def describe_udp_owner(address: str, port: int) -> str:
+    """Return who holds a port on a local address, such as "process 812 (nc) of user ID 65534".
+
+    The process is omitted if this one may not inspect it. The result is "" if no socket is found.
+    """
+    for uid, inode in _sockets(address.partition("%")[0], port):
+        return f"{_process(inode, uid)} of user ID {uid}"
+    return ""
+
+
+def _sockets(address: str, port: int) -> Iterator[tuple[int, str]]:
+    """Yield the user ID and inode of each socket that is bound to the address or to all."""
+    wanted = ip_address(address)
+    for table in ("udp", "udp6"):
+        with contextlib.suppress(OSError):
+            for line in (_PROC / "thread-self/net" / table).read_text().splitlines()[1:]:
+                fields = line.split()
+                host, _, number = fields[1].partition(":")
+                # The kernel prints each 32-bit word of the address in host byte order.
+                words = [int(host[at : at + 8], 16) for at in range(0, len(host), 8)]
+                bound = ip_address(struct.pack(f"{len(words)}I", *words))
+                if isinstance(bound, IPv6Address):
+                    bound = bound.ipv4_mapped or bound
+                if int(number, 16) == port and (bound.is_unspecified or bound == wanted):
+                    yield int(fields[7]), fields[9]
+
+
+def _process(inode: str, uid: int) -> str:
+    """Return the process that has a socket open, searching only the processes of its user."""
+    for directory in _PROC.glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # The process has exited, or may not be inspected.
+            if directory.stat().st_uid == uid and any(
+                _target(descriptor) == f"socket:[{inode}]"
+                for descriptor in (directory / "fd").iterdir()
+            ):
+                name = (directory / "comm").read_text(errors="replace").strip()
+                return f"process {directory.name} ({name})"
+    return "a process"
+
+
+def _target(link: Path) -> str:
+    try:
+        return str(link.readlink())
+    except OSError:
+        return ""

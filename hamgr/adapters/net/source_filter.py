@@ -1,0 +1,67 @@
+"""A socket filter that makes the kernel drop UDP datagrams from unknown source addresses.
+
+Without it, a flood from any host fills the receive buffer and displaces heartbeats. The filter is a
+classic BPF program (socket(7), Documentation/networking/filter.rst).
+"""
+
+import contextlib
+import ctypes
+import socket
+import struct
+from collections.abc import Iterable
+from ipaddress import ip_address
+
+_SO_ATTACH_FILTER, _SO_DETACH_FILTER, _SO_MEMINFO = 26, 27, 55
+_MEMINFO = struct.Struct("9I")
+"""The counters of SO_MEMINFO. The last is SK_MEMINFO_DROPS (sock_diag(7))."""
+_INSTRUCTION = struct.Struct("HBBI")
+_LOAD_WORD, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
+_NETWORK_HEADER = -0x100000 & 0xFFFFFFFF
+"""SKF_NET_OFF. Offset 0 of a UDP socket's filter is the UDP header."""
+_SOURCE_AT = {socket.AF_INET: 12, socket.AF_INET6: 8}
+_ACCEPT = 0xFFFFFFFF
+
+
+def accept_only(sock: socket.socket, sources: Iterable[str]) -> None:
+    """Replace the socket's filter. Addresses of the other family are ignored.
+
+    Raises OSError if the kernel refuses the filter. The socket then has none.
+    """
+    size = 4 if sock.family == socket.AF_INET else 16
+    addresses = [packed for text in sources if len(packed := ip_address(text).packed) == size]
+    program = b"".join(_match(address, _SOURCE_AT[sock.family]) for address in addresses)
+    program += _INSTRUCTION.pack(_RETURN, 0, 0, 0)
+    buffer = ctypes.create_string_buffer(program)
+    description = struct.pack("HP", len(program) // _INSTRUCTION.size, ctypes.addressof(buffer))
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, description)
+    except OSError:
+        # The previous filter would drop the heartbeats of new nodes.
+        with contextlib.suppress(OSError):
+            sock.setsockopt(socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
+        raise
+
+
+def kernel_drops(sock: socket.socket) -> int:
+    """Return how many datagrams the filter or a full buffer has dropped, modulo 2^32.
+
+    The result is 0 if the kernel does not report the number.
+    """
+    try:
+        counters = _MEMINFO.unpack(sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size))
+    except (OSError, struct.error):
+        return 0
+    return int(counters[-1])
+
+
+def _match(address: bytes, offset: int) -> bytes:
+    """Return instructions that accept one source address, and otherwise continue after them."""
+    words = struct.unpack(f"!{len(address) // 4}I", address)
+    instructions = []
+    for index, word in enumerate(words):
+        remaining = 2 * (len(words) - index) - 1
+        instructions += [
+            _INSTRUCTION.pack(_LOAD_WORD, 0, 0, _NETWORK_HEADER + offset + 4 * index),
+            _INSTRUCTION.pack(_JUMP_IF_EQUAL, 0, remaining, word),
+        ]
+    return b"".join((*instructions, _INSTRUCTION.pack(_RETURN, 0, 0, _ACCEPT)))
