@@ -137,6 +137,8 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     keys: dict[NodeName, tuple[str, ...]] = field(default_factory=dict)
     """The key fingerprints in each node's last heartbeat, signing key first. Nodes from which no
     heartbeat has arrived are omitted."""
+    certificates: dict[str, str] = field(default_factory=dict)
+    """The earliest expiry time (UTC, ISO 8601) in each of the agent's certificate files."""
     fence_tests: dict[NodeName, FenceTestRecord | None] = field(default_factory=dict)
     """The last successful fence test by node: None if never tested, no entry if not read yet."""
     fence_test_interval_s: float = 0.0

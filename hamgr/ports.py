@@ -488,6 +488,7 @@ class AdapterStatus(Struct, frozen=True, kw_only=True):
     collections: tuple[tuple[Instant, Instant], ...]
     counters: dict[str, dict[str, int]]
     keys: dict[NodeName, tuple[str, ...]]
+    certificates: dict[str, str] = {}
 
 
 class Diagnostics(Protocol):

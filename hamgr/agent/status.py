@@ -66,6 +66,7 @@ class StatusReporter:
             watchdog=watchdog,
             layers=_protection_layers(snapshot, addresses, adapters, watchdog.held),
             keys=adapters.keys,
+            certificates=adapters.certificates,
             counters={**adapters.counters, "recorder": {"lost": self._recorder.lost}},
             fence_tests=dict(ports.fence_tests.last()),
             fence_test_interval_s=config.fence_test_interval / SECOND,

@@ -12,9 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from hamgr.cli import screen
-from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN
+from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, run_dir_option
+from hamgr.client.agent import AgentRefused
 from hamgr.config.load import digest, parse
 from hamgr.config.schema import Config
 from hamgr.model.types import NodeName
@@ -187,6 +189,8 @@ def init(
         setup.found(changes, local, text, config, in_place=in_place)
         bundle = bundles.collect(changes, changes.require(files.CONFIG), config)
         bundles.check_destination(destination)
+        if ensemble is not None and not no_start and root == _SYSTEM_ROOT:
+            _try_ensemble(config, access, is_new=config.cluster.key_file in changes.pending)
         _write(changes, config, local, no_start)
         bundles.save(bundle, destination)
         screen.echo(f"wrote {destination}")
@@ -232,12 +236,13 @@ def join(file: Path, wanted: str | None, root: Path, no_start: bool) -> None:
 
 @click.command()
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), default=BUNDLE)
+@run_dir_option
 @_root_option
-def bundle(file: Path, root: Path) -> None:
+def bundle(file: Path, run_dir: Path, root: Path) -> None:
     """Write a bundle for `hamgr join` to FILE, which defaults to hamgr.bundle.
 
-    Any node can write it. It contains the configuration, the cluster key, the key of the cluster's
-    CA, and the secrets for ZooKeeper and the fence devices. Delete it after use.
+    Any node can write it. It contains the applied configuration, the cluster key, the key of
+    the cluster's CA, and the secrets for ZooKeeper and the fence devices. Delete it after use.
 
     Exit status: 0 written; 1 failed.
     """
@@ -245,7 +250,9 @@ def bundle(file: Path, root: Path) -> None:
 
     changes = Changes(root)
     with _refusals():
-        bundles.save(bundles.collect(changes, *setup.installed(changes)), file)
+        # This node's file is outdated if a change was applied from another node.
+        applied = _applied(run_dir) if root == _SYSTEM_ROOT else None
+        bundles.save(bundles.collect(changes, *(applied or setup.installed(changes))), file)
     screen.echo(f"wrote {file}; it gives root access to all nodes, so delete it after use")
 
 
@@ -290,6 +297,8 @@ def renew(days: int, no_restart: bool, wanted: str | None, root: Path) -> None:
             screen.echo(f"wrote {location}")
         (expiry,) = expiry_dates(str(changes.locate(files.NODE_IDENTITY)))
         screen.echo(f"the certificate of {local} is valid until {expiry:%Y-%m-%d}")
+        if root == _SYSTEM_ROOT:
+            host.reload_agent()
         if server and not host.restart_server(config, server):
             screen.fail(
                 f"restarted {zookeeper.UNIT}, but it is not in a quorum; if the certificates of "
@@ -383,6 +392,36 @@ def _existing_ensemble(
     if "user" in given:
         settings |= {"user": given["user"], "set_acls": True}
     return ExistingEnsemble(tuple(server.strip() for server in servers.split(",")), settings)
+
+
+def _try_ensemble(config: Config, access: dict[str, Any], *, is_new: bool) -> None:
+    """Log in to an existing ensemble with the given files, which are not installed yet."""
+    from hamgr.client.zookeeper import ZooKeeperUnavailable, has_records
+
+    sources = {key: str(value) for key, value in access.items() if value is not None}
+    try:
+        is_taken = has_records(replace(config, zookeeper=replace(config.zookeeper, **sources)))
+    except ZooKeeperUnavailable as error:
+        raise ProvisionError(
+            f"{error}\nnothing was written; correct the --zookeeper options, or use --no-start to "
+            "skip this check"
+        ) from None
+    if is_taken and is_new:
+        raise ProvisionError(
+            f"the ensemble already holds a cluster named {config.cluster.name}; use `hamgr join` "
+            "to become one of its nodes, or choose another name or chroot"
+        )
+
+
+def _applied(run_dir: Path) -> tuple[str, Config] | None:
+    """Return the configuration that the cluster uses, or None if that is unknown."""
+    from hamgr.client.configuration import ConfigClient, StateUnknown
+
+    try:
+        parsed = ConfigClient(run_dir, Path(files.CONFIG)).read().parsed
+    except (StateUnknown, AgentRefused):
+        return None
+    return None if parsed.config is None else (parsed.text, parsed.config)
 
 
 def _warn(text: str, config: Config) -> None:

@@ -7,6 +7,7 @@ this module loads kazoo, which is slow.
 
 import asyncio
 import contextlib
+import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TypeVar
@@ -25,8 +26,9 @@ from hamgr.adapters.zookeeper import (
 )
 from hamgr.adapters.zookeeper.records import ATTRIBUTES
 from hamgr.adapters.zookeeper.rejections import REPORTED_MAX
+from hamgr.adapters.zookeeper.session import DEADLINE_S, deadline_for
 from hamgr.client.agent import Progress
-from hamgr.config.keys import read_keys
+from hamgr.config.keys import KEY_BYTES_MIN, read_keys
 from hamgr.config.schema import Config
 from hamgr.config.wiring import zookeeper_access
 from hamgr.model.codec import encode
@@ -46,7 +48,7 @@ from hamgr.model.records import (
     bind_to_incarnation,
     member_path,
 )
-from hamgr.model.types import NodeName, Rejection
+from hamgr.model.types import SECOND, NodeName, Rejection
 from hamgr.options.secrets import SecretFileError
 from hamgr.ports import RejectedRecord
 from hamgr.status.inputs import ClusterRecords
@@ -113,6 +115,16 @@ def write_config(config: Config, record: ConfigRecord) -> bool:
     return _with_tree(config, write)
 
 
+def has_records(config: Config) -> bool:
+    """Return whether ZooKeeper holds any data of a cluster with this name."""
+    return bool(_with_tree(config, lambda tree: tree.names(ROOT), records=False))
+
+
+def read_open_znodes(config: Config) -> list[str]:
+    """Return the cluster's top-level znodes whose ACL admits any client."""
+    return _with_tree(config, Tree.open_znodes, records=False)
+
+
 def submit_request(
     config: Config, request: Request, progress: Progress, timeout_s: float
 ) -> Request | None:
@@ -125,16 +137,31 @@ def sign_again(config: Config) -> None:
     _with_tree(config, Tree.sign_again)
 
 
-def _with_tree(config: Config, operation: Callable[[Tree], Awaitable[T]]) -> T:
-    """Connect, run `operation` on the cluster's subtree, and return its result."""
+def _with_tree(
+    config: Config, operation: Callable[[Tree], Awaitable[T]], *, records: bool = True
+) -> T:
+    """Connect, run `operation` on the cluster's subtree, and return its result.
+
+    If `records` is false, the operation uses only names and ACLs, and needs no cluster key.
+    """
 
     async def run() -> T:
         servers = [str(server) for server in config.cluster.zookeeper]
         access = zookeeper_access(config.zookeeper)
         access.check()
-        keys = read_keys(config.cluster.key_file)
-        async with connected(servers, config.cluster.name, keys, access=access) as tree:
-            await _require(tree, ROOT, Root)
+        keys = read_keys(config.cluster.key_file) if records else [os.urandom(KEY_BYTES_MIN)]
+        deadline_s = max(DEADLINE_S, deadline_for(config.timing))
+        async with connected(
+            servers,
+            config.cluster.name,
+            keys,
+            within_s=5 * deadline_s,
+            deadline_s=deadline_s,
+            session_timeout_s=max(4.0, config.zookeeper.session_timeout / SECOND),
+            access=access,
+        ) as tree:
+            if records:
+                await _require(tree, ROOT, Root)
             return await operation(tree)
 
     try:

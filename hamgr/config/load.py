@@ -109,7 +109,7 @@ def identify_node(
     if wanted:
         return _wanted(config, wanted)
     names = [name.lower() for name in hostnames]
-    named = sorted({name for name in names if name in config.node})
+    named = sorted(name for name in config.node if name.lower() in names)
     if named:
         return _single(named, f"the host names {', '.join(names)}")
     local = set(local_addresses)

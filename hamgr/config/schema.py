@@ -47,7 +47,7 @@ class Cluster(Struct, frozen=True, kw_only=True):
     brackets: `"[2001:db8::11]:2181"`."""
     key_file: Annotated[str, Meta(examples=['"/etc/hamgr/cluster.key"'])]
     """Absolute path of the cluster key, which authenticates heartbeats and the applied
-    configuration. Create it with `hamgr config new-key`. Only root may have access to it."""
+    configuration. `hamgr init` creates it. Only root may have access to it."""
 
 
 class HeartbeatSettings(Struct, frozen=True, kw_only=True):
@@ -123,7 +123,8 @@ class WatchdogSettings(Struct, frozen=True, kw_only=True):
 
 class Node(Struct, frozen=True, kw_only=True):
     """One machine. An agent identifies its node by `--node` or `HAMGR_NODE`, then by host name,
-    then by address. Use an odd number of voters.
+    then by address. Use an odd number of voters. The name can be any Linux host name; quote one
+    that contains dots, as in `[node."db1.example.com"]`.
     """
 
     addresses: Annotated[tuple[Address, ...], Meta(examples=['["10.0.0.11", "10.1.0.11"]'])]

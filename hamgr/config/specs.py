@@ -13,8 +13,8 @@ def server_nodes(config: Config) -> tuple[NodeName, ...]:
     """Return the node that hosts each ZooKeeper server, or "" for an external server."""
     owners = {
         str(address): name for name, node in config.node.items() for address in node.addresses
-    } | {name: name for name in config.node}
-    return tuple(owners.get(server.host, "") for server in config.cluster.zookeeper)
+    } | {name.lower(): name for name in config.node}
+    return tuple(owners.get(server.host.lower(), "") for server in config.cluster.zookeeper)
 
 
 def group_spec(name: GroupName, group: Group, stop_within: Duration = 0) -> GroupSpec:

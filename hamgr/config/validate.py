@@ -8,7 +8,7 @@ they run only on a node.
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 import msgspec
 
@@ -32,6 +32,7 @@ from hamgr.options.secrets import (
     bare_context,
     context_with_ca,
     expiry_dates,
+    expiry_notice,
     exposed_secret_message,
     is_secret,
     load_client_certificate,
@@ -49,7 +50,6 @@ PAIRS = (
     ("user", "password_file"),
     ("password_file", "user"),
 )
-EXPIRES_SOON = timedelta(days=14)
 _CHROOT = re.compile(r"(?!/zookeeper(/|$))(/(?!\.\.?(/|$))[!-.0-~]+)+")
 _USER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 
@@ -147,18 +147,14 @@ def _warn_if_expiring(issues: Issues, name: str, file: str) -> None:
     """
     expiries = expiry_dates(file)
     for position, end in enumerate(expiries, 1):
-        remaining = end - datetime.now(UTC)
-        if remaining < EXPIRES_SOON:
+        if when := expiry_notice(end, datetime.now(UTC)):
             several = len(expiries) > 1
             which = f"certificate {position} of {len(expiries)} " if several else ""
             or_else = ", or remove it if it has been replaced" if several else ""
-            when = (
-                "expired on" if remaining < timedelta() else f"expires in {remaining.days} days, on"
-            )
             issues.warn(
                 _zookeeper_key(name),
-                f"{file}: {which}{when} {end:%Y-%m-%d %H:%M} UTC; ZooKeeper connections "
-                f"that depend on it fail after that time, so renew it{or_else}",
+                f"{file}: {which}{when}; ZooKeeper connections that depend on it fail after that "
+                f"time, so renew it (docs/how-to/renew-certificates.md){or_else}",
             )
 
 
@@ -822,6 +818,8 @@ _COMPARED_TIMES = {
 
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,31}")
+_NODE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
+"""Linux limits a host name to 64 characters (HOST_NAME_MAX in gethostname(2))."""
 
 
 def check(config: Config, issues: Issues) -> None:
@@ -842,9 +840,26 @@ def check(config: Config, issues: Issues) -> None:
     check_policies(config, issues)
 
 
+def _node_names(config: Config, issues: Issues) -> None:
+    seen: dict[str, str] = {}
+    for name in config.node:
+        if not _NODE_NAME.fullmatch(name):
+            issues.error(
+                ("node", name),
+                f'"{name}" is not a valid name; use a host name of 1 to 64 letters, digits, "-", '
+                '"_" and ".", beginning with a letter or a digit',
+            )
+        elif (other := seen.setdefault(name.lower(), name)) != name:
+            issues.error(
+                ("node", name),
+                f'"{name}" and "{other}" are the same host name, because case does not matter; '
+                "rename one of the nodes",
+            )
+
+
 def _names(config: Config, issues: Issues) -> None:
+    _node_names(config, issues)
     named: list[tuple[KeyPath, str]] = [(("cluster", "name"), config.cluster.name)]
-    named += [(("node", name), name) for name in config.node]
     named += [(("fence", name), name) for name in config.fence]
     for name, group in config.group.items():
         named.append((("group", name), name))

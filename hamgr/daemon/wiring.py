@@ -35,6 +35,7 @@ from hamgr.config.load import digest, read
 from hamgr.config.schema import Config, Group
 from hamgr.config.specs import drivers_config
 from hamgr.config.wiring import configured_devices, fence_device_digests, zookeeper_access
+from hamgr.daemon.expiry import CertificateExpiry
 from hamgr.daemon.protections import ProtectionMonitor
 from hamgr.daemon.reload import LoadedConfig, NodeState, check_config, rings, vips
 from hamgr.daemon.startup import StartupConfig
@@ -75,6 +76,7 @@ class Adapters:
         keys = read_keys(config.cluster.key_file)
         self._codec = HeartbeatCodec(config.cluster.name, keys)
         self.store = create_store(startup)
+        self.certificates = CertificateExpiry(config.zookeeper)
         self.notifier = Notifier()
         self.garbage = ManualCollector()
         attributes = create_attributes(startup)
@@ -208,6 +210,7 @@ class Adapters:
 
     def reload(self) -> tuple[ReloadNote, ...]:
         """Reload the keys and fence secrets, and compare the local file with the configuration."""
+        self.certificates.read()
         return (
             *self._reload_keys(),
             *(ReloadNote(ReloadCode.SECRET_UNUSABLE, text) for text in self.devices.read_secrets()),
@@ -336,6 +339,7 @@ class _Diagnostics:
             failed_protections=adapters.protections.failures(),
             collections=tuple(adapters.garbage.collections),
             keys=transport.keys(),
+            certificates=adapters.certificates.times(),
             counters={
                 "heartbeats": dict(transport.counters()),
                 "dropped_last_minute": dict(transport.recent_drops()),

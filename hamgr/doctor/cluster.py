@@ -17,11 +17,15 @@ def configuration(config: ConfigFile) -> Iterator[Finding]:
         yield fault(
             config.path,
             text,
-            "correct the file, starting from the sample etc/hamgr.toml if there is none, and "
-            "verify it with `hamgr config check`",
+            "correct the file and verify it with `hamgr config check`; if there is none, run "
+            "`hamgr init` or `hamgr join`, or start from the sample etc/hamgr.toml",
         )
     for text in config.warnings:
-        yield warning(config.path, text, "edit the file, then run `hamgr config apply`")
+        yield warning(
+            config.path,
+            text,
+            "if the remedy is to edit the file, run `hamgr config apply` afterwards",
+        )
     if not config.faults:
         yield ok(config.path, "is valid")
 

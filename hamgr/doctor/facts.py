@@ -107,6 +107,8 @@ class Server(Struct, frozen=True, kw_only=True):
     """Commands that are not in the server's 4lw.commands.whitelist."""
     serves: bool = True
     """False if the server reports that it is not serving requests, for lack of a quorum."""
+    expires: str = ""
+    """When and whether the certificate that it presents expires, if that is within 30 days."""
 
     def value(self, command: str, key: str) -> str:
         """Return one value of the answer to a command, or "" if it is absent."""
@@ -124,6 +126,10 @@ class Ensemble(Struct, frozen=True, kw_only=True):
     """Every ZooKeeper server of the configuration."""
 
     servers: tuple[Server, ...]
+    open_znodes: tuple[str, ...] | None = ()
+    """The cluster's top-level znodes whose ACL admits anyone. None if they could not be read."""
+    weak_settings: tuple[str, ...] = ()
+    """The keys in the zoo.cfg of this node's managed server that weaken its security."""
 
 
 class Clock(Struct, frozen=True, kw_only=True):

@@ -39,6 +39,8 @@ CHECKS: tuple[Check, ...] = (
     network.nonlocal_bind,
     zookeeper.ensemble_size,
     zookeeper.servers,
+    zookeeper.access_control,
+    zookeeper.server_certificates,
     zookeeper.leader,
     zookeeper.latency,
     zookeeper.fsync,

@@ -12,6 +12,7 @@ from hamgr.doctor.facts import Ensemble, LocalNode, Server
 from hamgr.doctor.finding import Finding, fault, note, ok, warning
 from hamgr.doctor.heartbeats import reachable_peers
 from hamgr.model.types import MILLISECOND, SECOND
+from hamgr.provision.files import ZOO_CFG
 
 SLOW_MS = 100.0
 """Limit for connecting and receiving one answer. A healthy server needs a few milliseconds."""
@@ -81,6 +82,54 @@ def servers(ensemble: Ensemble) -> Iterator[Finding]:
                 f"does not allow {' and '.join(forbidden)}, so some checks were skipped",
                 f"add {','.join(forbidden)} to its 4lw.commands.whitelist",
             )
+
+
+def access_control(here: LocalNode, ensemble: Ensemble) -> Iterator[Finding]:
+    """Check that only the cluster can read or change its records, or join its managed servers."""
+    settings, findings = here.config.zookeeper, []
+    guide = "see docs/how-to/secure-zookeeper.md"
+    if settings.ca_file is None:
+        text = "is used without TLS, so anyone on the network can take over the agents' sessions"
+        findings.append(fault("ensemble", text, f"set ca_file in [zookeeper]; {guide}"))
+    if not settings.set_acls:
+        text = "is used without ACLs, so any client can delete or hide the cluster's records"
+        findings.append(fault("ensemble", text, f"set user and set_acls in [zookeeper]; {guide}"))
+    elif ensemble.open_znodes:
+        findings.append(
+            fault(
+                "ensemble",
+                f"the ACLs of {', '.join(ensemble.open_znodes)} admit any client",
+                "restart an agent in maintenance mode, which makes it set the ACLs again",
+            )
+        )
+    if ensemble.weak_settings:
+        findings.append(
+            fault(
+                ZOO_CFG,
+                f"admits strangers because of {', '.join(ensemble.weak_settings)}",
+                "move the file away, run `hamgr init` without options to recreate it, and "
+                "restart hamgr-zookeeper.service",
+            )
+        )
+    if findings:
+        yield from findings
+    elif ensemble.open_znodes is None:
+        yield note("ensemble", "is used with TLS and a login; its ACLs could not be read")
+    else:
+        yield ok("ensemble", "is used with TLS and a login, and its ACLs exclude other clients")
+
+
+def server_certificates(ensemble: Ensemble) -> Iterator[Finding]:
+    """Check that no server presents a certificate that expires soon."""
+    for server in ensemble.servers:
+        if server.expires:
+            yield warning(
+                server.name,
+                f"its certificate {server.expires}",
+                "run `hamgr certificate renew` on that node; see docs/how-to/renew-certificates.md",
+            )
+    if not any(server.expires for server in ensemble.servers):
+        yield ok("ensemble", "no server presents a certificate that expires within 30 days")
 
 
 def leader(ensemble: Ensemble) -> Iterator[Finding]:

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from hamgr.lab import certificates, hook, network, own, secured, zookeeper
+from hamgr.lab import hook, network, own, secured, zookeeper
 from hamgr.lab.spec import GROUP, LabSpec, address, vips
 from hamgr.model.types import MILLISECOND
 
@@ -60,7 +60,7 @@ def _node(spec: LabSpec, node: str) -> str:
 def _access(directory: Path) -> str:
     """Return the [zookeeper] table for a lab with TLS and SASL."""
     return (
-        f'[zookeeper]\nca_file = "{directory / certificates.CA}.pem"\n'
+        f'[zookeeper]\nca_file = "{directory / secured.CA}.pem"\n'
         f'cert_file = "{directory / secured.CLIENT}.pem"\n'
         f'key_file = "{directory / secured.CLIENT}.key"\n'
         f'user = "{secured.USER}"\npassword_file = "{directory / secured.PASSWORD}"\n'

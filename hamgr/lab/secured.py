@@ -1,60 +1,44 @@
-"""The server-side settings for ZooKeeper with client certificates and one SASL user.
+"""The files of a lab whose ZooKeeper has the certificates and settings of `hamgr init`."""
 
-A test checks that the manual shows the same settings.
-"""
-
-import os
-import secrets
 import ssl
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from hamgr.lab import certificates
+from hamgr.options.secrets import client_context as tls_context
+from hamgr.provision import zookeeper
+from hamgr.provision.files import PRIVATE, PUBLIC, File, write_file
 
-PORT = 2281
-USER = "hamgr"
+PORT = zookeeper.CLIENT_PORT
+USER = zookeeper.USER
+CA = "ca"
 CLIENT = "client"
 """The name of the client certificate that all agents of a lab use."""
 PASSWORD = "zookeeper.password"
 _JAAS = "jaas.conf"
-JARS = ("netty-codec.jar", "netty-resolver.jar", "netty-transport-native-unix-common.jar")
-"""Libraries that TLS needs but the manifest of Debian's zookeeper.jar omits."""
 
 
 def prepare(directory: Path, servers: Mapping[str, Sequence[str]]) -> None:
-    """Create certificates and the password. `servers` maps names to addresses. Raises LabError."""
-    certificates.make_ca(directory)
-    certificates.sign(directory, CLIENT)
+    """Create the certificates and the password. `servers` maps names to addresses.
+
+    The CA and the client each get NAME.pem and NAME.key. Raises ProvisionError.
+    """
+    from hamgr.provision import certificates  # Only secure labs need the cryptography library.
+
+    authority = certificates.authority(certificates.new_key())
+    for name, pair in ((CA, authority), (CLIENT, certificates.issue(authority, CLIENT))):
+        write_file(directory / f"{name}.pem", File(pair.certificate, PUBLIC))
+        write_file(directory / f"{name}.key", File(pair.key, PRIVATE))
     for name, addresses in servers.items():
-        certificates.sign(directory, name, addresses)
-        _write(
-            _store(directory, name),
-            (directory / f"{name}.key").read_text() + (directory / f"{name}.pem").read_text(),
-        )
-    password = secrets.token_hex(24)
-    _write(directory / PASSWORD, password + "\n")
-    _write(
-        directory / _JAAS,
-        "Server {\n"
-        "    org.apache.zookeeper.server.auth.DigestLoginModule required\n"
-        f'    user_{USER}="{password}";\n'
-        "};\n",
-    )
+        pair = certificates.issue(authority, name, addresses)
+        write_file(_store(directory, name), File(pair.combined, PRIVATE))
+    password = zookeeper.new_password()
+    write_file(directory / PASSWORD, File(password + "\n", PRIVATE))
+    write_file(directory / _JAAS, File(zookeeper.jaas(USER, password), PRIVATE))
 
 
 def lines(directory: Path, name: str) -> list[str]:
     """Return the TLS and SASL lines for zoo.cfg, except the port."""
-    store, trust = _store(directory, name), directory / f"{certificates.CA}.pem"
-    return [
-        "serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory",
-        f"ssl.keyStore.location={store}",
-        f"ssl.trustStore.location={trust}",
-        "ssl.clientAuth=need",
-        "sslQuorum=true",
-        f"ssl.quorum.keyStore.location={store}",
-        f"ssl.quorum.trustStore.location={trust}",
-        "authProvider.sasl=org.apache.zookeeper.server.auth.SASLAuthenticationProvider",
-    ]
+    return zookeeper.security_settings(str(_store(directory, name)), f"{directory}/{CA}.pem")
 
 
 def options(directory: Path) -> list[str]:
@@ -64,17 +48,10 @@ def options(directory: Path) -> list[str]:
 
 def client_context(directory: Path) -> ssl.SSLContext:
     """Return a TLS context for connecting to these servers."""
-    context = ssl.create_default_context(cafile=str(directory / f"{certificates.CA}.pem"))
-    context.load_cert_chain(directory / f"{CLIENT}.pem", directory / f"{CLIENT}.key")
-    return context
+    client = directory / CLIENT
+    return tls_context(f"{directory}/{CA}.pem", f"{client}.pem", f"{client}.key")
 
 
 def _store(directory: Path, name: str) -> Path:
     """Return the path of the key store, which contains both the key and the certificate."""
     return directory / f"{name}.store.pem"
-
-
-def _write(path: Path, text: str) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with open(descriptor, "w") as file:
-        file.write(text)

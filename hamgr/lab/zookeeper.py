@@ -6,11 +6,10 @@ from pathlib import Path
 
 from hamgr.lab import netns, secured
 from hamgr.lab.spec import LabError, LabSpec, address, directory, namespace
+from hamgr.provision.zookeeper import JAR_DIRECTORY, JARS
 
 PORT = 2181
 _LOOPBACK = "127.0.0.1"
-_JARS = ("zookeeper.jar", "slf4j-simple.jar")
-"""ZooKeeper writes no log without an SLF4J binding."""
 _JAVA = (
     "java",
     "-Xms32m",
@@ -70,9 +69,7 @@ def write_configuration(spec: LabSpec, node: str, folder: Path) -> None:
 
 def command(spec: LabSpec, folder: Path) -> Sequence[str]:
     """Return the command line of a server. Raises LabError if the packages are missing."""
-    jars = [
-        Path("/usr/share/java", jar) for jar in (*_JARS, *(secured.JARS if spec.secure else ()))
-    ]
+    jars = [JAR_DIRECTORY / jar for jar in JARS]
     missing = [str(jar) for jar in jars if not jar.exists()]
     if missing:
         raise LabError(

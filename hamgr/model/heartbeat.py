@@ -349,7 +349,12 @@ def fixed_bytes(nodes: Iterable[NodeName]) -> int:
             FenceReport(name, _NUMBER, _NUMBER, True, True) for name in names[:FENCES_MAX]
         ),
     )
-    return size(worst) + RECIPIENT_BYTES
+    return size(worst) + RECIPIENT_BYTES + _excess(names)
+
+
+def _excess(nodes: Iterable[NodeName]) -> int:
+    """Return the bytes by which a node's name can make an update exceed `ATTRIBUTE_BYTES`."""
+    return max(0, *(len(name) - 32 for name in nodes))
 
 
 def size(value: object) -> int:
@@ -380,7 +385,9 @@ class Fragmenter:
 
         The next `split` starts a new set of fragments, with a new payload ID.
         """
-        self._capacity = BODY_MAX - fixed_bytes(nodes) - ATTRIBUTE_BYTES
+        names = tuple(nodes)
+        self._capacity = BODY_MAX - fixed_bytes(names) - ATTRIBUTE_BYTES
+        self._reserved = RECIPIENT_BYTES + ATTRIBUTE_BYTES + _excess(names)
         self._payload: tuple[object, ...] = ()
 
     def split(self, body: Heartbeat) -> list[Heartbeat]:
@@ -388,7 +395,7 @@ class Fragmenter:
 
         The caller fills in the fields that differ per receiver afterwards.
         """
-        if size(body) + RECIPIENT_BYTES + ATTRIBUTE_BYTES <= BODY_MAX:
+        if size(body) + self._reserved <= BODY_MAX:
             return [body]
         payload = (body.groups, body.epochs, body.relays)
         if payload != self._payload:

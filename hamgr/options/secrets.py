@@ -9,7 +9,7 @@ import os
 import re
 import ssl
 import stat
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 CREDENTIAL_PREFIX = "%d/"
@@ -231,6 +231,17 @@ def expiry_dates(cert_file: str) -> list[datetime]:
         ) from None
     except (ValueError, IndexError):
         raise SecretFileError(f"{cert_file}: holds no certificate; {_PEM}") from None
+
+
+EXPIRES_SOON = timedelta(days=30)
+
+
+def expiry_notice(end: datetime, now: datetime) -> str:
+    """Return "expired on ..." or "expires in ..." if a certificate needs renewal, or else ""."""
+    if end - now >= EXPIRES_SOON:
+        return ""
+    when = "expired" if end < now else f"expires in {(end - now).days} days,"
+    return f"{when} on {end:%Y-%m-%d %H:%M} UTC"
 
 
 def _not_after(der: bytes) -> datetime:

@@ -107,6 +107,12 @@ def start(names: Sequence[str]) -> None:
     _systemctl("enable", "--now", *names)
 
 
+def reload_agent() -> None:
+    """Make a running agent read its files again."""
+    if is_active(AGENT_UNITS[-1]):
+        _systemctl("reload", AGENT_UNITS[-1])
+
+
 def check_restart_is_safe(config: Config, number: int) -> None:
     """Verify that the ensemble keeps its quorum while server `number` restarts.
 

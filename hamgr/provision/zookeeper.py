@@ -84,6 +84,22 @@ def security_settings(key_store: str, trust_store: str) -> list[str]:
     ]
 
 
+def weak_settings(zoo_cfg: str) -> list[str]:
+    """Return the keys of a managed server's zoo.cfg that admit more than `hamgr init` does."""
+    found = _properties(zoo_cfg.splitlines())
+    required = _properties(security_settings(KEY_STORE, files.CA_CERTIFICATE))
+    del required["ssl.quorum.hostnameVerification"]  # Enabling it does no harm.
+    plain = ("clientPort", "portUnification", "client.portUnification", "skipACL")
+    return [
+        *(key for key, value in required.items() if found.get(key) != value),
+        *(key for key in plain if found.get(key, "false") not in ("false", "no")),
+    ]
+
+
+def _properties(lines: Sequence[str]) -> dict[str, str]:
+    return {key.strip(): value.strip() for key, _, value in (line.partition("=") for line in lines)}
+
+
 def address_settings(servers: Sequence[Server], number: int) -> list[str]:
     """Return the lines of zoo.cfg with the addresses of server `number` and of its peers."""
     own = servers[number - 1]

@@ -42,6 +42,7 @@ class ProblemCode(StrEnum):
     RING_DOWN = auto()
     HEARTBEATS_DROPPED = auto()
     KEY_MISSING = auto()
+    CERTIFICATE_EXPIRING = auto()
     FENCE_TEST_DUE = auto()
     STATE_DISK_FAILED = auto()
 

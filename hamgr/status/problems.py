@@ -5,6 +5,7 @@ groups and VIPs are in `group_problems`.
 """
 
 from collections.abc import Iterator, Sequence
+from datetime import datetime
 
 from hamgr.control import AgentStatus
 from hamgr.engine.inspect import Snapshot
@@ -13,6 +14,7 @@ from hamgr.model.records import Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, NodeName, majority
+from hamgr.options.secrets import expiry_notice
 from hamgr.ports import Protection
 from hamgr.status import peers
 from hamgr.status.formatting import format_duration, plural
@@ -69,6 +71,7 @@ def find_problems(
         yield from _config_problems(agent, snapshot.plan)
         yield from _drop_problems(agent)
         yield from _key_problems(agent)
+        yield from _certificate_problems(agent)
         yield from _protection_problems(agent)
     records = inputs.records
     has_current_records = snapshot is None or snapshot.zookeeper
@@ -306,6 +309,17 @@ def _recent_drops(agent: AgentStatus) -> Iterator[tuple[str, str]]:
         cause, _, peer = key.partition(".")
         datagrams = f"{plural(count, 'datagram')} from {peer or 'unknown addresses'}"
         yield cause, f"{agent.node} dropped {datagrams} in the last minute"
+
+
+def _certificate_problems(agent: AgentStatus) -> Iterator[Problem]:
+    for path, end in agent.certificates.items():
+        now = datetime.fromisoformat(agent.wall_clock)
+        if when := expiry_notice(datetime.fromisoformat(end), now):
+            yield degraded(
+                ProblemCode.CERTIFICATE_EXPIRING,
+                f"the certificate {path} on {agent.node} {when}, which ends its access to "
+                "ZooKeeper; run `hamgr certificate renew` on each node in turn",
+            )
 
 
 def _key_problems(agent: AgentStatus) -> Iterator[Problem]:

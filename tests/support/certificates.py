@@ -1,44 +1,41 @@
-"""Invalid certificates for tests."""
+"""Certificates for tests, as NAME.pem with the private key in NAME.key."""
 
-import subprocess
+from collections.abc import Sequence
+from datetime import timedelta
 from pathlib import Path
 
-from hamgr.lab import certificates
+from hamgr.lab import secured
+from hamgr.provision import certificates
+from hamgr.provision.certificates import KeyPair
+from hamgr.provision.files import PRIVATE, PUBLIC, File, write_file
+
+CA = secured.CA
+WEEK = timedelta(days=7)
+
+
+def make_ca(folder: Path, name: str = CA) -> None:
+    """Create a CA whose certificate is valid for a week."""
+    _save(folder, name, certificates.authority(certificates.new_key(), WEEK))
+
+
+def sign(
+    folder: Path,
+    name: str,
+    addresses: Sequence[str] = (),
+    *,
+    by: str = CA,
+    lifetime: timedelta = WEEK,
+) -> None:
+    """Create a certificate that is signed by the CA `by` in `folder`."""
+    issuer = KeyPair((folder / f"{by}.key").read_text(), (folder / f"{by}.pem").read_text())
+    _save(folder, name, certificates.issue(issuer, name, addresses, lifetime))
 
 
 def expired(folder: Path, name: str) -> None:
     """Create a certificate that expired yesterday, signed by the CA in `folder`."""
-    ca = folder / certificates.CA
-    for argv in (
-        [
-            "req",
-            "-new",
-            "-newkey",
-            "ec",
-            "-pkeyopt",
-            "ec_paramgen_curve:P-256",
-            "-nodes",
-            "-subj",
-            f"/CN={name}",
-            "-keyout",
-            f"{folder}/{name}.key",
-            "-out",
-            f"{folder}/{name}.csr",
-        ],
-        [
-            "x509",
-            "-req",
-            "-in",
-            f"{folder}/{name}.csr",
-            "-CA",
-            f"{ca}.pem",
-            "-CAkey",
-            f"{ca}.key",
-            "-days",
-            "-1",
-            "-out",
-            f"{folder}/{name}.pem",
-        ],
-    ):
-        subprocess.run(["openssl", *argv], check=True, capture_output=True)
-    (folder / f"{name}.key").chmod(0o600)
+    sign(folder, name, lifetime=timedelta(days=-1))
+
+
+def _save(folder: Path, name: str, pair: KeyPair) -> None:
+    write_file(folder / f"{name}.pem", File(pair.certificate, PUBLIC))
+    write_file(folder / f"{name}.key", File(pair.key, PRIVATE))

@@ -14,10 +14,10 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from hamgr.lab import secured
+from hamgr.lab import netns, secured
+from hamgr.provision.zookeeper import JAR_DIRECTORY, JARS
 from tests.support.netns import eventually, frozen
 
-JARS = "/usr/share/java"
 JAVA = [
     "setpriv",
     "--pdeathsig",
@@ -32,7 +32,7 @@ JAVA = [
     "-Dzookeeper.forceSync=no",
     "-Dzookeeper.admin.enableServer=false",
     "-cp",
-    ":".join(f"{JARS}/{jar}" for jar in ("zookeeper.jar", "slf4j-simple.jar", *secured.JARS)),
+    ":".join(str(JAR_DIRECTORY / jar) for jar in JARS),
 ]
 """Makes a server exit with the test process, even if that process is killed."""
 CLIENT_PORT, PEER_PORT, ELECTION_PORT = 2181, 2888, 3888
@@ -54,6 +54,7 @@ class Server:
         namespace: str = "",
     ) -> None:
         self.address = addresses[number]
+        self._namespace = namespace
         self._inside = ["ip", "netns", "exec", namespace] if namespace else []
         self.secrets = folder if secure else None
         """The directory of the certificates and the password, if the server is secured."""
@@ -95,6 +96,7 @@ class Server:
             f"secureClientPortAddress={self.address}",
             f"secureClientPort={secured.PORT}",
             *secured.lines(self.secrets, name),
+            "enforce.auth.enabled=false",  # As in a shared ensemble, where only ACLs protect hamgr.
         ]
 
     @property
@@ -161,6 +163,10 @@ class Server:
             found for found in re.findall(r"sid=(0x[0-9a-f]+)", self._ask("cons")) if found != "0x0"
         ]
 
+    def ephemerals(self) -> list[str]:
+        """Return the paths of all ephemeral znodes."""
+        return re.findall(r"^\t(/.*)", self._ask("dump"), re.M)
+
     def _ask(self, question: str) -> str:
         """Return the answer to a four-letter command, or "" if there is none."""
         with contextlib.suppress(OSError), self._connection() as sock:
@@ -169,7 +175,16 @@ class Server:
         return ""
 
     def _connection(self) -> socket.socket | ssl.SSLSocket:
-        sock = socket.create_connection((self.address, self.port), timeout=2)
+        if self._namespace:
+            sock = netns.open_socket(self._namespace, socket.AF_INET, socket.SOCK_STREAM)
+        else:
+            sock = socket.socket()
+        try:
+            sock.settimeout(2)
+            sock.connect((self.address, self.port))
+        except OSError:
+            sock.close()
+            raise
         if self.secrets is None:
             return sock
         return secured.client_context(self.secrets).wrap_socket(sock, server_hostname=self.address)

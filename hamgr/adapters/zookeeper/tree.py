@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
+from operator import methodcaller
 from typing import Any, NamedTuple
 
 from kazoo.exceptions import BadVersionError, NoAuthError, NodeExistsError, NoNodeError
@@ -22,7 +23,7 @@ from hamgr.adapters.zookeeper.records import (
     Znode,
     needs_placeholder,
 )
-from hamgr.adapters.zookeeper.session import Session
+from hamgr.adapters.zookeeper.session import DEADLINE_S, Session
 from hamgr.model.codec import encode
 from hamgr.model.events import RecordRead
 from hamgr.model.records import CONFIG, HISTORY, LEADER, MEMBERS, PLAN, REQUESTS, ROOT, Record
@@ -125,6 +126,16 @@ class Tree:
         except NoNodeError:
             return []
         return sorted(found)
+
+    async def open_znodes(self) -> list[str]:
+        """Return the cluster's root and those of its children whose ACL admits any client."""
+        found = []
+        for path in map(self.at, (ROOT, *await self.names(ROOT))):
+            with contextlib.suppress(NoNodeError):
+                acl, _ = await self._session().submit(methodcaller("get_acls_async", path))
+                if any(entry.id.scheme == "world" for entry in acl):
+                    found.append(path)
+        return found
 
     async def history(self, limit: int) -> list[TimedHistoryEntry]:
         """Return the last `limit` history entries that are not rejected, oldest first."""
@@ -273,6 +284,7 @@ async def connected(
     keys: Sequence[bytes],
     *,
     within_s: float = 5.0,
+    deadline_s: float = DEADLINE_S,
     session_timeout_s: float = 4.0,
     access: Access = OPEN,
 ) -> AsyncIterator[Tree]:
@@ -290,6 +302,7 @@ async def connected(
     session = Session(
         hosts,
         timeout_s=session_timeout_s,
+        deadline_s=deadline_s,
         access=access,
         changed=lambda _, is_connected: up.set() if is_connected else up.clear(),
         stalled=lambda _: None,

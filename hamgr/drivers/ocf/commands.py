@@ -161,6 +161,15 @@ class CommandHandler:
             return self._value(call, node, name, lifetime)
         return CommandOutput()
 
+    def _named_node(self, call: Invocation) -> NodeName:
+        """Return the node that --node names, or the local one.
+
+        Case is ignored, as in Pacemaker. The pgsql agent converts all names to lower case.
+        """
+        name = call.get("node") or self._node
+        nodes = (self._node, *self._topology().nodes)
+        return next((node for node in nodes if node.lower() == name.lower()), name)
+
     def _scope(self, call: Invocation) -> tuple[Lifetime, NodeName]:
         """Return the lifetime and node that crm_attribute would choose.
 
@@ -168,7 +177,7 @@ class CommandHandler:
         attribute belongs to the cluster.
         """
         kind, lifetime = call.get("type"), call.get("lifetime")
-        node = call.get("node") or self._node
+        node = self._named_node(call)
         if kind == "status" or (not lifetime and call.has("promotion")):
             return Lifetime.REBOOT, node
         if lifetime in ("reboot", "status"):
@@ -200,7 +209,7 @@ class CommandHandler:
 
         In Pacemaker, --private only keeps a value out of the CIB. Other nodes still see it.
         """
-        name, node = call.get("name"), call.get("node") or self._node
+        name, node = call.get("name"), self._named_node(call)
         if not name:
             return CommandOutput(USAGE, "", "--name is required")
         if call.has("query"):
@@ -273,7 +282,7 @@ class CommandHandler:
         if call.has("ban"):
             # The pgsql agent bans a node whose data is ahead of the new primary, and retries for a
             # day if the command fails.
-            node = call.get("node") or self._node
+            node = self._named_node(call)
             self._attributes.set(node, SCORE_PREFIX + name, f"-{INFINITY}", Lifetime.REBOOT)
             return CommandOutput()
         if call.has("locate"):

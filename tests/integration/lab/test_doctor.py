@@ -17,7 +17,7 @@ LOSS_PERCENT = 30
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with running_lab("doc") as lab:
+    with running_lab("doc", secure=True) as lab:
         yield lab
 
 
@@ -40,7 +40,7 @@ def test_doctor_reports_exactly_the_injected_faults(lab: Lab) -> None:
     for node in lab.nodes:
         code, report = doctor(lab, node)
         assert (code, findings(report, "fault"), findings(report, "unknown")) == (1, set(), set())
-        assert ("fsync", "10.77.1.11:2181") in findings(report, "warning"), "the lab disables fsync"
+        assert ("fsync", "10.77.1.11:2281") in findings(report, "warning"), "the lab disables fsync"
         assert {("rings", other) for other in lab.nodes if other != node} < findings(report, "ok")
     try:
         lab.lose(LOSS_PERCENT)
@@ -48,7 +48,7 @@ def test_doctor_reports_exactly_the_injected_faults(lab: Lab) -> None:
         lab.zookeeper_down(SERVERLESS)
         expected = {
             ("rings", f"{CUT}, ring 2"),
-            ("servers", "10.77.1.12:2181"),
+            ("servers", "10.77.1.12:2281"),
             ("loss", "n2, ring 1"),
             ("loss", "n2, ring 2"),
             ("loss", "n3, ring 1"),
@@ -93,7 +93,7 @@ def test_doctor_runs_remaining_checks_without_agent(lab: Lab) -> None:
             "real time",
             "deadman",
         }
-        assert ("servers", "10.77.1.11:2181") in findings(report, "ok")
+        assert ("servers", "10.77.1.11:2281") in findings(report, "ok")
         code, report = doctor(lab)
         faults = {
             item for item in findings(report, "fault") if item[0] != "loss"
@@ -111,7 +111,7 @@ def test_doctor_reports_zookeeper_server_without_quorum(lab: Lab) -> None:
             lab.zookeeper_down(name)
         wait(
             lambda: (
-                {("servers", "10.77.1.11:2181"), ("leader", "ensemble")}
+                {("servers", "10.77.1.11:2281"), ("leader", "ensemble")}
                 <= findings(doctor(lab)[1], "fault")
             )
         )
@@ -126,5 +126,5 @@ def _election_findings(lab: Lab) -> set[tuple[str, str]]:
     return (
         {("connected", node) for node in lab.nodes}
         | {("leader", "ensemble")}
-        | {("servers", f"10.77.1.1{number}:2181") for number in (1, 3)}
+        | {("servers", f"10.77.1.1{number}:2281") for number in (1, 3)}
     )

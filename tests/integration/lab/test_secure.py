@@ -1,13 +1,12 @@
 """Test a cluster whose ZooKeeper requires TLS and SASL and protects the records with ACLs."""
 
 import json
-import sys
 import time
 from collections.abc import Iterator
 
 import pytest
 
-from hamgr.lab import certificates, secured
+from hamgr.lab import secured
 from hamgr.lab.document import FILE
 from hamgr.lab.lab import Lab
 from hamgr.lab.spec import CLIENT, GROUP
@@ -22,33 +21,7 @@ from tests.integration.lab.harness import (
     run_operation,
     running_lab,
 )
-
-UNAUTHENTICATED = """
-import json, sys
-from kazoo.client import KazooClient
-from kazoo.exceptions import NoAuthError
-from kazoo.security import OPEN_ACL_UNSAFE
-hosts, files, root = sys.argv[1:]
-zk = KazooClient(hosts=hosts, use_ssl=True, ca=f"{files}/ca.pem", certfile=f"{files}/client.pem",
-                 keyfile=f"{files}/client.key")
-zk.start()
-def below(path):
-    return [path, *(child for name in zk.get_children(path) for child in below(f"{path}/{name}"))]
-def outcome(call, *args):
-    try:
-        call(*args)
-        return "done"
-    except NoAuthError:
-        return "denied"
-outcomes = {}
-for path in below(root):
-    outcomes[path] = [outcome(zk.set, path, b"{}"), outcome(zk.create, f"{path}/intruder", b"{}"),
-                  outcome(zk.set_acls, path, OPEN_ACL_UNSAFE)]
-    if not zk.get_children(path):
-        outcomes[path].append(outcome(zk.delete, path))
-zk.stop()
-print(json.dumps(outcomes))
-"""
+from tests.support import certificates
 
 
 @pytest.fixture(scope="module")
@@ -104,27 +77,6 @@ def test_doctor_checks_zookeeper_over_tls(harness: Harness) -> None:
     findings = {(finding["check"], finding["severity"]) for finding in report["findings"]}
     assert {severity for check, severity in findings if check in ("servers", "leader")} == {"ok"}
     assert "fault" not in {severity for _, severity in findings}
-
-
-def test_unauthenticated_client_can_read_but_not_write(harness: Harness) -> None:
-    lab = harness.lab
-    hosts = f"10.77.1.11:{secured.PORT}"
-    outcomes = json.loads(
-        lab.output(
-            "n1", [sys.executable, "-c", UNAUTHENTICATED, hosts, str(lab.directory), "/hamgr"]
-        )
-    )
-    root = f"/hamgr/{lab.spec.name}"
-    assert set(outcomes) >= {
-        root,
-        f"{root}/plan",
-        f"{root}/leader",
-        f"{root}/members/n1",
-        f"{root}/sessions/n2",
-        f"{root}/history/1",
-    }
-    assert {path: results for path, results in outcomes.items() if set(results) != {"denied"}} == {}
-    assert len(outcomes[f"{root}/plan"]) == 4, "expected set, create, set_acls and delete"
 
 
 def test_configuration_with_missing_password_file_is_rejected(harness: Harness) -> None:

@@ -1,5 +1,6 @@
 """Enable TLS, SASL and ACLs under a running cluster, following the steps in the manual."""
 
+import json
 import sys
 from collections.abc import Iterator
 
@@ -23,7 +24,9 @@ import sys
 from kazoo.client import KazooClient
 hosts, files = sys.argv[1:]
 zk = KazooClient(hosts=hosts, use_ssl=True, ca=f"{files}/ca.pem", certfile=f"{files}/client.pem",
-                 keyfile=f"{files}/client.key")
+                 keyfile=f"{files}/client.key", sasl_options={"mechanism": "DIGEST-MD5",
+                 "username": "hamgr",
+                 "password": open(f"{files}/zookeeper.password").read().strip()})
 zk.start()
 def below(path):
     return [path, *(child for name in zk.get_children(path) for child in below(f"{path}/{name}"))]
@@ -32,7 +35,7 @@ for path in below("/hamgr"):
 zk.stop()
 """
 OPEN = "[('world', 'anyone', 31)]"
-CLOSED = f"[('sasl', '{secured.USER}', 31), ('world', 'anyone', 1)]"
+CLOSED = f"[('sasl', '{secured.USER}', 31)]"
 
 
 @pytest.fixture
@@ -44,11 +47,13 @@ def harness() -> Iterator[Harness]:
 @pytest.mark.timeout(300)
 def test_securing_zookeeper_does_not_interrupt_the_cluster(harness: Harness) -> None:
     lab, holder = harness.lab, harness.client.served_by
+    assert access_control(lab) == {"fault"}
     secure = replace(lab.spec, secure=True)
     zookeeper.make_secrets(secure)
     for name in lab.spec.servers:
         lab.nodes[name].spec = secure
-        lines = [line for line in secured.lines(lab.directory, name) if "uorum" not in line]
+        later = ("sslQuorum", "ssl.quorum.", "enforce.")
+        lines = [line for line in secured.lines(lab.directory, name) if not line.startswith(later)]
         more = "\n".join((f"secureClientPort={secured.PORT}", *lines, ""))
         restart_server(harness, name, more)
     secure_config = document.text(secure, lab.directory)
@@ -59,6 +64,7 @@ def test_securing_zookeeper_does_not_interrupt_the_cluster(harness: Harness) -> 
     for name in lab.spec.servers:
         restart_server(harness, name, without=f"\nclientPort={zookeeper.PORT}")
     assert lab.hamgr(holder, "status").returncode == 0
+    assert access_control(lab) == {"ok"}
     assert_uninterrupted(harness, holder)
     target = other_node(harness, holder)
     run_operation(harness, holder, "switchover", "app", "--to", target)
@@ -92,6 +98,12 @@ def restart_agents(harness: Harness, text: str) -> None:
         lab.wait_status(lambda snapshot: snapshot["zookeeper"], "do not reach ZooKeeper")
     run_operation(harness, next(iter(lab.nodes)), "maintenance", "off")
     lab.wait_settled()
+
+
+def access_control(lab: Lab) -> set[str]:
+    """Return the severities of doctor's findings about access to ZooKeeper."""
+    findings = json.loads(lab.hamgr("n1", "doctor", "--json").stdout)["findings"]
+    return {finding["severity"] for finding in findings if finding["check"] == "access control"}
 
 
 def acls(lab: Lab) -> list[str]:

@@ -66,6 +66,14 @@ def test_attribute_is_set_read_and_deleted(tmp_path: Path) -> None:
     )
 
 
+def test_node_names_ignore_case(tmp_path: Path) -> None:
+    each(
+        tmp_path,
+        ("crm_attribute -N N2 -l reboot --name a -v 1", 0, "", ""),
+        ("crm_attribute -N n2 -l reboot --name a -G -q", 0, "1\n", ""),
+    )
+
+
 def test_node_and_cluster_attributes_are_separate(tmp_path: Path) -> None:
     each(
         tmp_path,

@@ -14,9 +14,10 @@ from kazoo.exceptions import NoAuthError, NotEmptyError
 from kazoo.security import make_acl
 
 from hamgr.adapters.zookeeper import Access, NotSent, connected, permission
-from hamgr.lab import certificates, secured
+from hamgr.lab import secured
 from hamgr.model.events import ZooKeeperChanged
 from hamgr.model.records import History, Leader, Request, Root
+from tests.support import certificates
 from tests.support.access import (
     NO_LOGIN,
     access,
@@ -43,7 +44,7 @@ from tests.support.coordinator import (
 from tests.support.records import KEY
 from tests.support.zookeeper import Server, ensemble
 
-PROTECTED_ACL = {make_acl("sasl", secured.USER, all=True), make_acl("world", "anyone", read=True)}
+PROTECTED_ACL = {make_acl("sasl", secured.USER, all=True)}
 ERROR_TIMEOUT_S = 10.0
 
 
@@ -109,8 +110,8 @@ def test_created_znodes_are_writable_only_by_cluster_user(server: Server, cluste
             await write_records(n1)
             async with connected([server.host], cluster, [KEY], access=access(server)) as tree:
                 await tree.create("requests/q", Request(id="q", kind="resume"))
-            async with async_client(server) as anonymous:
-                acls = await asyncio.to_thread(read_acls, anonymous, "/hamgr")
+            async with async_client(server, **as_user(server)) as owner:
+                acls = await asyncio.to_thread(read_acls, owner, "/hamgr")
         assert {path.removeprefix(f"/hamgr/{cluster}") for path in acls} >= {
             "/hamgr",
             "",
@@ -132,14 +133,16 @@ def test_created_znodes_are_writable_only_by_cluster_user(server: Server, cluste
 
 
 @pytest.mark.sample
-def test_unauthenticated_client_can_read_but_not_write(server: Server, cluster: str) -> None:
+def test_unauthenticated_client_can_neither_read_nor_write(server: Server, cluster: str) -> None:
     asyncio.run(populate_cluster(server, cluster, access(server)))
-    with client(server) as anonymous:
-        before = content(anonymous, f"/hamgr/{cluster}")
+    with client(server) as anonymous, client(server, **as_user(server)) as owner:
+        before = content(owner, f"/hamgr/{cluster}")
         assert before[f"/hamgr/{cluster}/leader"][0] != b""
         opened = [make_acl("world", "anyone", all=True)]
-        for path in subtree(anonymous, "/hamgr"):
+        for path in subtree(owner, "/hamgr"):
             for attempt in (
+                anonymous.get,
+                anonymous.get_children,
                 lambda path: anonymous.set(path, b"{}"),
                 anonymous.delete,
                 lambda path: anonymous.create(f"{path}/extra"),
@@ -149,7 +152,7 @@ def test_unauthenticated_client_can_read_but_not_write(server: Server, cluster: 
                 outside = (path, attempt) == ("/hamgr", anonymous.delete)
                 with pytest.raises(NotEmptyError if outside else NoAuthError):
                     attempt(path)
-        assert content(anonymous, f"/hamgr/{cluster}") == before
+        assert content(owner, f"/hamgr/{cluster}") == before
 
 
 REJECTED_SETTINGS = [
@@ -295,7 +298,7 @@ def test_server_that_requires_sasl_is_reported(cluster: str) -> None:
 
 
 @pytest.mark.sample
-def test_node_without_login_reads_records_but_cannot_write(
+def test_node_without_login_is_reported_until_the_acls_admit_it(
     server: Server, cluster: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(permission, "ASK_AGAIN_S", 0.5)
@@ -307,11 +310,9 @@ def test_node_without_login_reads_records_but_cannot_write(
         ):
             down = await n2.change(up=False)
             assert "password_file" in n2.zk.access_error
-            assert (await n2.read("leader", version=0)).record == Leader(term=1)
             assert (await n2.write(set_leader(2, 0))).outcome is REFUSED
             async with nodes([server], "n1", cluster=cluster, access=access(server)) as (n1,):
                 assert (await n1.write(set_leader(3, 0))).outcome is DONE
-            assert (await n2.read("leader", version=1)).record == Leader(term=3)
             await asyncio.sleep(1.2)  # Allow two more permission probes.
             assert not [
                 event for event in n2.events[down + 1 :] if isinstance(event, ZooKeeperChanged)
@@ -322,6 +323,7 @@ def test_node_without_login_reads_records_but_cannot_write(
                 )
             await n2.change(up=True, since=down)
             assert n2.zk.access_error == ""
+            assert (await n2.read("leader", version=1)).record == Leader(term=3)
             assert (await n2.write(set_leader(4, 1))).outcome is DONE
 
     with caplog.at_level(logging.INFO):
@@ -353,7 +355,7 @@ def test_set_acls_protects_existing_znodes_without_changing_data(cluster: str) -
     async def run(server: Server) -> None:
         async with (
             nodes([server], "n1", cluster=cluster, access=access(server, **NO_LOGIN)) as (n1,),
-            async_client(server) as zk,
+            async_client(server, **as_user(server)) as zk,
         ):
             await write_records(n1)
             before = await asyncio.to_thread(content, zk, f"/hamgr/{cluster}")
@@ -375,7 +377,7 @@ def test_set_acls_reports_foreign_znode_and_protects_the_rest(
     foreign_acl = [make_acl("sasl", "other", all=True), make_acl("world", "anyone", read=True)]
 
     async def run() -> None:
-        async with async_client(server) as zk:
+        async with async_client(server, **as_user(server)) as zk:
             await populate_cluster(server, cluster, access(server, set_acls=False))
             await asyncio.to_thread(zk.create, foreign, acl=foreign_acl)
             async with nodes([server], cluster=cluster, access=access(server)):
@@ -406,7 +408,8 @@ def test_cluster_root_must_be_created_by_owner_of_base_znode(
             await asyncio.to_thread(other.create, f"/hamgr/{cluster}", acl=[*PROTECTED_ACL])
             await n1.change(up=True, since=down)
             await write_records(n1)
-            await wait_until_protected(other, f"/hamgr/{cluster}")
+            async with async_client(server, **as_user(server)) as owner:
+                await wait_until_protected(owner, f"/hamgr/{cluster}")
             assert (await asyncio.to_thread(other.get_acls, "/hamgr"))[0] == foreign_acl
             logged = [record for record in caplog.records if record.name == permission.log.name]
             errors = [record for record in logged if record.levelno == logging.ERROR]
@@ -424,6 +427,31 @@ def test_cluster_root_must_be_created_by_owner_of_base_znode(
 
     with ensemble(secure=True) as (server,):
         asyncio.run(with_other(server))
+
+
+def test_chroot_is_created_and_separates_clusters_of_the_same_name(
+    server: Server, cluster: str
+) -> None:
+    for team in ("a", "b"):
+        asyncio.run(populate_cluster(server, "crm", access(server, chroot=f"/{cluster}/{team}")))
+    with client(server, **as_user(server)) as owner:
+        acls = read_acls(owner, f"/{cluster}")
+        assert not owner.exists("/hamgr/crm")
+    assert {f"/{cluster}/{team}/hamgr/crm/leader" for team in ("a", "b")} <= acls.keys()
+    shared = [path for path, acl in acls.items() if set(acl) != PROTECTED_ACL]
+    assert shared == [f"/{cluster}"], "other applications can still use the chroot's parent"
+
+
+def test_chroot_that_cannot_be_created_is_reported(server: Server, cluster: str) -> None:
+    with client(server) as other:
+        other.create(f"/{cluster}", acl=[make_acl("sasl", "other", all=True)])
+
+    async def run() -> None:
+        settings = access(server, chroot=f"/{cluster}/crm")
+        async with unconnected_node(server, "crm", settings) as node:
+            assert f"/{cluster}/crm/" in await wait_for_access_error(node)
+
+    asyncio.run(run())
 
 
 async def wait_until_protected(zk: Any, path: str) -> None:

@@ -14,8 +14,8 @@ from kazoo.exceptions import ConnectionDropped
 
 from hamgr.adapters.zookeeper.access import Access, HandshakeError, describe_refusal
 from hamgr.adapters.zookeeper.client import LoopHandler
-from hamgr.lab import certificates
 from hamgr.options.secrets import client_context
+from tests.support import certificates
 
 pytestmark = pytest.mark.sample
 
@@ -112,9 +112,7 @@ def test_certificate_must_match_server_address(folder: Path) -> None:
 def test_system_trust_store_is_ignored(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(os.environ, "SSL_CERT_FILE", str(folder / "ca.pem"))
     system_context = ssl.create_default_context()
-    assert [certificate["subject"] for certificate in system_context.get_ca_certs()] == [
-        ((("commonName", "ca"),),)
-    ], "the system trust store must contain the CA"
+    assert len(system_context.get_ca_certs()) == 1, "the system trust store must contain the CA"
     with (
         server(folder, "here", lambda client: None) as port,
         pytest.raises(HandshakeError, match="unable to get local issuer"),

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from hamgr.config.load import digest, parse
-from hamgr.lab import certificates
 from hamgr.options.issues import ConfigIssue
 from hamgr.options.secrets import SecretFileError, read_password
+from tests.support import certificates
 from tests.support.certificates import expired
 from tests.unit.config.files import GOOD, changed, errors, pretend_owner, warnings
 

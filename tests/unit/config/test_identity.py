@@ -53,3 +53,15 @@ def test_failed_identification_reports_what_was_tried(
 def test_host_names_begin_with_the_full_one() -> None:
     assert host_names()[0] == socket.gethostname()
     assert host_names()[-1] == socket.gethostname().split(".")[0]
+
+
+@pytest.mark.parametrize("name", ["DB1", "ip-10-0-0-11.eu-west-1.compute.internal", "x" * 64])
+def test_any_host_name_is_a_node_name(name: str) -> None:
+    config = document(GOOD.replace("[node.n1]", f'[node."{name}"]').replace('"n1"', f'"{name}"'))
+    assert identify_node(config, None, [name.swapcase()], []) == name
+
+
+@pytest.mark.parametrize("name", ["N2", "x" * 65, "a/b", "-a", ".."])
+def test_other_node_names_are_rejected(name: str) -> None:
+    text = GOOD.replace("[node.n1]", f'[node."{name}"]').replace('"n1"', f'"{name}"')
+    assert [error.key.partition(".")[0] for error in parse(text).errors] == ["node"]

@@ -38,10 +38,12 @@ SETTINGS = {"arp_ignore": 0, "arp_announce": 0, "arp_filter": 0, "rp_filter": 0,
 SERVERS = ("10.0.0.11:2181", "10.0.0.12:2181", "10.0.0.13:2181")
 
 
-def here(*changes: tuple[str, str]) -> LocalNode:
-    """Return node n2 with these replacements applied to its configuration file."""
+def here(*changes: tuple[str, str], **access: Any) -> LocalNode:
+    """Return node n2 with these replacements in its configuration file and in [zookeeper]."""
     config = parse(changed(*changes) if changes else GOOD).config
     assert config is not None
+    secured = {"ca_file": "/ca.pem", "user": "hamgr", "set_acls": True, **access}
+    config = replace(config, zookeeper=replace(config.zookeeper, **secured))
     return LocalNode(node="n2", config=config, digest=agent().process.config_digest)
 
 

@@ -98,6 +98,36 @@ ASTRAY = {**OWN_SUBNET, "10.1.0.11": "10.0.0.12"}
 
 CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
     # check, changed facts, severity, location, part of the description
+    ("access control", {"here": here(ca_file=None)}, FAULT, "ensemble", "TLS"),
+    ("access control", {"here": here(set_acls=False)}, FAULT, "ensemble", "ACLs"),
+    (
+        "access control",
+        {"ensemble": replace(ensemble(), open_znodes=("/hamgr/crm",))},
+        FAULT,
+        "ensemble",
+        "/hamgr/crm",
+    ),
+    (
+        "access control",
+        {"ensemble": replace(ensemble(), open_znodes=None)},
+        NOTE,
+        "ensemble",
+        "ACLs",
+    ),
+    (
+        "access control",
+        {"ensemble": replace(ensemble(), weak_settings=("clientPort",))},
+        FAULT,
+        "/etc/hamgr/zookeeper/zoo.cfg",
+        "clientPort",
+    ),
+    (
+        "server certificates",
+        {"ensemble": ensemble(server(mode="leader", expires="expires in 3 days"))},
+        WARNING,
+        SERVERS[0],
+        "3 days",
+    ),
     ("services", diagnosis(is_error=True), FAULT, "crm: app", "start: /srv/start does not exist"),
     ("services", diagnosis(is_error=False), WARNING, "crm: app", "start: /srv/start"),
     (
@@ -874,7 +904,18 @@ def test_non_voters_in_a_large_cluster_need_not_reach_each_other() -> None:
                 "managed elsewhere",
             },
         ),
-        ("ensemble", {"servers", "leader", "latency", "fsync", "session"}),
+        (
+            "ensemble",
+            {
+                "servers",
+                "access control",
+                "server certificates",
+                "leader",
+                "latency",
+                "fsync",
+                "session",
+            },
+        ),
         ("disk", {"state directory"}),
         ("clock", {"clock rate"}),
     ],

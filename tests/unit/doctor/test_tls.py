@@ -12,8 +12,8 @@ from hamgr.doctor import zookeeper as checks
 from hamgr.doctor.collect import zookeeper
 from hamgr.doctor.facts import Ensemble, Server
 from hamgr.doctor.finding import Severity
-from hamgr.lab import certificates
 from hamgr.options.values import Server as Address
+from tests.support import certificates
 from tests.unit.doctor.healthy import here
 from tests.unit.doctor.listening import HOST, listening
 

@@ -284,3 +284,11 @@ def test_renewed_unrenewed_and_replaced_nodes_accept_each_other() -> None:
     run("n1", "join", "hamgr.bundle")
     handshake("n2", "n3", "10.0.0.13")
     handshake("n3", "n1", "10.0.0.11")
+
+
+@pytest.mark.parametrize("line", ["clientPort=2181", "sslQuorum = false", "ssl.clientAuth=none"])
+def test_a_weakened_zoo_cfg_is_detected(line: str) -> None:
+    run("n1", "init", *CLUSTER)
+    text = at("n1", files.ZOO_CFG).read_text()
+    assert zookeeper.weak_settings(f"{text}# {line}\n") == []
+    assert zookeeper.weak_settings(f"{text}{line}\n") == [line.partition("=")[0].strip()]

@@ -1,0 +1,216 @@
+"""The guides for replacing a node and renewing certificates, and the variations of `hamgr init`."""
+
+import json
+import shutil
+from collections.abc import Iterable, Iterator
+
+import pytest
+
+from hamgr.doctor.registry import CHECKS, name_of
+from hamgr.lab import secured
+from hamgr.lab.netns import run
+from hamgr.provision import files, zookeeper
+from tests.integration.install import guide
+from tests.integration.install.cluster import VIP, Cluster, status
+from tests.integration.install.nodes import Node, Site, fresh_nodes, wait_for
+from tests.support.zookeeper import ensemble
+
+pytestmark = pytest.mark.timeout(900)
+
+INSTALL, RENEW, REPLACE = "install.md", "renew-certificates.md", "replace-node.md"
+CREATE, JOIN = "2. Create the cluster", "3. Join the other nodes"
+ABOUT_OWN_FILES = {
+    "configuration",
+    "configuration in use",
+    "key file",
+    "key in use",
+    "ensemble size",
+    "servers",
+    "access control",
+    "server certificates",
+    "session",
+    "deadman",
+    "units enabled",
+    "nonlocal bind",
+}
+EXPIRE = f"""/opt/hamgr/bin/python3 - <<END
+import socket
+from datetime import timedelta
+from pathlib import Path
+from hamgr.provision import files, node
+changes = files.Changes(Path("/"))
+node.renew(changes, socket.gethostname(), node.installed(changes)[1], timedelta(days=-1))
+list(changes.write())
+END
+systemctl restart {zookeeper.UNIT}
+"""
+
+
+@pytest.fixture(scope="module")
+def prepared() -> Iterator[Site]:
+    with fresh_nodes() as site:
+        (install,) = guide.section(INSTALL, "1. Install the package")
+        download = "apt-get update -qq; apt-get download hamgr"
+        site.each(lambda node: node.run(f"{download}; {install.text}"))
+        yield site
+
+
+@pytest.fixture
+def site(prepared: Site) -> Iterator[Site]:
+    """Nodes that have the package, and belong to no cluster."""
+    with Cluster(prepared).single_holder():
+        yield prepared
+    print(Cluster(prepared).journals())  # noqa: T201 - pytest shows this only for a failed test
+    prepared.heal()
+    follow(prepared, guide.section(INSTALL, "Start over"))
+
+
+def follow(site: Site, commands: Iterable[guide.Command]) -> None:
+    """Run each command on one node after the other."""
+    for command in commands:
+        if command.text == "hamgr status":  # The reader repeats it until it is healthy.
+            Cluster(site).wait_healthy()
+        else:
+            for name in command.nodes:
+                site[name].run(command.text)
+
+
+def create(site: Site, variation: str = CREATE) -> None:
+    """Follow the installation guide, with the `hamgr init` command of a variation if given."""
+    init, copies = guide.section(INSTALL, variation)[0], guide.section(INSTALL, CREATE)[1:]
+    follow(site, [init, *copies, *guide.section(INSTALL, JOIN)])
+    Cluster(site).wait_healthy()
+
+
+def vip_owners(site: Site) -> list[str]:
+    return [node.name for node in site.nodes if node.has_address(VIP)]
+
+
+def placement(node: Node) -> tuple[str, int]:
+    """Return the group's holder and epoch. The epoch changes whenever the group restarts."""
+    (group,) = status(node)["groups"]
+    return group["holder"], group["epoch"]
+
+
+def complaints(node: Node) -> list[tuple[str, str]]:
+    findings = json.loads(node.attempt("hamgr doctor --json").stdout)["findings"]
+    assert ABOUT_OWN_FILES.issubset(map(name_of, CHECKS)) and findings
+    return [
+        (finding["check"], finding["what"])
+        for finding in findings
+        if finding["check"] in ABOUT_OWN_FILES and finding["severity"] != "ok"
+    ]
+
+
+def switch_over(site: Site, target: str) -> None:
+    """Move the group, which needs a working ensemble."""
+    site["n3"].run(f"hamgr switchover crm --to {target} --yes")
+    wait_for(lambda: vip_owners(site) == [target], f"the VIP on {target}")
+    Cluster(site).wait_healthy()
+
+
+def test_certificates_are_renewed_without_moving_the_group(site: Site) -> None:
+    create(site)
+    assert site.each(complaints) == [[], [], []]
+    n1, n2, n3 = site.nodes
+    before = placement(n1)
+    n2.run("hamgr certificate renew --days 29")
+    assert "certificate_expiring" in {problem["code"] for problem in status(n2)["problems"]}
+    assert "configuration" in dict(complaints(n2))
+    assert "server certificates" in dict(complaints(n1))
+
+    identities = [node.read(files.NODE_IDENTITY) for node in site.nodes]
+    n3.run(f"systemctl stop {zookeeper.UNIT}")
+    assert n1.attempt("hamgr certificate renew").returncode == 1, "it would end the quorum"
+    assert n1.read(files.NODE_IDENTITY) == identities[0]
+    n3.run("hamgr certificate renew")
+
+    follow(site, guide.section(RENEW, "Renew"))
+    assert not set(identities) & {node.read(files.NODE_IDENTITY) for node in site.nodes}
+    Cluster(site).wait_healthy()
+    assert site.each(complaints) == [[], [], []]
+    assert placement(n1) == before
+
+
+def test_a_cluster_recovers_from_expired_certificates(site: Site) -> None:
+    create(site)
+    before = placement(site["n1"])
+    site.each(lambda node: node.run(EXPIRE))
+    assert status(site["n1"])["health"] != "healthy" and vip_owners(site) == [before[0]]
+    statuses = [node.attempt("hamgr certificate renew").returncode for node in site.nodes]
+    assert statuses[0] == 3 and set(statuses) <= {0, 3}
+    Cluster(site).wait_healthy()
+    assert placement(site["n1"]) == before
+
+
+def test_the_first_node_is_replaced_while_the_group_runs(site: Site) -> None:
+    create(site)
+    old, survivor = site["n1"], site["n2"]
+    if placement(old)[0] != "n1":
+        switch_over(site, "n1")
+    follow(site, guide.section(REPLACE, "1. Retire the old machine"))
+    wait_for(lambda: vip_owners(site) in (["n2"], ["n3"]), "the handover")
+    before = placement(survivor)
+    old.run("apt-get purge -y hamgr; rm -rf /etc/hamgr /var/lib/{,private/}hamgr* hamgr.bundle")
+    old.reboot()
+    follow(site, [command for command in guide.commands(REPLACE) if command.step > 1])
+    assert placement(survivor) == before and complaints(old) == []
+    # The ensemble now depends on the new server.
+    site["n3"].run(f"systemctl stop {zookeeper.UNIT}")
+    Cluster(site).wait_healthy()
+    switch_over(site, "n1")
+
+
+def test_two_nodes_and_a_witness_survive_a_power_cut(site: Site) -> None:
+    create(site, "Two nodes and a witness")
+    holder, _ = placement(site["n3"])
+    (other,) = {"n1", "n2"} - {holder}
+    site[holder].power_off()
+    wait_for(lambda: vip_owners(site) == [other], "the failover")
+    site.heal()
+    Cluster(site).wait_healthy()
+    assert vip_owners(site) == [other]
+    assert site["n3"].attempt("hamgr switchover crm --to n3 --yes").returncode != 0
+
+
+def test_a_prepared_file_is_installed_and_repeating_restarts_nothing(site: Site) -> None:
+    nodes = "".join(f'[node.{n.name}]\naddresses = ["{n.address}"]\n' for n in site.nodes)
+    group = '[group.crm]\nnodes = ["n2", "n3"]\nvips = ["10.0.0.100/24"]\n'
+    times = '[heartbeat]\ninterval = "500ms"\n'
+    site["n1"].write("/root/crm.toml", f'[cluster]\nname = "crm"\n{times}{nodes}{group}')
+
+    def processes(node: Node) -> str:
+        return node.run(f"systemctl show -p InvocationID hamgr.service {zookeeper.UNIT}")
+
+    create(site, "A prepared configuration file")
+    before = site.each(processes)
+    create(site, "A prepared configuration file")
+    assert site.each(processes) == before and vip_owners(site) in (["n2"], ["n3"])
+
+
+def test_an_existing_ensemble_holds_the_records_below_the_chroot(site: Site) -> None:
+    addresses = [f"10.0.0.{host}" for host in (21, 22, 23)]
+    for address in addresses:
+        run("ip", "-n", site.switch, "address", "replace", f"{address}/24", "dev", "br0")
+    with ensemble(3, 1000, secure=True, machines=[(a, site.switch) for a in addresses]) as servers:
+        secrets, home = servers[0].secrets, site["n1"].root / "root"
+        assert secrets is not None
+        for name in ("ca.pem", "client.pem", "client.key"):
+            shutil.copy(secrets / name, home)
+        shutil.copy(secrets / secured.PASSWORD, home / "password")
+        init = guide.section(INSTALL, "An existing ZooKeeper ensemble")[0].text
+        assert (
+            site["n1"]
+            .attempt(f"umask 077; echo guess >wrong; {init} --zookeeper-password-file wrong")
+            .returncode
+            == 1
+        )
+        assert site["n1"].read(files.CONFIG) == ""
+        create(site, "An existing ZooKeeper ensemble")
+        assert site.each(lambda node: node.run("ss -Hltn | grep -c ':2281' || true")) == ["0\n"] * 3
+        switch_over(site, "n2" if placement(site["n1"])[0] != "n2" else "n1")
+        assert complaints(site["n2"]) == []
+        sessions = servers[0].ephemerals()
+        assert sessions and all(path.startswith("/teams/crm/hamgr/crm/") for path in sessions)
+        follow(site, guide.section(INSTALL, "Start over"))
+        assert site["n1"].attempt(init).returncode == 1, "the ensemble still holds a cluster crm"
