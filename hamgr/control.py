@@ -19,6 +19,7 @@ from hamgr.ports import (
     Protection,
     RefusalCode,
     RejectedRecord,
+    ServiceDetails,
     WatchdogStatus,
 )
 
@@ -145,6 +146,11 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     """Maximum age of a successful fence test; 0 if there is no limit."""
     wall_clock: str = ""
     """The agent's current time, in UTC and ISO 8601 format, for computing the age of a test."""
+    service_details: dict[GroupName, dict[str, ServiceDetails]] = field(default_factory=dict)
+    """The details that the drivers have reported, by group and service."""
+    peer_statuses: dict[NodeName, str] | None = None
+    """The status of each peer that answered, as the JSON text of an AgentStatus without the data
+    that all nodes share. None if the peers were not asked."""
 
 
 class _Command(Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):
@@ -154,11 +160,15 @@ class _Command(Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):
 class StatusCommand(_Command, frozen=True, tag="status"):
     """Get the status. Reply: {"status": AgentStatus}."""
 
+    peers: bool = False
+    """Also ask the other agents, which can take PEER_STATUS_TIMEOUT_S."""
+
 
 class WatchCommand(_Command, frozen=True, tag="watch"):
     """Get the status repeatedly, until the client disconnects or sends anything."""
 
     every_ms: int = 1000
+    peers: bool = False
 
 
 class RequestCommand(_Command, frozen=True, tag="request"):

@@ -6,7 +6,7 @@ An adapter makes no cluster decisions. It executes the engine's effects and repo
 events, through the `Post` function that it was constructed with.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol
@@ -47,6 +47,20 @@ class Transport(Protocol):
 
     async def close(self) -> None:
         """Close the sockets."""
+
+
+PEER_STATUS_TIMEOUT_S = 1.5
+"""The time that a peer has to send its status."""
+
+
+class PeerStatus(Protocol):
+    """Exchanges the agents' status on demand, for `hamgr status`."""
+
+    def serve(self, build: Callable[[], bytes]) -> None:
+        """Answer the requests of peers with the result of `build`."""
+
+    async def fetch(self, nodes: Iterable[NodeName]) -> dict[NodeName, bytes]:
+        """Return the status of each node that sends it within PEER_STATUS_TIMEOUT_S."""
 
 
 class RejectedRecord(Struct, frozen=True, kw_only=True):
@@ -202,6 +216,20 @@ class Watchdog(Protocol):
         """Stop feeding the watchdog. If it still protects a group, it resets the machine."""
 
 
+DetailValue = str | int | float | bool | None
+
+
+class ServiceDetails(Struct, frozen=True, kw_only=True):
+    """What a driver adds to the row of a service in `hamgr status`."""
+
+    values: dict[str, DetailValue] = {}
+    """Values in display order. Put the unit in the name, as in {"lag_bytes": 0}."""
+    problem: str = ""
+    """A problem that makes the cluster degraded although the service runs; empty if none."""
+    not_replicating: bool = False
+    """The problem gets the code `not_replicating` instead of `service_problem`."""
+
+
 class Services(Protocol):
     """Runs service actions through their drivers."""
 
@@ -219,6 +247,9 @@ class Services(Protocol):
 
     def notify_replicas(self, effect: NotifyReplicas) -> None:
         """Notify the local replicas of a group of a role change on another node (best effort)."""
+
+    def details(self) -> dict[GroupName, dict[str, ServiceDetails]]:
+        """Return the details that the drivers have reported, by group and service."""
 
     def repost_state(self) -> None:
         """Send the current promotion scores and node attributes as events again, so that a newly
@@ -508,6 +539,7 @@ class Ports:
     """
 
     transport: Transport
+    peer_status: PeerStatus
     coordinator: Coordinator
     addresses: Addresses
     deadman: DeadmanPort

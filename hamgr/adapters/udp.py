@@ -9,6 +9,7 @@ flood cannot delay the lease timers. The kernel drops datagrams from addresses o
 """
 
 import asyncio
+import contextlib
 import errno
 import logging
 import socket
@@ -19,7 +20,14 @@ from weakref import WeakKeyDictionary
 
 from hamgr.adapters.net.port_owner import describe_udp_owner
 from hamgr.adapters.net.source_filter import accept_only, kernel_drops
-from hamgr.model.codec import DATAGRAM_MAX, KEYS, DropReason, HeartbeatCodec, fingerprints
+from hamgr.model.codec import (
+    DATAGRAM_MAX,
+    KEYS,
+    STATUS_MAGIC,
+    DropReason,
+    HeartbeatCodec,
+    fingerprints,
+)
 from hamgr.model.events import HeartbeatReceived
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.types import SECOND, NodeName
@@ -65,6 +73,8 @@ class UdpTransport:
         self._post = post
         self.add: Callable[[NodeName, Heartbeat], Heartbeat] = lambda to, heartbeat: heartbeat
         """A hook that adds data, such as attribute updates, to each outgoing heartbeat."""
+        self.on_status_message: Callable[[NodeName, bytes, int], None] = lambda *message: None
+        """Receives the sender, body and ring of each authentic datagram of a status transfer."""
         self._sockets: list[socket.socket | None] = [None] * len(self._own)
         self._counters: Counter[str] = Counter()
         self._recent_drops = _WindowCounter()
@@ -160,6 +170,14 @@ class UdpTransport:
                 self._counters[f"unsent.{to}.{ring}.{_name(error)}"] += 1
             else:
                 self._counters["sent"] += 1
+
+    def send_status_message(self, to: NodeName, body: bytes, ring: int | None) -> None:
+        """Send a datagram of a status transfer on one ring, or on all. Errors are ignored."""
+        datagram = self._wire.seal(body, to, STATUS_MAGIC)
+        for index, (_, end) in enumerate(self._peers.get(to, ())):
+            if ring in (None, index) and (sock := self._sockets[index]) is not None:
+                with contextlib.suppress(OSError):
+                    sock.sendto(datagram, end)
 
     def use(self, wire: HeartbeatCodec) -> None:
         """Use a codec with different keys for all further datagrams."""
@@ -274,6 +292,11 @@ class UdpTransport:
                 self._recent_drops.count("source")
 
     def _receive(self, datagram: bytes, ring: int, peer: NodeName) -> None:
+        if datagram.startswith(STATUS_MAGIC):
+            body = self._wire.unseal(datagram, self._node, STATUS_MAGIC)
+            if not isinstance(body, DropReason):
+                self.on_status_message(peer, body, ring)
+                return
         heartbeat = self._wire.decode(datagram, self._node)
         if isinstance(heartbeat, DropReason):
             self._counters[f"dropped.{heartbeat.value}"] += 1

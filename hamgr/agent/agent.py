@@ -28,12 +28,12 @@ from hamgr.agent.rebuild import Rebuilder
 from hamgr.agent.reconfigure import ConfigManager
 from hamgr.agent.recorder import Recorder
 from hamgr.agent.requests import RequestSubmitter
-from hamgr.agent.status import AgentInfo, StatusReporter, status_line
+from hamgr.agent.status import AgentInfo, StatusReporter, encode_for_peers, status_line
 from hamgr.agent.tasks import spawn
 from hamgr.control import AgentStatus
 from hamgr.engine.cleanup import max_service_time, may_be_in_place
 from hamgr.engine.engine import Engine
-from hamgr.engine.inspect import Explanation, explain_group, snapshot
+from hamgr.engine.inspect import Explanation, explain_group, live_peers, snapshot
 from hamgr.model.effects import BeginNewIncarnation, Effect, Exit
 from hamgr.model.events import Event, StateDiskChanged, StopRequested
 from hamgr.model.types import SECOND, Duration, Epoch, GroupName, Instant, NodeName
@@ -122,6 +122,7 @@ class Agent:
         self._reporter = StatusReporter(info, ports, self._config, self._recorder)
         handlers = ControlHandlers(
             status=self._status,
+            peer_statuses=self._peer_statuses,
             request=self._requests.submit,
             explain=self._explain,
             stop=self.stop,
@@ -135,6 +136,7 @@ class Agent:
         )
         self._control = ControlServer(info.run_dir, handlers)
         self._status_server = StatusServer(info.run_dir, handlers)
+        ports.peer_status.serve(lambda: encode_for_peers(self._status()))
         self._ended: asyncio.Future[EndCause] = asyncio.get_running_loop().create_future()
         self._stopping = asyncio.Event()
         self._was_signalled = False
@@ -468,6 +470,12 @@ class Agent:
             disk_error=self._disk.problem,
             worst_lateness=self._loop.worst_lateness,
         )
+
+    async def _peer_statuses(self) -> dict[NodeName, str]:
+        engine = self.current_engine()
+        nodes = live_peers(engine, time.monotonic_ns()) if engine is not None else ()
+        statuses = await self._ports.peer_status.fetch(nodes)
+        return {node: status.decode(errors="replace") for node, status in statuses.items()}
 
     def _explain(self, group: GroupName, node: NodeName) -> Explanation:
         if (engine := self.current_engine()) is None:

@@ -77,6 +77,7 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     status: Callable[[], AgentStatus]
+    peer_statuses: Callable[[], Awaitable[dict[NodeName, str]]]
     request: Callable[[Request, Progress, float], Awaitable[Request | None]]
     explain: Callable[[GroupName, NodeName], Explanation]
     attributes: AttributesHandler
@@ -199,7 +200,7 @@ class ControlServer:
         handlers = self._handlers
         match command:
             case StatusCommand():
-                await client.send({"status": handlers.status()})
+                await client.send(self._status_reply(await self._ask_peers(command)))
             case WatchCommand():
                 await self._watch(command, reader, client)
             case ExplainCommand(group=group, node=node):
@@ -220,6 +221,13 @@ class ControlServer:
             case _:
                 assert_never(command)
 
+    async def _ask_peers(self, command: ControlCommand) -> dict[NodeName, str] | None:
+        wanted = isinstance(command, StatusCommand) and command.peers
+        return await self._handlers.peer_statuses() if wanted else None
+
+    def _status_reply(self, peers: dict[NodeName, str] | None) -> dict[str, Any]:
+        return {"status": msgspec.structs.replace(self._handlers.status(), peer_statuses=peers)}
+
     def _attributes(self, command: AttributesCommand) -> tuple[Attribute, ...]:
         try:
             return self._handlers.attributes(command)
@@ -232,7 +240,7 @@ class ControlServer:
         interval_s = max(command.every_ms, WATCH_MS_MIN) / 1000
         while not reader.at_eof():
             await self._throttle()
-            await self._execute(StatusCommand(), reader, client)
+            await self._execute(StatusCommand(command.peers), reader, client)
             try:
                 # Any input from the client, including EOF, ends the watch.
                 async with asyncio.timeout(interval_s):
@@ -298,6 +306,7 @@ class StatusServer(ControlServer):
     async def _execute(
         self, command: ControlCommand, reader: asyncio.StreamReader, client: _Client
     ) -> None:
+        peers = await self._ask_peers(command)
         started = time.thread_time()
         reply: dict[str, Any]
         match command:
@@ -305,7 +314,7 @@ class StatusServer(ControlServer):
                 await self._watch(command, reader, client)
                 return
             case StatusCommand():
-                reply = {"status": self._handlers.status()}
+                reply = self._status_reply(peers)
             case ExplainCommand(group=group, node=node):
                 reply = {"explanation": self._handlers.explain(group, node)}
             case _:

@@ -6,6 +6,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
+from msgspec.structs import replace
+
 from hamgr.agent.fence_test import wall_clock
 from hamgr.agent.reconfigure import ConfigManager
 from hamgr.agent.recorder import Recorder
@@ -71,6 +74,7 @@ class StatusReporter:
             fence_tests=dict(ports.fence_tests.last()),
             fence_test_interval_s=config.fence_test_interval / SECOND,
             wall_clock=wall_clock(),
+            service_details=ports.services.details(),
         )
 
     def _process(
@@ -130,6 +134,25 @@ def _protection_layers(
         return tuple(name for name, is_in_effect in candidates if is_in_effect)
 
     return {group.name: layers(group) for group in snapshot.groups if group.phase != "inactive"}
+
+
+def encode_for_peers(status: AgentStatus) -> bytes:
+    """Return a status as JSON, without the large parts that every node has or no peer needs."""
+    snapshot = status.snapshot
+    if snapshot is not None:
+        snapshot = replace(snapshot, plan=None, members={}, peers=(), requests=())
+    return msgspec.json.encode(
+        replace(
+            status,
+            process=replace(status.process, collections=()),
+            spec=replace(status.spec, nodes=(), groups=(), devices=()),
+            snapshot=snapshot,
+            rings={},
+            counters={},
+            keys={},
+            fence_tests={},
+        )
+    )
 
 
 def status_line(snapshot: Snapshot) -> str:

@@ -6,7 +6,15 @@ from rich.text import Text
 
 from hamgr.cli.layout import printable, styled_table, wrap
 from hamgr.status.formatting import format_duration
-from hamgr.status.model import ClusterStatus, GroupRow, Health, JournalEntry, NodeRow, VipRow
+from hamgr.status.model import (
+    ClusterStatus,
+    GroupRow,
+    Health,
+    JournalEntry,
+    NodeRow,
+    ServiceRow,
+    VipRow,
+)
 
 NODE_HEADER = ("NODE", "STATE", "LAST SEEN", "GEN", "KEY", "ACTIVE FOR", "FENCE TEST", "NOTE")
 GROUP_HEADER = (
@@ -20,6 +28,7 @@ GROUP_HEADER = (
     "ARP/ND",
     "GUARDED BY",
 )
+SERVICE_HEADER = ("GROUP", "SERVICE", "NODE", "ROLE", "STATE", "FAILURES", "DETAILS")
 COLOURS = {
     Health.HEALTHY: "green",
     Health.DEGRADED: "yellow",
@@ -50,6 +59,7 @@ def _sections(status: ClusterStatus, width: int | None) -> Iterator[Text]:
         rows = [row for group in status.groups for row in _group_rows(status, group)]
         yield styled_table(GROUP_HEADER, rows, width)
         yield _paragraph([_group_summary(group) for group in status.groups], width)
+    yield from _service_sections(status, width)
     if status.requests:
         yield _paragraph([f"pending requests: {'; '.join(status.requests)}"], width)
     if status.notes:
@@ -174,6 +184,47 @@ def _group_summary(group: GroupRow) -> str:
         states.append(f"active here for {format_duration(group.active_for_s)}")
     details = f" ({', '.join(states)})" if states else ""
     return f"{group.name}{details}: {group.reason or '-'}"
+
+
+def _service_sections(status: ClusterStatus, width: int | None) -> Iterator[Text]:
+    """Yield the table of services and their last errors, omitting idle instances on standbys."""
+    shown = []
+    for group in status.groups:
+        known = {row.name for row in group.services if row.role not in (None, "standby")}
+        shown += [
+            (group, row)
+            for row in group.services
+            if row.name not in known
+            or row.last_error
+            or (row.role is None and row.node == group.holder)
+            or row.state not in ("stopped", "unknown")
+            or row.role not in (None, "standby")
+        ]
+    if shown and status.source == "agent":
+        yield styled_table(SERVICE_HEADER, [_service_row(*entry) for entry in shown], width)
+    errors = [
+        f"last error of {group.name}/{row.name} on {row.node} "
+        f"({format_duration(row.last_error_age_s)} ago): {row.last_error}"
+        for group, row in shown
+        if row.last_error
+    ]
+    if errors:
+        yield _paragraph(errors, width)
+
+
+def _service_row(group: GroupRow, row: ServiceRow) -> Cells:
+    works = row.state in ("started", "promoted") and not row.problem and not row.failed_monitors
+    colour = "green" if works else "red" if row.state in ("failed", "blocked") else "yellow"
+    details = [f"{name}={value}" for name, value in row.details.items() if value is not None]
+    return [
+        group.name,
+        row.name,
+        row.node,
+        row.role or UNKNOWN,
+        Text(printable(row.state), colour),
+        UNKNOWN if row.failures is None else str(row.failures),
+        " ".join(details) or "-",
+    ]
 
 
 def _journal_row(entry: JournalEntry) -> Cells:

@@ -16,11 +16,12 @@ from hamgr.control import SOCKET, STATUS_GROUP, STATUS_SOCKET, AgentStatus, Attr
 from hamgr.engine.inspect import Explanation
 from hamgr.model.records import ConfigRecord
 from hamgr.model.types import GroupName, NodeName
-from hamgr.ports import ReloadNote
+from hamgr.ports import PEER_STATUS_TIMEOUT_S, ReloadNote
 
 RUN_DIR = Path("/run/hamgr")
 TIMEOUT_S = 2.0
 """A working agent responds within milliseconds, so a longer delay means that it is frozen."""
+_WITH_PEERS_S = TIMEOUT_S + PEER_STATUS_TIMEOUT_S
 
 T = TypeVar("T")
 Progress = Callable[[str], None]
@@ -96,9 +97,9 @@ def stream(
             raise AgentDown("the agent sent a truncated or invalid response") from None
 
 
-def call(run_dir: Path, request: dict[str, Any]) -> dict[str, Any]:
+def call(run_dir: Path, request: dict[str, Any], timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
     """Send a request and return the first response. Raises AgentDown or AgentRefused."""
-    for response in stream(run_dir, request):
+    for response in stream(run_dir, request, timeout_s):
         return response
     raise AgentDown("the agent closed the connection without responding")
 
@@ -126,14 +127,19 @@ def decode(value: Any, expected: type[T]) -> T:
         ) from None
 
 
-def status(run_dir: Path) -> AgentStatus:
-    """Return the agent's state and its view of the cluster. Raises AgentDown or AgentRefused."""
+def status(run_dir: Path, *, peers: bool = False) -> AgentStatus:
+    """Return the agent's state and its view of the cluster. Raises AgentDown or AgentRefused.
+
+    With `peers`, the result includes the status of the other agents.
+    """
+    if peers:
+        return decode_status(call(run_dir, {"do": "status", "peers": True}, _WITH_PEERS_S))
     return decode_status(call(run_dir, {"do": "status"}))
 
 
 def watch(run_dir: Path) -> Iterator[AgentStatus]:
     """Yield the agent's status once per second. Raises AgentDown or AgentRefused."""
-    return map(decode_status, stream(run_dir, {"do": "watch"}))
+    return map(decode_status, stream(run_dir, {"do": "watch", "peers": True}, _WITH_PEERS_S))
 
 
 def decode_status(response: dict[str, Any]) -> AgentStatus:

@@ -32,7 +32,7 @@ def read_status(run_dir: Path, config_file: Path) -> ClusterStatus:
     problems in the result.
     """
     try:
-        return _with_agent(agent.status(run_dir))
+        return _with_agent(agent.status(run_dir, peers=True))
     except (AgentDown, AgentRefused) as error:
         return _without_agent(error, run_dir, config_file)
 
@@ -47,7 +47,7 @@ def watch_status(run_dir: Path, config_file: Path) -> Iterator[ClusterStatus | E
     while True:
         try:
             # Unlike `watch`, `status` raises if the agent closes the connection without responding.
-            yield _with_agent(agent.status(run_dir))
+            yield _with_agent(agent.status(run_dir, peers=True))
             connected = True
             yield from map(_with_agent, agent.watch(run_dir))
             time.sleep(RECONNECT_S)

@@ -105,6 +105,8 @@ def _service_spec(service: Service) -> ServiceSpec:
         demote_timeout=int(service.demote_timeout),
         monitor_interval=int(monitor.interval) if monitor is not None else 0,
         monitor_timeout=int((monitor or Monitor()).timeout),
+        monitor_fall=(monitor or Monitor()).fall,
+        monitor_fall_on_timeout=(monitor or Monitor()).fall_on_timeout,
         max_restarts=service.max_restarts,
         restart_window=int(service.restart_window),
         on_failure=OnFailure(service.on_failure),

@@ -220,6 +220,12 @@ def _limits(service: Service, path: KeyPath, issues: Issues) -> None:
     if service.monitor is not None:
         for key in ("interval", "timeout"):
             _positive(service.monitor, key, (*path, "monitor"), issues)
+        for key in ("fall", "fall_on_timeout"):
+            if getattr(service.monitor, key) < 1:
+                issues.error(
+                    (*path, "monitor", key),
+                    "must be at least 1; write 1 to act on the first failure",
+                )
     if service.max_restarts < 0:
         issues.error(
             (*path, "max_restarts"),

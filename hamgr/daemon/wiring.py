@@ -11,6 +11,7 @@ from hamgr.adapters.fence import Devices, FenceTestRecords
 from hamgr.adapters.net.addresses import Addresses
 from hamgr.adapters.net.interfaces import locate_vips
 from hamgr.adapters.net.vip import Vip
+from hamgr.adapters.peer_status import PeerStatusExchange
 from hamgr.adapters.runtime.lock import RunLock
 from hamgr.adapters.runtime.realtime import ManualCollector, RealTime
 from hamgr.adapters.runtime.timer import PreciseTimer
@@ -85,6 +86,8 @@ class Adapters:
             startup.node, rings(config), config.heartbeat.port, self._codec, gossip.intercept(post)
         )
         self.transport.add = gossip.add
+        self.peer_status = PeerStatusExchange(self.transport.send_status_message)
+        self.transport.on_status_message = self.peer_status.receive
         self.addresses = create_addresses(self._merged, post, self._interfaces_changed)
         self.fence_tests = FenceTestRecords(fence_device_digests(config))
         self.coordinator = ZooKeeper(
@@ -128,6 +131,7 @@ class Adapters:
         """Return these I/O components bundled as the `Ports` object that the agent uses."""
         return Ports(
             transport=self.transport,
+            peer_status=self.peer_status,
             coordinator=self.coordinator,
             addresses=self.addresses,
             deadman=self.deadman,

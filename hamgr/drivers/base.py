@@ -36,7 +36,7 @@ from hamgr.model.events import ServiceAnswered, ServiceScored
 from hamgr.model.topology import ClusterTopology
 from hamgr.model.types import SECOND, GroupName, NodeName, ObservedState
 from hamgr.options.issues import Issues
-from hamgr.ports import Post
+from hamgr.ports import Post, ServiceDetails
 
 log = logging.getLogger(__name__)
 
@@ -189,11 +189,13 @@ class Driver(ABC, Generic[SettingsT]):
         self.context = context
         self.services: dict[ServiceKey, ServiceConfig[SettingsT]] = {}
         self._scores: dict[ServiceKey, ServiceScored] = {}
+        self.details: dict[ServiceKey, ServiceDetails] = {}
 
     def configure(self, services: Sequence[ServiceConfig[SettingsT]]) -> None:
         """Replace the driver's services. The change applies from the next action."""
         self.services = {service.key: service for service in services}
         self._scores = {key: score for key, score in self._scores.items() if key in self.services}
+        self.details = {key: value for key, value in self.details.items() if key in self.services}
 
     async def start(self) -> None:
         """Prepare to run actions. Called again after services were added. Raises OSError.
@@ -240,6 +242,13 @@ class Driver(ABC, Generic[SettingsT]):
     def finish(self, effect: RunService, result: ActionResult) -> None:
         """Report the result of an action to the engine."""
         self.context.post(answer(effect, result))
+
+    def report_details(self, service: ServiceKey, details: ServiceDetails) -> None:
+        """Replace what `hamgr status` shows about this node's instance of a service.
+
+        The details do not affect any decision. They are hidden while the service is stopped.
+        """
+        self.details[service] = details
 
     def report_score(self, service: ServiceKey, score: int, reason: str = "") -> None:
         """Report how suitable this node is for a service, and remember it for `replay_scores`.

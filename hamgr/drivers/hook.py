@@ -26,7 +26,7 @@ SHEBANG_BYTES_MAX = 256
 """Length of a script's first line that the kernel reads (execve(2))."""
 _CHECKS = ("probe", "monitor")
 _COUNTERPARTS = {"start": "stop", "promote": "demote"}
-_SCORE = re.compile(r"(?:^|/ )score=(-?\d{1,9})(?: /|$)")
+_SCORE = re.compile(r"(?:^|/ )score=(-?\d{1,9})(?= /|$)")
 """Matches the line `score=NUMBER` in `CommandResult.summary`, which joins lines with " / "."""
 
 
@@ -135,9 +135,9 @@ class HookDriver(Driver[HookSettings]):
 
     def _post_score(self, effect: RunService, output: str) -> None:
         # Not kept for replay: only a later monitor run can show that the score is still valid.
-        if match := _SCORE.search(output):
+        if scores := _SCORE.findall(output):
             self.context.post(
-                ServiceScored(group=effect.group, service=effect.service, score=int(match[1]))
+                ServiceScored(group=effect.group, service=effect.service, score=int(scores[-1]))
             )
 
 

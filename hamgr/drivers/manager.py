@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from hamgr.adapters.process import capabilities, cgroup
@@ -24,7 +25,7 @@ from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeChanged, Event, ServiceAnswered
 from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import GroupName, NodeName, ObservedState
-from hamgr.ports import Post
+from hamgr.ports import Post, ServiceDetails
 
 log = logging.getLogger(__name__)
 
@@ -155,6 +156,18 @@ class DriverManager:
         for name, driver in self._drivers.items():
             with _log_exception(name, "notify its replicas"):
                 driver.notify(effect)
+
+    def details(self) -> dict[GroupName, dict[str, ServiceDetails]]:
+        """Return the details that the drivers have reported, by group and service."""
+        result: dict[GroupName, dict[str, ServiceDetails]] = {}
+        for name, driver in self._drivers.items():
+            with _log_exception(name, "report its details"):
+                for (group, service), details in driver.details.items():
+                    # A value that cannot be encoded must fail here, where the error is contained.
+                    valid = msgspec.json.decode(msgspec.json.encode(details), type=ServiceDetails)
+                    problem = self._secrets.mask(valid.problem)
+                    result.setdefault(group, {})[service] = replace(valid, problem=problem)
+        return result
 
     def repost_state(self) -> None:
         """Report all promotion scores and node attributes again, after this node has rejoined."""

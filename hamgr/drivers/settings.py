@@ -31,6 +31,11 @@ class Monitor(Struct, frozen=True, kw_only=True):
     """Time between two checks."""
     timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.monitor_timeout)
     """Maximum duration of a check. A check that takes longer counts as failed."""
+    fall: int = SERVICE_DEFAULTS.monitor_fall
+    """Number of consecutive failed checks at which the service has failed."""
+    fall_on_timeout: int = SERVICE_DEFAULTS.monitor_fall_on_timeout
+    """The same number if the latest check timed out, which load alone can cause. A value below
+    `fall` has no effect."""
 
 
 class PlaceholderSettings(Struct, frozen=True, kw_only=True):

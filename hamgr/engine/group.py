@@ -400,7 +400,7 @@ class LocalGroup:
                 self._monitors.schedule_if_missing(service, now)
                 if self._monitors.is_due(service, now) and not service.action:
                     effect = self._run_effect(service, ServiceAction.MONITOR)
-                    self._monitors.begin(effect.run, service)
+                    self._monitors.begin(effect.run, service, now)
                     effects.append(effect)
         return effects
 
@@ -615,6 +615,15 @@ class LocalGroup:
             return []
         if service.role is Role.STOPPED:
             return []
+        if not event.ok and service.is_confirmed:
+            service.record_error(event.reason, now)
+            if service.tolerate_failed_monitor(self._monitors.has_timed_out(service, now)):
+                name, count = service.spec.name, service.failed_monitors
+                return [
+                    self._log(
+                        Code.MONITOR_TOLERATED(service=name, count=count, detail=event.reason)
+                    )
+                ]
         service.record_monitor(event.ok)
         if event.ok or service.is_suspended:
             return []
@@ -625,6 +634,8 @@ class LocalGroup:
     ) -> list[fx.Effect]:
         action = service.action
         ok = service.end(event.ok, event.reason, event.found)
+        if not ok and not (action in UP_ACTIONS and self.state in _DOWNWARD):
+            service.record_error(event.reason, now)
         if self.is_steady:
             self._monitors.schedule(service, now)
         if action is ServiceAction.PROBE:
@@ -701,6 +712,7 @@ class LocalGroup:
         """
         name, detail = service.spec.name, event.reason
         count = service.record_failure(now)
+        service.record_error(detail, now)
         limit = service.restart_limit
         log = self._log(Code.SERVICE_FAILED(service=name, detail=detail, count=count, limit=limit))
         if service.spec.on_failure is OnFailure.IGNORE:

@@ -31,7 +31,7 @@ def build_report(
     ineligibility = eligibility.ineligibility(now)
     score = eligibility.promotion_score
     health = eligibility.health - (DISK_PENALTY if view.disk_failed else 0)
-    unexpected = _unexpected_instance(local)
+    unexpected = unexpected_instance(local)
     probe_pending = plan.maintenance is Maintenance.ON and _is_probe_pending(local)
     if not (
         local.is_active
@@ -88,7 +88,7 @@ def _has_orphans(local: LocalGroup) -> bool:
     return any(service.is_orphan for service in local.services)
 
 
-def _unexpected_instance(local: LocalGroup) -> Reason | None:
+def unexpected_instance(local: LocalGroup) -> Reason | None:
     """Return a reason if a service is running or promoted here although its group is not active.
 
     Either a probe found the service at the end of maintenance (protocol rule 22.7), or its stop is
@@ -116,7 +116,7 @@ def _is_probe_pending(local: LocalGroup) -> bool:
     """
     if not local.mode.is_frozen or local.spec.clone:
         return False
-    return _unexpected_instance(local) is not None or any(
+    return unexpected_instance(local) is not None or any(
         service.spec.has_status and not (local.mode.is_end_requested and service.is_probed)
         for service in local.services
     )

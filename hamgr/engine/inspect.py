@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from hamgr.engine.apply import ConfigState
 from hamgr.engine.detector import Peer
 from hamgr.engine.engine import Engine
-from hamgr.engine.group_report import group_problem, has_orphans
+from hamgr.engine.group_report import group_problem, has_orphans, unexpected_instance
 from hamgr.engine.leader.election import is_majority_reachable
 from hamgr.engine.leader.inputs import (
     EligibleSince,
@@ -94,6 +94,11 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     """stopped, promoting, promoted, demoting or failed."""
     failures: int = 0
     reason: str = ""
+    failed_monitors: int = 0
+    """The consecutive failed monitors that have been tolerated so far."""
+    last_error: str = ""
+    """The latest failure, even if the service has recovered."""
+    last_error_ago: Duration | None = None
 
 
 class GroupView(Struct, frozen=True, kw_only=True):
@@ -123,6 +128,8 @@ class GroupView(Struct, frozen=True, kw_only=True):
     while this node has a grant but cannot start yet.
     """
     services: tuple[ServiceView, ...] = ()
+    unexpected: Reason | None = None
+    """A service runs here although the group is not active."""
 
 
 class Snapshot(Struct, frozen=True, kw_only=True):
@@ -188,6 +195,23 @@ def snapshot(engine: Engine, now: Instant) -> Snapshot:
     )
 
 
+def live_peers(engine: Engine, now: Instant) -> list[NodeName]:
+    """Return the peers that are reachable, or that are online and send no heartbeats (rule 1.3)."""
+    view = engine.view
+    return [
+        node
+        for node in view.detector.peers
+        if view.detector.is_reachable(node, now)
+        or (
+            view.spec.is_sparse
+            and not view.is_voter
+            and node not in view.voters.voting
+            and node in view.members
+            and view.members[node].record.state is MemberState.ONLINE
+        )
+    ]
+
+
 def _peer(
     peer: Peer,
     view: ClusterView,
@@ -251,6 +275,7 @@ def _group(managed: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
         maintenance=managed.maintenance.is_on,
         reason=text(local.cause.reason),
         problem=group_problem(managed, now),
+        unexpected=unexpected_instance(local),
         up=local.is_up(),
         active_for=now - local.active_since if local.phase.value == "active" else None,
         services=tuple(
@@ -259,6 +284,9 @@ def _group(managed: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
                 state=service.status,
                 reason=service.reason,
                 failures=service.failures(now),
+                failed_monitors=service.failed_monitors,
+                last_error=service.last_error,
+                last_error_ago=now - service.last_error_at if service.last_error else None,
             )
             for service in local.services
         ),

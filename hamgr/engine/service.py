@@ -252,6 +252,11 @@ class LocalService:
         """The action in progress. Monitors are tracked separately."""
         self.reason = ""
         """The driver's description of the last failure."""
+        self.last_error = ""
+        """Like `reason`, but kept after the service has recovered, until `hamgr clear`."""
+        self.last_error_at: Instant = 0
+        self.failed_monitors = 0
+        """The consecutive failed monitors that have been tolerated so far (rule 12.13)."""
         self.score = 0
         """The promotion score that the service last reported for this node."""
         self.score_reason = ""
@@ -474,6 +479,7 @@ class LocalService:
     def begin(self, action: ServiceAction) -> None:
         """Record that an action other than a monitor has been issued."""
         self.action = action
+        self.failed_monitors = 0
         if action is not ServiceAction.PROBE:
             self._change_state(_BEGIN_EVENT[action])
         if action in (ServiceAction.START, ServiceAction.DEMOTE):
@@ -550,11 +556,25 @@ class LocalService:
     def record_monitor(self, ok: bool) -> None:
         """Record a monitor result. The caller handles a failure separately."""
         self._observe(ObservationEvent.MONITOR_RETURNED)
+        self.failed_monitors = 0
         if ok:
             self.has_worked = True
             self.update_requirement(RequirementEvent.WORKED)
             if self._awaits_external_start:
                 self.assume_role(self.role)
+
+    def record_error(self, error: str, now: Instant) -> None:
+        """Keep the description of a failure for display."""
+        self.last_error, self.last_error_at = error, now
+
+    def tolerate_failed_monitor(self, timed_out: bool) -> bool:
+        """Count a failed monitor, and return whether too few have failed in a row to act."""
+        spec = self.spec
+        limit = max(spec.monitor_fall, spec.monitor_fall_on_timeout if timed_out else 0)
+        if not spec.monitor_interval or self.failed_monitors + 1 >= limit:
+            return False
+        self.failed_monitors += 1
+        return True
 
     def record_score(self, score: int, reason: str) -> None:
         """Store the promotion score that the service reported, and its explanation."""
@@ -615,7 +635,7 @@ class LocalService:
         """Forget all failures and delays, and unblock the service (`hamgr clear`)."""
         self.failure_times = []
         self.blocked = False
-        self.reason = ""
+        self.reason = self.last_error = ""
         self.retry_at = self.start_at = 0
 
     def update_requirement(self, event: RequirementEvent) -> None:
@@ -698,6 +718,7 @@ class MonitorSchedule:
         self._due: dict[ServiceName, Instant] = {}
         """When each service is monitored next; NEVER while its monitor is running."""
         self._running: dict[int, LocalService] = {}
+        self._began: dict[ServiceName, Instant] = {}
 
     @property
     def runs(self) -> list[int]:
@@ -749,8 +770,13 @@ class MonitorSchedule:
         for service in services:
             self.schedule(service, now)
 
-    def begin(self, run: int, service: LocalService) -> None:
+    def has_timed_out(self, service: LocalService, now: Instant) -> bool:
+        """Return whether the latest monitor used up its time. Drivers may give up early."""
+        return now - self._began[service.spec.name] >= service.spec.monitor_timeout * 9 // 10
+
+    def begin(self, run: int, service: LocalService, now: Instant) -> None:
         """Record that a monitor has been issued."""
+        self._began[service.spec.name] = now
         self._due[service.spec.name] = NEVER
         self._running[run] = service
 

@@ -56,6 +56,8 @@ from hamgr.model.records import (
 from hamgr.model.types import NEVER, LeaseState, NodeName
 
 MAGIC = b"hamg"
+STATUS_MAGIC = b"hams"
+"""Replaces MAGIC in the datagrams of a status transfer (rule 1.9). The MAC covers it."""
 WIRE_FORMAT = 2
 DATAGRAM_MAX = 1204
 """The maximum datagram size in bytes. With 48 bytes of UDP and IPv6 headers, it fits the minimum
@@ -126,14 +128,30 @@ class HeartbeatCodec:
         """
         body = self._encoder.encode(heartbeat)
         assert len(body) <= BODY_MAX, f"heartbeat of {len(body)} bytes exceeds {BODY_MAX}"
-        return self._header + self._mac(self._signing_key, self._header, to, body) + body
+        return self.seal(body, to, MAGIC)
 
     def decode(self, datagram: bytes, to: NodeName) -> Heartbeat | DropReason:
         """Return the heartbeat addressed to node `to`, or the reason to drop the datagram.
 
         This method raises no exception for any input.
         """
-        if not (_BODY_AT < len(datagram) <= DATAGRAM_MAX and datagram.startswith(MAGIC)):
+        body = self.unseal(datagram, to, MAGIC)
+        if isinstance(body, DropReason):
+            return body
+        try:
+            heartbeat = self._decoder.decode(body)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+            return DropReason.MALFORMED
+        return heartbeat if _is_valid(heartbeat) else DropReason.MALFORMED
+
+    def seal(self, body: bytes, to: NodeName, magic: bytes) -> bytes:
+        """Return the signed datagram for receiver `to`, with a body of up to `BODY_MAX` bytes."""
+        header = magic + self._header[len(magic) :]
+        return header + self._mac(self._signing_key, header, to, body) + body
+
+    def unseal(self, datagram: bytes, to: NodeName, magic: bytes) -> bytes | DropReason:
+        """Return the body of an authentic datagram for node `to`, or the reason to drop it."""
+        if not (_BODY_AT < len(datagram) <= DATAGRAM_MAX and datagram.startswith(magic)):
             return DropReason.FOREIGN
         _, wire_format, cluster, key, _ = _HEADER.unpack_from(datagram)
         if wire_format != WIRE_FORMAT:
@@ -147,11 +165,7 @@ class HeartbeatCodec:
             self._mac(key, header, to, body), datagram[_HEADER.size : _BODY_AT]
         ):
             return DropReason.MAC
-        try:
-            heartbeat = self._decoder.decode(body)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            return DropReason.MALFORMED
-        return heartbeat if _is_valid(heartbeat) else DropReason.MALFORMED
+        return body
 
     def _mac(self, key: bytes, header: bytes, to: NodeName, body: bytes) -> bytes:
         mac = self._macs[key].copy()

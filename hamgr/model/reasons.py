@@ -85,6 +85,8 @@ def join(parts: Iterable[Reason | str]) -> Reason:
     return Code.TEXT(detail="; ".join(map(str, parts)))
 
 
+CUT_MARK = "..."
+"""Marks the place at which a text was shortened."""
 _NAME_FIELDS = frozenset({"node", "peer", "group", "service"})
 
 
@@ -92,7 +94,8 @@ _NAME_FIELDS = frozenset({"node", "peer", "group", "service"})
 def truncate(reason: Reason, limit: int) -> Reason:
     """Shorten the text of a reason until its msgpack encoding fits in `limit` bytes.
 
-    The name of a node, group or service is never cut, because its prefix could be another name.
+    CUT_MARK ends each shortened text. The name of a node, group or service is never cut,
+    because its prefix could be another name.
     If the names alone do not fit, they are replaced by "?".
     """
     for keep_names in (True, False):
@@ -111,7 +114,8 @@ def _shorten(reason: Reason, width: int, keep_names: bool) -> Reason:
         elif isinstance(value, str) and field in _NAME_FIELDS:
             values.append(value if keep_names else "?")
         else:
-            values.append(value[:width] if isinstance(value, str) else value)
+            is_long = isinstance(value, str) and len(value) > width
+            values.append(str(value)[:width] + CUT_MARK if is_long else value)
     return Reason(reason.name, tuple(values))
 
 
@@ -193,6 +197,11 @@ class Code(Enum):
     DEMOTE_FAILED = "failed to demote {service}, stopping it instead: {detail}", ERROR
     SERVICE_FAILED = (
         "service {service} failed (failure {count}, restart limit {limit}): {detail}",
+        WARNING,
+    )
+    MONITOR_TOLERATED = (
+        "the monitor of service {service} failed ({count} in a row); checking again before any "
+        "recovery: {detail}",
         WARNING,
     )
     BLOCKED = (

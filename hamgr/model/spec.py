@@ -47,6 +47,10 @@ class ServiceSpec(Struct, frozen=True, kw_only=True):
     monitor_interval: Duration = 0
     """The time between monitors. 0 disables monitoring."""
     monitor_timeout: Duration = 5 * SECOND
+    monitor_fall: int = 1
+    """The number of consecutive failed monitors at which the service has failed."""
+    monitor_fall_on_timeout: int = 2
+    """The same number if the latest monitor timed out. The higher of the two applies."""
     max_restarts: int = 3
     """The number of failures within `restart_window` that are recovered by a local restart."""
     restart_window: Duration = 60 * SECOND

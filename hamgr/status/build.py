@@ -29,6 +29,7 @@ from hamgr.status.model import (
     overall_health,
 )
 from hamgr.status.problems import find_notes, find_problems
+from hamgr.status.services import service_rows
 
 NOT_PROBED = ProbeResult(sent=False, reason="no probe was sent")
 ACKING_STATES = (LeaseState.ONLINE.value, LeaseState.ZK_LEASE.value)
@@ -307,6 +308,7 @@ def _group(inputs: StatusInputs, spec: GroupSpec, nodes: tuple[NodeRow, ...]) ->
         name=spec.name,
         clone=spec.clone,
         vips=tuple(_vip(inputs, address) for address in inputs.vips.get(spec.name, ())),
+        services=service_rows(inputs, spec),
     )
     if inputs.records is None:
         return row

@@ -9,11 +9,12 @@ from hamgr.model.records import Plan
 from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.types import NodeName
 from hamgr.status import peers
-from hamgr.status.formatting import plural
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import GroupRow, Problem, ProblemCode, VipRow, degraded, failed
+from hamgr.status.services import service_problems
 
 _ATTRIBUTE_RULES = (Code.ATTRIBUTE, Code.ATTRIBUTE_UNSET)
+_SERVICE_FAILURES = (Code.FAILED, Code.IS_BLOCKED)
 
 
 def group_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
@@ -22,6 +23,10 @@ def group_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
     if agent is None:
         yield from _problems_without_agent(inputs, group)
         return
+    if not group.active and peers.is_isolated(agent) and group.phase == "inactive":
+        for vip in group.vips:
+            yield from _kernel_problems(agent.node, group, vip)
+        return  # The group may well be running on the other side.
     if not group.active and group.holder in peers.indirectly_reachable(agent):
         return  # The holder is alive but its reports do not arrive, so nothing is known.
     spec = agent.spec.group(group.name)
@@ -33,19 +38,22 @@ def group_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
         yield from _kernel_problems(agent.node, group, vip)
         yield from _probe_problems(agent.node, group, vip)
     yield from _failover_problems(agent, plan, spec, group)
+    yield from _peer_kernel_problems(inputs, group)
+    yield from service_problems(inputs, group)
     if local is not None:
-        yield from _service_problems(agent.node, group, local)
         yield from _local_eligibility_problems(agent.node, plan, spec, group, local)
-    yield from _peer_problems(agent, plan, spec, group)
+    described = {row.node for row in group.services if row.state in ("failed", "blocked")}
+    yield from _peer_problems(agent, plan, spec, group, described)
 
 
 def group_notes(inputs: StatusInputs, group: GroupRow) -> Iterator[str]:
-    """Yield a note if the local node cannot take over the group for an expected reason, such as an
-    attribute rule.
-    """
+    """Yield notes on intended limits to failover, such as an attribute rule."""
     agent, local = inputs.agent, inputs.group_view(group.name)
     if agent is not None and local is not None and _is_locally_spare(agent.node, group, local):
         yield f"{agent.node} cannot be the successor for {group.name}: {local.ineligible_reason}"
+    spec = inputs.spec.group(group.name) if inputs.spec is not None else None
+    if spec is not None and len(spec.nodes) == 1 and not spec.clone:
+        yield f"{group.name} cannot fail over, because only {spec.nodes[0]} is configured for it"
 
 
 def _problems_without_agent(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
@@ -234,6 +242,18 @@ def _failover_problems(
         yield degraded(ProblemCode.DEADMAN_MISSING, f"{group.name} is not guarded by the deadman")
 
 
+def _peer_kernel_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
+    """Report VIPs that are missing on another node on which the group is active."""
+    for node, agent in (inputs.peers or {}).items():
+        view = inputs.group_view(group.name, node)
+        for vip in agent.addresses if view is not None and view.phase == "active" else ():
+            if vip.group == group.name and not vip.present:
+                yield failed(
+                    ProblemCode.VIP_MISSING,
+                    f"{vip.address} is missing on {node}, where {group.name} is active",
+                )
+
+
 def _can_displace(cluster: ClusterSpec, plan: Plan | None, spec: GroupSpec) -> bool:
     """Return whether the group could fail over by displacing an anti-colocated group of lower
     priority.
@@ -251,27 +271,6 @@ def _can_displace(cluster: ClusterSpec, plan: Plan | None, spec: GroupSpec) -> b
     return False
 
 
-def _service_problems(node: NodeName, group: GroupRow, local: GroupView) -> Iterator[Problem]:
-    if local.phase == "inactive" and not group.clone:
-        return
-    for service in local.services:
-        if service.state in ("started", "promoted"):
-            # A running service is reported only until its ignored failures expire.
-            has_problem = bool(service.failures and service.reason)
-        else:
-            has_problem = bool(service.failures or service.reason)
-        if not has_problem:
-            continue
-        text = f"service {service.name} of {group.name} is {service.state} on {node}"
-        if service.failures:
-            text += f" after {plural(service.failures, 'failure')}"
-        if service.reason:
-            text += f": {service.reason}"
-        if service.state == "blocked":
-            text += f"; run `hamgr clear {group.name}` to retry"
-        yield degraded(ProblemCode.SERVICE_PROBLEM, text)
-
-
 def _local_eligibility_problems(
     node: NodeName, plan: Plan | None, spec: GroupSpec, group: GroupRow, local: GroupView
 ) -> Iterator[Problem]:
@@ -282,18 +281,27 @@ def _local_eligibility_problems(
 
 
 def _peer_problems(
-    agent: AgentStatus, plan: Plan | None, spec: GroupSpec, group: GroupRow
+    agent: AgentStatus,
+    plan: Plan | None,
+    spec: GroupSpec,
+    group: GroupRow,
+    described: set[NodeName],
 ) -> Iterator[Problem]:
-    """Report the problems that peers include in their heartbeats."""
+    """Report the problems that peers include in their heartbeats.
+
+    The failed services of the nodes in `described` have been reported from their own status.
+    """
     if group.in_maintenance:
         return
     standby = plan.standby if plan is not None else ()
     for node, report in peers.reports(peers.reachable_peers(agent), spec.name).items():
-        reason = report.reason
+        reason = report.reason or (None if report.eligible else Code.CONDITION())
         if reason is None or node not in spec.nodes or (node in standby and not report.epoch):
             continue
         if node in (group.moving or ()) or reason.code is Code.WAITS:
             continue  # `_explain_not_running` covers these.
+        if report.eligible and node in described and reason.code in _SERVICE_FAILURES:
+            continue
         if report.eligible:
             yield degraded(ProblemCode.SERVICE_PROBLEM, f"{spec.name} on {node}: {reason}")
         elif not _is_spare(node, group, reason):

@@ -1,12 +1,16 @@
 """The data from which the cluster status is computed. Any source may be unavailable."""
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Self
 
-from msgspec import Struct, field
+from msgspec import MsgspecError, Struct, field, json
+from msgspec.structs import replace
 
 from hamgr.control import AgentStatus
-from hamgr.engine.inspect import GroupView
+from hamgr.engine.inspect import GroupView, PeerView
+from hamgr.model.heartbeat import REASON_MAX
+from hamgr.model.reasons import truncate
 from hamgr.model.records import ConfigRecord, Leader, MemberRecord, Plan, Request, Root
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName, NodeName
@@ -68,10 +72,19 @@ class StatusInputs(Struct, frozen=True, kw_only=True):
     """The agent is known to be dead or frozen, as opposed to inaccessible to this user."""
     zookeeper_error: str = ""
     """The reason why ZooKeeper could not be read directly."""
+    peers: Mapping[NodeName, AgentStatus] | None = None
+    """The status of each other agent that answered, without the data that all nodes share. None if
+    the other agents were not asked."""
 
-    def group_view(self, name: GroupName) -> GroupView | None:
-        """Return the local engine's state of a group, or None if it is not available."""
-        snapshot = self.agent.snapshot if self.agent is not None else None
+    @property
+    def agents(self) -> dict[NodeName, AgentStatus]:
+        """The status of the local agent and of the other agents that answered."""
+        return {self.agent.node: self.agent, **(self.peers or {})} if self.agent else {}
+
+    def group_view(self, name: GroupName, node: NodeName = "") -> GroupView | None:
+        """Return a group's state on a node, by default the local one. None if it is not known."""
+        agent = self.agents.get(node) if node else self.agent
+        snapshot = agent.snapshot if agent is not None else None
         views = snapshot.groups if snapshot is not None else ()
         return next((view for view in views if view.name == name), None)
 
@@ -83,13 +96,18 @@ class StatusInputs(Struct, frozen=True, kw_only=True):
         snapshot = status.snapshot
         if snapshot is None:
             return cls(spec=status.spec, agent=status)
+        peers = _decode_peers(status)
+        full = tuple(
+            _with_full_reasons(peer, (peers or {}).get(peer.node)) for peer in snapshot.peers
+        )
         return cls(
             spec=status.spec,
             vips={
                 group.name: [vip.address for vip in status.addresses if vip.group == group.name]
                 for group in status.spec.groups
             },
-            agent=status,
+            agent=replace(status, snapshot=replace(snapshot, peers=full)),
+            peers=peers,
             records=ClusterRecords(
                 root=Root(cluster_id=snapshot.cluster_id),
                 leader=snapshot.leader,
@@ -104,3 +122,35 @@ class StatusInputs(Struct, frozen=True, kw_only=True):
                 now=status.wall_clock,
             ),
         )
+
+
+def _decode_peers(status: AgentStatus) -> dict[NodeName, AgentStatus] | None:
+    """Return the peers' statuses. One that this version cannot decode counts as missing."""
+    if status.peer_statuses is None:
+        return None
+    peers = {}
+    for node, text in status.peer_statuses.items():
+        with contextlib.suppress(MsgspecError):
+            peer = json.decode(text, type=AgentStatus)
+            if peer.node == node:
+                peers[node] = peer
+    return peers
+
+
+def _with_full_reasons(peer: PeerView, status: AgentStatus | None) -> PeerView:
+    """Replace the shortened reasons in a peer's heartbeat with the full ones from its status."""
+    if status is None or status.snapshot is None:
+        return peer
+    full = {
+        (view.name, truncate(reason, REASON_MAX)): reason
+        for view in status.snapshot.groups
+        for reason in (view.problem, view.ineligible_reason, view.unexpected)
+        if reason is not None
+    }
+    reports = (
+        replace(report, reason=full.get((report.group, report.reason), report.reason))
+        if report.reason is not None
+        else report
+        for report in peer.reports
+    )
+    return replace(peer, reports=tuple(reports))

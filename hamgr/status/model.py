@@ -10,7 +10,7 @@ from enum import StrEnum, auto
 from msgspec import Struct, field
 
 from hamgr.model.types import DeviceName, Epoch, GroupName, NodeName
-from hamgr.ports import FenceTestRecord
+from hamgr.ports import DetailValue, FenceTestRecord
 
 SCHEMA = 2
 """Increase this when a field is renamed or removed, or changes its meaning."""
@@ -33,9 +33,12 @@ class ProblemCode(StrEnum):
     ZOOKEEPER_UNAVAILABLE = auto()
     RECORD_REJECTED = auto()
     NO_QUORUM = auto()
+    ISOLATED = auto()
     NO_LEADER = auto()
 
     NODE_OFFLINE = auto()
+    NODE_NOT_READY = auto()
+    NODE_STATUS_MISSING = auto()
     NODE_SUSPECTED = auto()
     LEASE_EXPIRED = auto()
     LINK_DOWN = auto()
@@ -59,6 +62,7 @@ class ProblemCode(StrEnum):
     NO_SUCCESSOR = auto()
     NODE_INELIGIBLE = auto()
     SERVICE_PROBLEM = auto()
+    NOT_REPLICATING = auto()
     DEADMAN_MISSING = auto()
     WATCHDOG_MISSING = auto()
     KILL_UNAVAILABLE = auto()
@@ -107,6 +111,29 @@ class VipRow(Struct, frozen=True, kw_only=True):
     probe: ProbeResult
 
 
+class ServiceRow(Struct, frozen=True, kw_only=True):
+    """The status of one service on one node."""
+
+    name: str
+    node: NodeName
+    role: str | None = None
+    """active, standby, primary, replica, clone or removed."""
+    state: str
+    """stopped, starting, started, promoting, promoted, demoting, stopping, probing, failed, blocked
+    or unknown."""
+    failures: int | None = None
+    """The failures within `restart_window`."""
+    failed_monitors: int | None = None
+    """The consecutive failed monitors that have not led to a recovery yet."""
+    last_error: str = ""
+    """The latest failure, which is kept after a recovery until `hamgr clear`."""
+    last_error_age_s: float | None = None
+    details: dict[str, DetailValue] = {}
+    """The driver's own values, such as the replication lag."""
+    problem: str = ""
+    """A problem that the driver reports for the running service."""
+
+
 class GroupRow(Struct, frozen=True, kw_only=True):
     """The status of one group."""
 
@@ -131,6 +158,7 @@ class GroupRow(Struct, frozen=True, kw_only=True):
     guarded_by: tuple[str, ...] | None = None
     """The safeguards in effect on the active node. Other nodes learn only about the deadman."""
     vips: tuple[VipRow, ...] = ()
+    services: tuple[ServiceRow, ...] = ()
     reason: str = ""
     """The cause of the latest local change, or else the leader's reason for the placement."""
     clone: bool = False

@@ -4,7 +4,9 @@ from hamgr.control import AgentStatus
 from hamgr.engine.inspect import PeerView
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.timing import Timing
-from hamgr.model.types import Duration, GroupName, NodeName
+from hamgr.model.types import LEASED_STATES, Duration, GroupName, LeaseState, MemberState, NodeName
+
+_LEASED = tuple(state.value for state in LeaseState if state in LEASED_STATES)
 
 
 def is_reachable(peer: PeerView, timing: Timing) -> bool:
@@ -21,6 +23,18 @@ def reachable_peers(status: AgentStatus, timing: Timing | None = None) -> list[P
 def leased_peers(status: AgentStatus) -> list[PeerView]:
     """Return the reachable peers that have a valid lease, and so may run non-clone groups."""
     return [peer for peer in reachable_peers(status) if not peer.expired and not peer.evicted]
+
+
+def is_isolated(status: AgentStatus) -> bool:
+    """Return whether this node hears no peer, although ZooKeeper does not show them all as down."""
+    snapshot = status.snapshot
+    if snapshot is None or not snapshot.peers or reachable_peers(status):
+        return False
+    gone = (MemberState.DEAD, MemberState.LEFT)
+    return not snapshot.zookeeper or any(
+        member.state not in gone and node != status.node and snapshot.lease not in _LEASED
+        for node, member in snapshot.members.items()
+    )
 
 
 def reports(peers: list[PeerView], group: GroupName) -> dict[NodeName, GroupReport]:

@@ -59,10 +59,13 @@ def find_problems(
     snapshot = agent.snapshot if agent is not None else None
     yield from _source_problems(inputs)
     if agent is not None and snapshot is not None:
+        yield from _isolation_problems(agent, snapshot)
         yield from _quorum_problems(snapshot, nodes)
     for group in groups:
         yield from group_problems(inputs, group)
-    yield from _node_problems(agent, nodes)
+    if agent is None or not peers.is_isolated(agent):
+        yield from _node_problems(agent, nodes)
+    yield from _peer_agent_problems(inputs, nodes)
     if agent is not None and snapshot is not None:
         yield from _orphan_problems(agent, snapshot)
         yield from _ring_problems(agent)
@@ -110,6 +113,51 @@ def _source_problems(inputs: StatusInputs) -> Iterator[Problem]:
         yield unknown(ProblemCode.ZOOKEEPER_UNAVAILABLE, inputs.zookeeper_error)
 
 
+def _isolation_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Problem]:
+    if peers.is_isolated(agent):
+        zookeeper = "" if snapshot.zookeeper else " and cannot use ZooKeeper"
+        yield failed(
+            ProblemCode.ISOLATED,
+            f"{agent.node} is isolated: it receives no heartbeats from any other node{zookeeper}. "
+            "The state of the other nodes and their groups is unknown here; run `hamgr status` on "
+            "another node",
+        )
+
+
+def _peer_agent_problems(inputs: StatusInputs, nodes: Sequence[NodeRow]) -> Iterator[Problem]:
+    """Report the problems that only the other agents themselves know."""
+    local = inputs.agent
+    if local is None or local.snapshot is None or inputs.peers is None:
+        return
+    if local.snapshot.stopping:
+        yield degraded(ProblemCode.NODE_NOT_READY, f"the agent on {local.node} is stopping")
+    for node in nodes:
+        peer = inputs.peers.get(node.name)
+        if peer is not None:
+            yield from _own_problems(peer, local.snapshot.zookeeper)
+        elif node.alive and node.name != local.node:
+            yield degraded(
+                ProblemCode.NODE_STATUS_MISSING,
+                f"{node.name} did not send its status, so the state of its services is unknown; "
+                f"run `hamgr status` on {node.name}",
+            )
+
+
+def _own_problems(peer: AgentStatus, is_zookeeper_up: bool) -> Iterator[Problem]:
+    node, process, snapshot = peer.node, peer.process, peer.snapshot
+    if snapshot is None or snapshot.stopping or process.reason:
+        text = f"the agent on {node} is {process.phase}: {process.reason}".removesuffix(": ")
+        yield degraded(ProblemCode.NODE_NOT_READY, text)
+    if process.config_refused:
+        yield degraded(
+            ProblemCode.CONFIG_REJECTED,
+            f"{node} rejected the applied configuration: {process.config_refused}",
+        )
+    if is_zookeeper_up and snapshot is not None and not snapshot.zookeeper:
+        cause = peer.zookeeper_error or snapshot.zookeeper_reason
+        yield degraded(ProblemCode.ZOOKEEPER_UNAVAILABLE, f"{node} cannot use ZooKeeper: {cause}")
+
+
 def _quorum_problems(snapshot: Snapshot, nodes: Sequence[NodeRow]) -> Iterator[Problem]:
     reachable = sum(node.alive for node in nodes if node.name in snapshot.voters)
     if reachable < majority(snapshot.voters):
@@ -143,6 +191,10 @@ def _node_problems(agent: AgentStatus | None, nodes: Sequence[NodeRow]) -> Itera
                 ProblemCode.NODE_SUSPECTED,
                 f"{node.name} is running, but is suspected by {', '.join(node.suspected_by)}; "
                 "further suspicions may end its lease",
+            )
+        if node.state == "joining" and node.alive:
+            yield degraded(
+                ProblemCode.NODE_NOT_READY, f"{node.name} has not joined the cluster yet"
             )
         if node.state == "expired":
             yield degraded(ProblemCode.LEASE_EXPIRED, f"the lease of {node.name} has expired")

@@ -154,6 +154,7 @@ def test_every_doctor_check_is_documented() -> None:
         model.NodeRow,
         model.GroupRow,
         model.VipRow,
+        model.ServiceRow,
         model.ProbeResult,
         model.ProbeReply,
         model.Problem,

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable
 
-from hamgr.adapters.process.client import SUMMARY_CHARS_MAX, CommandResult
+from hamgr.adapters.process.client import CommandResult, join_lines
 from hamgr.adapters.process.masking import masked
 
 _LOG = re.compile(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d+ (?:[A-Z]+: )?")
@@ -26,10 +26,6 @@ def last_line(text: str) -> str:
         for line in text.splitlines()
     )
     return next(
-        (
-            line[:SUMMARY_CHARS_MAX]
-            for line in reversed([*lines])
-            if any(char.isalnum() for char in line)
-        ),
+        (join_lines([line]) for line in reversed([*lines]) if any(char.isalnum() for char in line)),
         "",
     )

@@ -17,18 +17,19 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamgr.adapters.process import runner
+from hamgr.model.reasons import CUT_MARK
 from hamgr.model.types import GroupName
 
 log = logging.getLogger(__name__)
 
 REPLY_TIMEOUT_S = 2 * runner.GRACE_S + 2.0
 """How long after a command's timeout the runner's reply is overdue."""
-SUMMARY_CHARS_MAX = 300
+SUMMARY_CHARS_MAX = 2000
 """Maximum length of `CommandResult.summary`."""
 STARTING_ACTIONS = ("start", "promote")
 """Actions whose commands may leave processes running, and so run in the group's control group."""
 _ABSENT = tuple(map(os.strerror, (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ENOEXEC)))
-SUMMARY_LINES_MAX = 4
+SUMMARY_LINES_MAX = 20
 """Maximum number of output lines in `CommandResult.summary`."""
 
 
@@ -60,8 +61,7 @@ class CommandResult(NamedTuple):
     @property
     def summary(self) -> str:
         """The last lines of output, joined with " / "."""
-        lines = map(str.strip, self.output.split("\n")[-SUMMARY_LINES_MAX:])
-        return " / ".join(filter(None, lines))[-SUMMARY_CHARS_MAX:]
+        return join_lines(list(filter(None, map(str.strip, self.output.split("\n")))))
 
     @property
     def reason(self) -> str:
@@ -78,6 +78,14 @@ class CommandResult(NamedTuple):
         if self.code < 0:
             return f"killed by {signal_name(-self.code)}"
         return f"exit status {self.code}"
+
+
+def join_lines(lines: Sequence[str]) -> str:
+    """Join the last lines with " / ". The result begins with CUT_MARK if anything is omitted."""
+    text = " / ".join(lines[-SUMMARY_LINES_MAX:])
+    if len(text) > SUMMARY_CHARS_MAX:
+        return CUT_MARK + text[len(CUT_MARK) - SUMMARY_CHARS_MAX :]
+    return f"{CUT_MARK} / {text}" if len(lines) > SUMMARY_LINES_MAX else text
 
 
 def signal_name(number: int) -> str:

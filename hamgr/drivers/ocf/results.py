@@ -5,7 +5,7 @@ Sources: Pacemaker Administration, "OCF Return Codes"; OCF resource agent API 1.
 
 from typing import NamedTuple
 
-from hamgr.adapters.process.client import SUMMARY_CHARS_MAX, SUMMARY_LINES_MAX, CommandResult
+from hamgr.adapters.process.client import CommandResult, join_lines
 from hamgr.drivers.ocf.environment import REASON_PREFIX
 from hamgr.model.types import ObservedState
 
@@ -94,7 +94,7 @@ def error_summary(output: str) -> str:
         for line in output.splitlines()
         if line.startswith((REASON_PREFIX, "ERROR:"))
     ]
-    return " / ".join(dict.fromkeys(filter(None, lines[-SUMMARY_LINES_MAX:])))[-SUMMARY_CHARS_MAX:]
+    return join_lines(list(dict.fromkeys(filter(None, lines))))
 
 
 def _interpret_probe(code: int, result: CommandResult, promotable: bool) -> AgentResult:

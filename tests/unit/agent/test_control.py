@@ -94,6 +94,7 @@ def handlers(**overrides: Any) -> ControlHandlers:
         **{
             "explain": lambda group, node: Explanation(lines=(group, node)),
             "status": lambda: STATUS,
+            "peer_statuses": None,
             "request": fake_request,
             "stop": lambda reason: None,
             "reload": fake_reload,

@@ -87,6 +87,7 @@ def test_json_schema() -> None:
                 "clone": False,
                 "guarded_by": ["deadman"],
                 "reason": "n2 is the successor",
+                "services": [],
                 "vips": [vip | {"address": entry.address} for entry in cluster.VIPS],
             },
         ],
