@@ -153,7 +153,8 @@ class Server(Struct, frozen=True):
                 f'"{value}" is not a server address; write it as "10.0.0.11:2181", '
                 '"zk1.example.com:2181" or "[2001:db8::11]:2181"'
             )
-        return cls(host=host, port=number)
+        # The usual spelling of an address can be compared with the addresses of the nodes.
+        return cls(host=str(ip_address(host)) if _is_address(host) else host, port=number)
 
     def __str__(self) -> str:
         """Format the address as kazoo and the ZooKeeper tools expect it."""

@@ -5,6 +5,7 @@ import shutil
 from collections.abc import Iterable, Iterator
 
 import pytest
+import tomli_w
 
 from hamgr.doctor.registry import CHECKS, name_of
 from hamgr.lab import secured
@@ -173,11 +174,17 @@ def test_two_nodes_and_a_witness_survive_a_power_cut(site: Site) -> None:
     assert site["n3"].attempt("hamgr switchover crm --to n3 --yes").returncode != 0
 
 
-def test_a_prepared_file_is_installed_and_repeating_restarts_nothing(site: Site) -> None:
-    nodes = "".join(f'[node.{n.name}]\naddresses = ["{n.address}"]\n' for n in site.nodes)
-    group = '[group.crm]\nnodes = ["n2", "n3"]\nvips = ["10.0.0.100/24"]\n'
-    times = '[heartbeat]\ninterval = "500ms"\n'
-    site["n1"].write("/root/crm.toml", f'[cluster]\nname = "crm"\n{times}{nodes}{group}')
+def test_a_prepared_file_with_long_host_names_is_installed_twice(site: Site) -> None:
+    names = {node: f"{node.name.upper()}.{'x' * 52}.internal" for node in site.nodes}
+    text = tomli_w.dumps(
+        {
+            "cluster": {"name": "crm"},
+            "heartbeat": {"interval": "500ms"},
+            "node": {name: {"addresses": [node.address]} for node, name in names.items()},
+            "group": {"crm": {"nodes": [*names.values()][1:], "vips": [f"{VIP}/24"]}},
+        }
+    )
+    site["n1"].run(f"cat >crm.toml <<END\n{text}END")
 
     def processes(node: Node) -> str:
         return node.run(f"systemctl show -p InvocationID hamgr.service {zookeeper.UNIT}")

@@ -225,7 +225,7 @@ def test_prompts_offer_a_witness_to_two_nodes(monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.parametrize(("count", "voters", "servers"), [(1, 1, 1), (4, 3, 3), (9, 7, 5)])
 def test_voters_and_servers_are_odd_in_number(count: int, voters: int, servers: int) -> None:
-    run("n1", "init", *(f"--node=n{n}=2001:db8::{n}" for n in range(1, count + 1)))
+    run("n1", "init", *(f"--node=n{n}=2001:DB8:0::{n}" for n in range(1, count + 1)))
     config = load(at("n1", files.CONFIG))
     assert sum(node.voter for node in config.node.values()) == voters
     assert len(config.cluster.zookeeper) == servers
