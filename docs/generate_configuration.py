@@ -48,6 +48,8 @@ SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Fence", "[fence.NAME]", schema.Fence),
     ("Group", "[group.NAME]", schema.Group),
     ("VIP", "vips = [{ ... }]", schema.Vip),
+    ("Route", "routes = [{ ... }]", schema.Route),
+    ("Rule", "rules = [{ ... }]", schema.Rule),
     ("Constraint", "colocate_with = [{ ... }]", schema.Constraint),
     ("Service", "[[group.NAME.service]]", schema.Service),
     ("Monitor", "monitor = { ... }", schema.Monitor),
@@ -65,7 +67,12 @@ TYPE_NAMES: dict[Any, str] = {
     values.Server: "server",
     values.Address: "IP address",
     values.Interface: "address/prefix",
-    values.LinkName: "string",
+    values.LinkName: "interface",
+    values.Network: "subnet",
+    values.HostAddress: "IP address",
+    values.MacAddress: "string",
+    schema.Route: "route",
+    schema.Rule: "rule",
     values.Preference: "score",
     schema.Vip: "VIP",
     schema.Constraint: "constraint",
@@ -89,7 +96,7 @@ def default_text(field: structs.FieldInfo) -> str:
     if field.required:
         return "required"
     default = field.default_factory() if field.default is NODEFAULT else field.default
-    if default is None or default == "":
+    if default is None or default == "" or isinstance(default, values.LinkName):
         return "unset"
     return f"`{json.dumps(str(default) if isinstance(default, values.TimeSpan) else default)}`"
 

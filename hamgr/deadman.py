@@ -18,9 +18,11 @@ afterwards. While the agent is alive and the deadline has passed, the deadman re
 with a growing pause, because an agent that resumes after SIGSTOP may finish adding a VIP.
 
 Action. The deadman sends the group's prepared RTM_DELADDR messages, reads the kernel's address
-list, and deletes any VIP that remains under another prefix or interface (rtnetlink(7)). Only that
-list counts as proof of removal. If a group is still armed when its services should have stopped,
-the deadman kills all processes in its control groups (cgroup.kill, Linux 5.14).
+list, and deletes any VIP that remains on its interface under another prefix (rtnetlink(7)). Only
+that list counts as proof of removal. It then sends the group's other prepared requests, which
+remove routes and rules and set a virtual MAC address down. If a group is still armed when its
+services should have stopped, the deadman kills all processes in its control groups (cgroup.kill,
+Linux 5.14).
 
 The exit status is 0 if all armed VIPs are verified to be gone, 1 if not, and 2 if the deadman could
 not start.
@@ -51,7 +53,8 @@ ENVIRONMENT = {"PYTHONMALLOC": "malloc", "LC_ALL": "C"}
 OPTIONS = ("-s", "-S", "-P")
 """Interpreter options that restrict imports to the standard library."""
 
-PAGE = 4096
+PAGE = 32768
+"""The size of the shared memory in bytes. It has room for more groups than a plan has."""
 DEADLINE = 0
 """Page index of the lease deadline in CLOCK_MONOTONIC nanoseconds. 0 means no lease."""
 ACTING = 1
@@ -70,8 +73,8 @@ LOAD_HEAD = struct.Struct("=cHQH")
 """Message type, slot, nanoseconds from the deadline until processes are killed, and the length of
 the names. The names are the group and its control groups, separated by null bytes.
 """
-LARGEST = 64 * 1024
-"""The maximum message size in bytes, enough for about 1,000 VIPs in one group."""
+LARGEST = 192 * 1024
+"""The maximum message size in bytes. It is below the default size of a socket's send buffer."""
 DEADMAN_BYTE = 1
 """The byte of the lock file that the deadman locks while it runs. The agent locks byte 0."""
 
@@ -79,11 +82,13 @@ FIRST_PAUSE, LONGEST_PAUSE = 0.02, 1.0
 LAST_TRY = 10.0
 """Seconds for which an exiting deadman keeps trying to remove an address."""
 ROUNDS = 3
+BATCH_SIZE = 64
+"""Requests per send(2). The error replies of a batch must fit into the receive buffer."""
 
-RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 20, 21, 22
+RTM_SETLINK, RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 19, 20, 21, 22
 NLMSG_ERROR, NLMSG_DONE, NLM_F_REQUEST, NLM_F_DUMP, NLM_F_DUMP_INTR = 2, 3, 0x1, 0x300, 0x10
 IFA_ADDRESS, IFA_LOCAL = 1, 2
-SO_RCVBUFFORCE = 33
+IFLA_AF_SPEC, IFLA_INET_CONF, PROMOTE_SECONDARIES = 26, 1, 20
 MCL_CURRENT, MCL_FUTURE = 1, 2
 HEADER = struct.Struct("=IHHII")
 """struct nlmsghdr: length, type, flags, sequence, port."""
@@ -104,8 +109,12 @@ def each_message(data: bytes) -> list[tuple[int, int, int, bytes]]:
     return found
 
 
-def address_of(message: bytes) -> bytes:
-    """Return the address in an RTM_NEWADDR or RTM_DELADDR message, or b"" if it has none.
+Place = tuple[bytes, int]
+"""A packed address and the index of its interface."""
+
+
+def place_of(message: bytes) -> Place:
+    """Return the address and the interface in an RTM_NEWADDR or RTM_DELADDR message.
 
     IFA_LOCAL takes precedence, because IFA_ADDRESS is the peer's address on a point-to-point link.
     """
@@ -117,17 +126,35 @@ def address_of(message: bytes) -> bytes:
             break
         found[kind] = message[at + 4 : at + length]
         at += (length + 3) & ~3
-    return found.get(IFA_LOCAL) or found.get(IFA_ADDRESS, b"")
+    address = found.get(IFA_LOCAL) or found.get(IFA_ADDRESS, b"")
+    return address, BODY.unpack_from(message, HEADER.size)[4]
 
 
-def as_deletion(message: bytes) -> bytes:
-    """Return a padded RTM_DELADDR request for the address in `message`.
+def as_request(kind: int, message: bytes) -> bytes:
+    """Return a padded request of this type with the body of `message`.
 
     The request asks for no acknowledgement, because the address list is read afterwards.
     """
     length = HEADER.unpack_from(message)[0]
-    head = HEADER.pack(length, RTM_DELADDR, NLM_F_REQUEST, 0, 0)
+    head = HEADER.pack(length, kind, NLM_F_REQUEST, 0, 0)
     return head + message[HEADER.size : length] + bytes(-length % 4)
+
+
+def copy_removal(message: bytes) -> list[bytes]:
+    """Return the requests that remove the address in an RTM_NEWADDR message, and no other.
+
+    The kernel deletes the other addresses of an IPv4 subnet along with the first one, unless
+    promote_secondaries is set. That setting is made by netlink, because /proc/sys is read-only.
+    """
+    family, prefix, _, _, index = BODY.unpack_from(message, HEADER.size)
+    deletion = as_request(RTM_DELADDR, message)
+    if family != socket.AF_INET or prefix == 32:
+        return [deletion]
+    setting = struct.pack("=I", 1)
+    for kind in (PROMOTE_SECONDARIES, IFLA_INET_CONF, socket.AF_INET, IFLA_AF_SPEC):
+        setting = struct.pack("=HH", 4 + len(setting), kind) + setting
+    body = struct.pack("=4xi8x", index) + setting
+    return [HEADER.pack(HEADER.size + len(body), RTM_SETLINK, NLM_F_REQUEST, 0, 0) + body, deletion]
 
 
 class Kernel:
@@ -137,27 +164,30 @@ class Kernel:
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
         self._socket.bind((0, 0))
         self._socket.settimeout(0.5)
-        try:
-            self._socket.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 1 << 22)
-        except PermissionError:
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 22)
         self._sequence = 0
 
-    def withdraw(self, deletions: bytes, addresses: set[bytes]) -> set[bytes]:
-        """Send the deletions, and return the `addresses` that still exist. Raises OSError."""
+    def withdraw(self, deletions: list[bytes], places: set[Place]) -> set[bytes]:
+        """Send the deletions, and return the addresses still in `places`. Raises OSError."""
         found: list[bytes] = []
-        if not addresses:
+        if not places:
             return set()
-        self._socket.send(deletions)
+        self.send(deletions)
         for _ in range(ROUNDS):
-            found = self._present(addresses)
+            found = self._present(places)
             if not found:
                 break
-            self._socket.send(b"".join(map(as_deletion, found)))
-        return {address_of(message) for message in found}
+            self.send([request for message in found for request in copy_removal(message)])
+        return {place_of(message)[0] for message in found}
 
-    def _present(self, addresses: set[bytes]) -> list[bytes]:
-        """Return the kernel's RTM_NEWADDR messages for those of `addresses` that exist."""
+    def send(self, requests: list[bytes]) -> None:
+        """Send requests in batches and discard the error replies. Raises OSError."""
+        for start in range(0, len(requests), BATCH_SIZE):
+            self._socket.send(b"".join(requests[start : start + BATCH_SIZE]))
+            while select.select([self._socket], [], [], 0)[0]:
+                self._socket.recv(1)
+
+    def _present(self, places: set[Place]) -> list[bytes]:
+        """Return the kernel's RTM_NEWADDR messages for the addresses that are in `places`."""
         self._sequence += 1
         size = HEADER.size + BODY.size
         self._socket.send(
@@ -166,15 +196,29 @@ class Kernel:
         )
         found: list[bytes] = []
         while True:
-            for kind, flags, sequence, message in each_message(self._socket.recv(LARGEST)):
+            for kind, flags, sequence, message in each_message(self._socket.recv(1 << 15)):
                 if sequence != self._sequence:
                     continue
                 if flags & NLM_F_DUMP_INTR or kind == NLMSG_ERROR:
                     raise OSError("the kernel's address list could not be read completely")
                 if kind == NLMSG_DONE:
                     return found
-                if kind == RTM_NEWADDR and address_of(message) in addresses:
+                if kind == RTM_NEWADDR and place_of(message) in places:
                     found.append(message)
+
+
+class Group:
+    """What the deadman does for one group, as given by a LOAD message."""
+
+    __slots__ = ("after", "deletions", "name", "others", "paths", "places")
+
+    def __init__(self, after: int, names: bytes, requests: bytes) -> None:
+        self.after = after
+        self.name, *self.paths = names.decode().split("\0")
+        messages = [(kind, as_request(kind, whole)) for kind, _, _, whole in each_message(requests)]
+        self.deletions = [message for kind, message in messages if kind == RTM_DELADDR]
+        self.others = [message for kind, message in messages if kind != RTM_DELADDR]
+        self.places = set(map(place_of, self.deletions))
 
 
 def kill(mount: int, path: str) -> str:
@@ -200,7 +244,8 @@ class Deadman:
         self._page = page_fields
         self._kernel = kernel
         self._mount = mount
-        self._groups: dict[int, tuple[str, bytes, set[bytes], int, list[str]]] = {}
+        self._groups: dict[int, Group] = {}
+        self._buffer = memoryview(bytearray(LARGEST))
         self._killed: dict[int, int] = {}
         self._agent_alive = True
         self._signal = 0
@@ -253,7 +298,7 @@ class Deadman:
         """Process all pending messages from the agent."""
         while self._agent_alive:
             try:
-                message = self._link.recv(LARGEST)
+                message = bytes(self._buffer[: self._link.recv_into(self._buffer)])
             except BlockingIOError:
                 return
             except ConnectionError:
@@ -271,15 +316,7 @@ class Deadman:
     def _load(self, message: bytes) -> None:
         _, slot, after, length = LOAD_HEAD.unpack_from(message)
         body = message[LOAD_HEAD.size :]
-        name, *paths = body[:length].decode().split("\0")
-        messages = [whole for _, _, _, whole in each_message(body[length:])]
-        self._groups[slot] = (
-            name,
-            b"".join(map(as_deletion, messages)),
-            {address_of(whole) for whole in messages} - {b""},
-            after,
-            paths,
-        )
+        self._groups[slot] = Group(after, body[:length], body[length:])
 
     def _act(self) -> tuple[str, float]:
         """Remove the VIPs of all armed groups, and kill processes that are overdue.
@@ -310,7 +347,8 @@ class Deadman:
             )
             self.report(
                 "acted",
-                ",".join(self._groups[slot][0] for slot in slots),
+                ",".join(self._groups[slot].name for slot in slots[:100])
+                + ",..." * (len(slots) > 100),
                 reason,
                 f"{(done - deadline) / 1e6:+.2f} ms from deadline"
                 if deadline
@@ -323,7 +361,8 @@ class Deadman:
         """Kill overdue groups. Return the seconds until the next one is due, or 0 if none is."""
         ahead, expired_at = [], self._page[EXPIRED_AT]
         for slot in slots:
-            name, _, _, after, paths = self._groups[slot]
+            group = self._groups[slot]
+            name, after, paths = group.name, group.after, group.paths
             at_once = self._signal == signal.SIGTERM and not self._agent_alive
             if now < expired_at + after and paths and not at_once:
                 ahead.append((expired_at + after - now) / 1e9)
@@ -340,13 +379,17 @@ class Deadman:
     def _withdraw(self, slots: list[int]) -> str:
         groups = [self._groups[slot] for slot in slots]
         try:
-            remaining = self._kernel.withdraw(
-                b"".join(group[1] for group in groups),
-                {address for group in groups for address in group[2]},
-            )
+            try:
+                remaining = self._kernel.withdraw(
+                    [deletion for group in groups for deletion in group.deletions],
+                    {place for group in groups for place in group.places},
+                )
+            finally:
+                self._kernel.send([request for group in groups for request in group.others])
         except OSError as error:
             return f"not verified: {error}"
-        return "still present: " + ", ".join(map(_text, sorted(remaining))) if remaining else ""
+        shown = sorted(remaining)[:10]
+        return "still present: " + ", ".join(map(_text, shown)) if remaining else ""
 
     def _sleep(self, pause: float | None) -> None:
         """Sleep until the deadline, or for `pause` seconds, unless a message or signal arrives.

@@ -422,6 +422,12 @@ class Configurator(Protocol):
         if the check itself fails.
         """
 
+    async def probe(self, config: NodeConfig) -> tuple[str, ...]:
+        """Check that no host uses a new VIP of a result of `check`. Raises OSError otherwise.
+
+        Returns the new VIPs that this node cannot probe, because it is not on their network.
+        """
+
     async def prepare(self, config: NodeConfig) -> None:
         """Add the new peers, VIPs, services and devices to the adapters. Raises OSError.
 
@@ -494,6 +500,8 @@ class KernelAddress(Struct, frozen=True, kw_only=True):
     present: bool
     lifetime_s: int | None = None
     """The remaining lifetime of a present VIP; None if it is unlimited."""
+    virtual_mac: str = ""
+    """The MAC address with which every holder answers, if the group has one."""
 
 
 class Protection(StrEnum):

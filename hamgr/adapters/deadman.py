@@ -10,6 +10,7 @@ import asyncio
 import logging
 import mmap
 import os
+import select
 import signal
 import socket
 import subprocess
@@ -31,6 +32,10 @@ from hamgr.model.types import Duration, GroupName, Instant
 from hamgr.ports import Post
 
 READY_WITHIN_S = 5.0
+_REPORT_SIZE = 64 * 1024
+_SO_SNDBUFFORCE = 32
+_SEND_BUFFER_SIZE = 4 << 20
+"""Holds the messages for thousands of groups, so that the agent need not wait for the deadman."""
 
 logger = logging.getLogger("hamgr.deadman")
 
@@ -119,9 +124,11 @@ async def _as_child(shared: Sequence[int]) -> RunningDeadman:
 async def _handshake(
     link: socket.socket, shared: Sequence[int], home: str, child: subprocess.Popen[bytes] | None
 ) -> RunningDeadman:
+    with suppress(PermissionError):
+        link.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _SEND_BUFFER_SIZE)
     socket.send_fds(link, [deadman.HELLO], list(shared))
     async with asyncio.timeout(READY_WITHIN_S):
-        answer = await asyncio.get_running_loop().sock_recv(link, deadman.LARGEST)
+        answer = await asyncio.get_running_loop().sock_recv(link, _REPORT_SIZE)
     if not answer:
         raise OSError("the process exited before it was ready; see its log for the reason")
     _, process, namespace, scheduling, memory = answer.decode().split("\t")
@@ -245,11 +252,12 @@ class DeadmanProcess:
         """
         if len(groups) > deadman.SLOTS:
             raise ValueError(f"at most {deadman.SLOTS} groups, not {len(groups)}")
-        for gone in [group for group in self._slots if group not in groups]:
+        for gone in self._slots.keys() - set(groups):
             self._slots.pop(gone)
             self._loads.pop(gone, None)
             self._messages.pop(gone, None)
-        free = (slot for slot in range(deadman.SLOTS) if slot not in self._slots.values())
+        taken = set(self._slots.values())
+        free = (slot for slot in range(deadman.SLOTS) if slot not in taken)
         for group in groups:
             if group not in self._slots:
                 self._slots[group] = next(free)
@@ -294,9 +302,9 @@ class DeadmanProcess:
         )
 
     def load(self, group: GroupName, messages: tuple[bytes, ...]) -> None:
-        """Replace the RTM_DELADDR messages of a group. They are in effect on return.
+        """Replace the netlink requests that undo a group. They are in effect on return.
 
-        Raises ValueError if they exceed the message size limit (about 1,000 addresses).
+        Raises ValueError if they exceed the message size limit.
         """
         self._messages[group] = messages
         self._load(group)
@@ -417,7 +425,7 @@ class DeadmanProcess:
 
     def _receive(self, running: RunningDeadman) -> None:
         try:
-            message = running.link.recv(deadman.LARGEST)
+            message = running.link.recv(_REPORT_SIZE)
         except BlockingIOError:
             return
         except ConnectionError:
@@ -462,10 +470,17 @@ class DeadmanProcess:
     def _send(self, message: bytes) -> None:
         if self._running is None:
             return
+        link = self._running.link
         try:
-            self._running.link.send(message)
+            try:
+                link.send(message)
+            except BlockingIOError:
+                writable = select.poll()
+                writable.register(link, select.POLLOUT)
+                writable.poll(DISARMS_WITHIN_S * 1000)
+                link.send(message)
         except BlockingIOError:
-            # Hundreds of messages are unread, so it is hung. Its replacement gets the full state.
+            # It does not read its messages, so it is hung. Its replacement gets the full state.
             self._running.kill()
         except ConnectionError:
             logger.debug("the deadman has closed its socket; its exit will be handled next")

@@ -157,12 +157,15 @@ class ConfigManager:
                 "the meantime; review it with `hamgr config diff`, then apply again",
             )
         try:
-            await self._check(record, engine)
+            config = await self._check(record, engine)
         except (ConfigRefusedError, OSError) as error:
             raise CommandError(
                 ErrorCode.CONFIG_REFUSED, f"this node cannot use the configuration: {error}"
             ) from error
-        outcome = await self._write(record)
+        await self._probe(config, progress)
+        # Another revision may have arrived during the checks.
+        is_current = self.applied is not None and self.applied.revision == applied.revision
+        outcome = await self._write(record) if is_current else Outcome.CONFLICT
         if outcome is Outcome.CONFLICT:
             raise CommandError(
                 ErrorCode.CONFLICT,
@@ -176,6 +179,22 @@ class ConfigManager:
             )
         progress(f"revision {record.revision} is stored in ZooKeeper; the nodes are applying it")
         return record
+
+    async def _probe(self, config: NodeConfig, progress: Callable[[str], None]) -> None:
+        """Raise CommandError if another host uses a VIP that the configuration adds."""
+        try:
+            skipped = await self._configurator.probe(config)
+        except OSError as error:
+            raise CommandError(
+                ErrorCode.CONFIG_REFUSED,
+                f"a new VIP cannot be used: {error}; nothing was changed. Release the address or "
+                "choose another",
+            ) from error
+        if skipped:
+            progress(
+                f"cannot check whether another host uses {', '.join(skipped[:5])}: this node has "
+                "no working interface in that network"
+            )
 
     async def _follow_record(self) -> None:
         while True:

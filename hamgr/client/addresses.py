@@ -55,7 +55,7 @@ def inspect_local_node(config: Config, published_macs: Mapping[str, NodeName]) -
         node = identify_node(
             config, os.environ.get("HAMGR_NODE"), host_names(), local_node_addresses(config)
         )
-        addresses = _kernel_addresses(config)
+        addresses = _kernel_addresses(config, node)
     except (IdentityError, OSError):
         return None
     rings = {name: map(str, settings.addresses) for name, settings in config.node.items()}
@@ -98,24 +98,20 @@ def _published_macs(config_file: Path) -> dict[str, NodeName]:
         return {}
 
 
-def _kernel_addresses(config: Config) -> tuple[KernelAddress, ...]:
+def _kernel_addresses(config: Config, node: NodeName) -> tuple[KernelAddress, ...]:
     from hamgr.adapters.net import interfaces
-    from hamgr.adapters.net.vip import Vip
+    from hamgr.config.network import local_vip
 
     configured = [(name, vip) for name, group in config.group.items() for vip in group.vips]
-    locations = interfaces.locate_vips(
-        [
-            Vip(str(vip.address.ip), vip.address.network.prefixlen, vip.interface or None)
-            for _, vip in configured
-        ]
-    )
+    locations = interfaces.locate_vips([local_vip(vip, node) for _, vip in configured])
     return tuple(
         KernelAddress(
             group=group,
-            address=str(vip.address),
+            address=vip.label,
             interface=location.interface,
             present=location.present,
             lifetime_s=location.lifetime_s,
+            virtual_mac=config.group[group].virtual_mac or "",
         )
         for (group, vip), location in zip(configured, locations, strict=True)
     )

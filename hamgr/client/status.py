@@ -142,6 +142,4 @@ def _fence_tests(config: Config, records: ClusterRecords) -> FenceTestHistory:
 
 
 def _vips(config: Config) -> dict[str, tuple[str, ...]]:
-    return {
-        name: tuple(str(vip.address) for vip in group.vips) for name, group in config.group.items()
-    }
+    return {name: tuple(vip.label for vip in group.vips) for name, group in config.group.items()}

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from hamgr.config.load import to_tables
 from hamgr.config.schema import Config, Group, Service
+from hamgr.config.validate_network import vip_key
 from hamgr.model.records import Plan
 from hamgr.model.types import GroupName, Maintenance, NodeName
 from hamgr.options.issues import ConfigIssue, KeyPath, dotted
@@ -213,11 +214,14 @@ def added_services(old: Config, new: Config) -> tuple[str, ...]:
 
 
 def _merge_groups(new: Group, former: Group) -> Group:
-    addresses = [vip.address.ip for vip in new.vips]
+    addresses = set(map(vip_key, new.vips))
     return replace(
         new,
         nodes=tuple(dict.fromkeys((*new.nodes, *former.nodes))),
-        vips=(*new.vips, *(vip for vip in former.vips if vip.address.ip not in addresses)),
+        vips=(*new.vips, *(vip for vip in former.vips if vip_key(vip) not in addresses)),
+        routes=tuple(dict.fromkeys((*new.routes, *former.routes))),
+        rules=tuple(dict.fromkeys((*new.rules, *former.rules))),
+        virtual_mac=new.virtual_mac or former.virtual_mac,
         service=(*new.service, *removed_services(former, new)),
     )
 
@@ -231,17 +235,20 @@ def _has_unchanged_ring(old: Config, new: Config, staying: list[NodeName]) -> bo
 
 
 def _moved_vips(old: Config, new: Config) -> Iterator[tuple[GroupName, str, GroupName]]:
-    owners = {vip.address.ip: name for name, group in old.group.items() for vip in group.vips}
+    owners = {vip_key(vip): name for name, group in old.group.items() for vip in group.vips}
     for name, group in new.group.items():
         for vip in group.vips:
-            owner = owners.get(vip.address.ip, name)
+            owner = owners.get(vip_key(vip), name)
             if owner != name:
                 yield name, str(vip.address.ip), owner
 
 
 def _fixed_in_maintenance(config: Config, name: GroupName) -> object:
     group = config.group.get(name)
-    return group and (group.nodes, group.vips, [service.name for service in group.service])
+    if group is None:
+        return None
+    network = group.vips, group.routes, group.rules, group.virtual_mac
+    return group.nodes, network, [service.name for service in group.service]
 
 
 def _error(path: KeyPath, text: str) -> ConfigIssue:

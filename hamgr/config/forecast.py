@@ -8,6 +8,7 @@ from msgspec import Struct
 from hamgr.config.diff import removed_services, voters
 from hamgr.config.schema import Config, Group, Service
 from hamgr.config.specs import group_spec
+from hamgr.config.validate_network import vip_key
 from hamgr.drivers.settings import ACTIONS
 from hamgr.engine.attribute_rules import unmet_attribute_rule
 from hamgr.model.records import GroupPlan, Plan
@@ -277,14 +278,22 @@ def _clone_nodes(name: GroupName, old: Group, new: Group) -> Iterator[Consequenc
 
 
 def _vips(name: GroupName, old: Group, new: Group, here: str) -> Iterator[Consequence]:
-    for vip in old.vips:
-        if vip not in new.vips:
+    before, after = ({vip_key(vip): vip for vip in group.vips} for group in (old, new))
+    for key, vip in before.items():
+        if key not in after:
             yield _effect(
                 "vips", f"{name}: {vip.address} is removed {here}, and its connections are closed"
             )
-    for vip in new.vips:
-        if vip not in old.vips:
+    for key, vip in after.items():
+        if key not in before:
             yield _effect("vips", f"{name}: {vip.address} is added {here}")
+        elif vip != before[key]:
+            yield _effect(
+                "vips", f"{name}: {vip.address.ip} is updated {here}; its connections stay open"
+            )
+    for setting in ("routes", "rules", "virtual_mac", "track_interfaces"):
+        if getattr(old, setting) != getattr(new, setting):
+            yield _effect("setting", f"{name}: the new {setting} setting takes effect {here}")
 
 
 def _services(name: GroupName, old: Group, new: Group, here: str) -> Iterator[Consequence]:

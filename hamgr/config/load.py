@@ -23,7 +23,7 @@ from hamgr.options.convert import convert
 from hamgr.options.issues import ConfigError, ConfigIssue, Issues, closest_match
 from hamgr.options.lines import key_lines, syntax_issue
 from hamgr.options.permissions import unsafe_path
-from hamgr.options.values import Address, Command, Plugs, Server, TimeSpan
+from hamgr.options.values import Address, Command, LinkName, Plugs, Server, TimeSpan
 
 
 def to_tables(config: Config, *, defaults: bool) -> dict[str, Any]:
@@ -52,7 +52,9 @@ def _plain(value: object, defaults: bool) -> Any:
     match value:
         case Server() | TimeSpan():
             return str(value)
-        case Vip(interface=""):
+        case LinkName():
+            return dict(value) if value.nodes else value.on("") or ""
+        case Vip() if not value.interface:
             return str(value.address)
         case Constraint(score=score) if score >= MANDATORY:
             return value.group
@@ -61,14 +63,7 @@ def _plain(value: object, defaults: bool) -> Any:
         case PlaceholderSettings():
             return value.table
         case Struct():
-            table = {
-                info.encode_name: _plain(item, defaults)
-                for info in structs.fields(value)
-                if (item := getattr(value, info.name)) is not None
-                and (defaults or item != _default(info))
-            }
-            inlined = table.pop(getattr(value, "INLINE", ""), {})
-            return table | inlined
+            return _table(value, defaults)
         case Plugs() if not any(value.values()):
             return [*value]
         case dict():
@@ -77,10 +72,18 @@ def _plain(value: object, defaults: bool) -> Any:
             return [_plain(item, defaults) for item in value]
         case int() if value <= FORBIDDEN:
             return "never"
-        case bool() | int() | str():
-            return value
         case _:
-            return str(value)  # an IP address
+            return value if isinstance(value, int | str) else str(value)  # an address or a subnet
+
+
+def _table(value: Struct, defaults: bool) -> dict[str, Any]:
+    table = {
+        info.encode_name: _plain(item, defaults)
+        for info in structs.fields(value)
+        if (item := getattr(value, info.name)) is not None and (defaults or item != _default(info))
+    }
+    inlined: dict[str, Any] = table.pop(getattr(value, "INLINE", ""), {})
+    return table | inlined
 
 
 def _default(info: structs.FieldInfo) -> Any:

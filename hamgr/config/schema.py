@@ -24,9 +24,12 @@ from hamgr.options.issues import Issues, KeyPath, closest_match
 from hamgr.options.values import (
     Address,
     Command,
+    HostAddress,
     Interface,
     LinkName,
     LongTimeSpan,
+    MacAddress,
+    Network,
     Plugs,
     Preference,
     Server,
@@ -198,8 +201,53 @@ class Vip(Struct, frozen=True, kw_only=True):
 
     address: Annotated[Interface, Meta(examples=['"10.0.0.100/24"'])]
     """IPv4 or IPv6 address with prefix length. It must not belong to a node or another group."""
-    interface: LinkName = ""
-    """Interface for the VIP. The default is the interface with an address in the same subnet."""
+    interface: LinkName = LinkName()
+    """Interface for the VIP: a name, an alternative name, or a name per node as in
+    `{ n1 = "eth0", n2 = "ens3" }`. The default is the interface with an address in the same
+    subnet."""
+
+    @property
+    def label(self) -> str:
+        """The address and prefix length. A link-local address includes its zone (RFC 4007)."""
+        if self.address.version == 4 or not (self.address.is_link_local and self.interface):
+            return str(self.address)
+        return f"{self.address.ip}%{self.interface[0][1]}/{self.address.network.prefixlen}"
+
+
+class Route(Struct, frozen=True, kw_only=True):
+    """A route that the holder has while it has the group's VIPs. It never replaces a route of the
+    node.
+    """
+
+    destination: Annotated[Network, Meta(examples=['"10.1.0.0/16"'])]
+    """Destination subnet. The default route is `"0.0.0.0/0"` or `"::/0"`."""
+    gateway: HostAddress | None = None
+    """Address of the next router. A route needs `gateway`, `interface` or both."""
+    interface: LinkName = LinkName()
+    """Outgoing interface, written as for a VIP. The default is the interface in the gateway's
+    subnet."""
+    source: HostAddress | None = None
+    """Source address for outgoing connections, which must be a VIP of the group."""
+    metric: int = 0
+    """Among routes to the same destination, the lowest metric wins. With 0, the route takes
+    precedence over the node's own."""
+    table: int = 254
+    """Number of the routing table. 254 is `main`."""
+
+
+class Rule(Struct, frozen=True, kw_only=True):
+    """A policy routing rule (`ip rule`) that the holder has while it has the group's VIPs."""
+
+    priority: Annotated[int, Meta(examples=["1000"])]
+    """Position among the node's rules, from 1 to 32765. Lower numbers are evaluated first."""
+    table: Annotated[int, Meta(examples=["100"])]
+    """Number of the routing table for matching packets."""
+    source: Network | None = None
+    """Matches packets from this address or subnet. A rule needs `source`, `destination` or both."""
+    destination: Network | None = None
+    """Matches packets to this address or subnet."""
+    fwmark: int = 0
+    """If not 0, matches only packets with this firewall mark."""
 
 
 class Service(Struct, frozen=True, kw_only=True):
@@ -345,6 +393,16 @@ class Group(Struct, frozen=True, kw_only=True):
     """The nodes that can run the group, in order of preference."""
     vips: tuple[Vip, ...] = ()
     """Virtual IP addresses of the group. See [VIP](#vip)."""
+    routes: tuple[Route, ...] = ()
+    """Routes that move with the VIPs. See [Route](#route)."""
+    rules: tuple[Rule, ...] = ()
+    """Policy routing rules that move with the VIPs. See [Rule](#rule)."""
+    virtual_mac: MacAddress | None = None
+    """A MAC address that moves with the VIPs, for clients that ignore gratuitous ARP. See
+    [Configure the network of a group](../how-to/network.md#use-a-virtual-mac-address)."""
+    track_interfaces: tuple[LinkName, ...] = ()
+    """Further interfaces that must be up and have a carrier, such as the uplink of a bridge. Each
+    is written like the `interface` of a VIP."""
     mode: str = "active-passive"
     """`"active-passive"` runs the group on one node at a time. `"clone"` runs it on all of its
     nodes, without VIPs and without a lease."""

@@ -12,8 +12,9 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from hamgr.config.schema import Config, Fence, Group, Service, Vip, WatchdogSettings
+from hamgr.config.schema import Config, Fence, Group, Service, WatchdogSettings
 from hamgr.config.specs import group_spec, service_config
+from hamgr.config.validate_network import check_networks
 from hamgr.drivers import registry
 from hamgr.drivers.settings import ACTIONS as SERVICE_ACTIONS
 from hamgr.drivers.settings import Monitor
@@ -40,7 +41,7 @@ from hamgr.options.secrets import (
     read_private,
     read_secret,
 )
-from hamgr.options.values import Address, Interface, Server, TimeSpan
+from hamgr.options.values import Address, Server, TimeSpan
 from hamgr.placement import validate
 
 FILES = ("ca_file", "cert_file", "key_file", "password_file")
@@ -481,24 +482,10 @@ def check_groups(config: Config, issues: Issues) -> None:
             "no group is configured, so hamgr manages nothing; add a [group.NAME] table with "
             "nodes and vips",
         )
-    taken: dict[Address, str] = {
-        address: f"the address of node {name}"
-        for name, node in config.node.items()
-        for address in node.addresses
-    }
     for name, group in config.group.items():
         path: KeyPath = ("group", name)
         _group(config, group, path, issues)
-        for here, vip in issues.items((*path, "vips"), group.vips):
-            _vip(vip, here, issues)
-            _subnet(config, group, vip, here, issues)
-            if vip.address.ip in taken:
-                issues.error(
-                    here,
-                    f'"{vip.address.ip}" is already {taken[vip.address.ip]}; '
-                    "choose an unused address",
-                )
-            taken.setdefault(vip.address.ip, f"a VIP of group {name}")
+    check_networks(config, issues)
     _driver_settings(config, issues)
     _plan_size(config, issues)
 
@@ -688,54 +675,6 @@ def _clone(group: Group, path: KeyPath, issues: Issues) -> None:
                 (*here, "promotable"),
                 'is not possible in a clone group; set mode = "active-passive" for this group',
             )
-
-
-def _vip(vip: Vip, path: KeyPath, issues: Issues) -> None:
-    address, subnet = vip.address, vip.address.network
-    hosts_only = subnet.prefixlen >= subnet.max_prefixlen - 1
-    if not hosts_only and address.ip == subnet.network_address:
-        kind = (
-            "the subnet-router anycast address" if address.version == 6 else "the network address"
-        )
-        issues.error(
-            path,
-            f'"{address}" is {kind} of its subnet, not a host; choose a free '
-            f"address such as {subnet.network_address + 100}",
-        )
-    if not hosts_only and address.version == 4 and address.ip == subnet.broadcast_address:
-        issues.error(
-            path, f'"{address}" is the broadcast address of its subnet; choose a free address in it'
-        )
-    if address.version == 6 and address.ip.is_link_local and not vip.interface:
-        issues.error(
-            path,
-            f'"{address}" is a link-local address, so its interface cannot be inferred; '
-            f'write {{ address = "{address}", interface = "..." }}',
-        )
-
-
-def _subnet(config: Config, group: Group, vip: Vip, path: KeyPath, issues: Issues) -> None:
-    """Warn if a node has no configured address from which the VIP's interface can be inferred."""
-    if vip.interface:
-        return
-    outside = [
-        name
-        for name in group.nodes
-        if name in config.node
-        and not issues.rejected_below(("node", name, "addresses"))
-        and not _reaches(vip.address, config.node[name].addresses)
-    ]
-    if outside:
-        issues.warn(
-            path,
-            f"no configured address of {', '.join(outside)} is in {vip.address.network}; unless "
-            "the node has another address in that subnet, name the interface: "
-            f'{{ address = "{vip.address}", interface = "eth0" }}',
-        )
-
-
-def _reaches(vip: Interface, addresses: tuple[Address, ...]) -> bool:
-    return any(address in vip.network for address in addresses)
 
 
 _DEVICE: KeyPath = ("watchdog", "device")

@@ -121,7 +121,7 @@ async def _run_cleanup(startup: StartupConfig, store: DirectoryStore, watchdog: 
     def post(event: Event) -> None:
         calls.resolve(event)
 
-    addresses = create_addresses(startup.merged, post)
+    addresses = create_addresses(startup, post)
     drivers = create_drivers(startup, post, create_attributes(_on_copies(startup)))
     await drivers.start_usable()
     try:

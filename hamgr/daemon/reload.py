@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from hamgr.adapters.net.interfaces import missing_interface_reasons
-from hamgr.adapters.net.vip import Vip
 from hamgr.config.diff import (
     changes_during_maintenance,
     immutable_key_changes,
@@ -16,7 +15,8 @@ from hamgr.config.diff import (
 )
 from hamgr.config.keys import read_keys
 from hamgr.config.load import cluster_spec, parse
-from hamgr.config.schema import Config, Group
+from hamgr.config.network import group_networks
+from hamgr.config.schema import Config
 from hamgr.config.specs import service_configs
 from hamgr.config.validate import check_files, check_secrets
 from hamgr.drivers.manager import missing_capabilities
@@ -126,13 +126,18 @@ def _file_errors(config: Config, check: Callable[[Config, Issues], None]) -> Ite
 
 def _interface_errors(node: NodeName, old: Config, new: Config) -> Iterator[str]:
     """Yield an error for each VIP that is new in a group of `node` and has no interface here."""
-    all_vips = [
-        vip for config in (old, new) for group in config.group.values() for vip in vips(group)
+    before, after = group_networks(old, node), group_networks(new, node)
+    all_vips = [vip for network in (*before.values(), *after.values()) for vip in network.vips]
+    existing = {vip for network in before.values() for vip in network.vips}
+    added = [
+        (name, vip)
+        for name, network in after.items()
+        for vip in network.vips
+        if network.is_member and vip not in existing
     ]
-    for name, group in new.group.items():
-        existing = vips(old.group[name]) if name in old.group else ()
-        added = [vip for vip in vips(group) if vip not in existing] if node in group.nodes else []
-        for reason in missing_interface_reasons(added, all_vips):
+    reasons = missing_interface_reasons([vip for _, vip in added], all_vips)
+    for (name, _), reason in zip(added, reasons, strict=True):
+        if reason:
             yield f"{name}: {reason}"
 
 
@@ -142,11 +147,3 @@ def rings(config: Config) -> dict[NodeName, tuple[str, ...]]:
         name: tuple(str(address) for address in node.addresses)
         for name, node in config.node.items()
     }
-
-
-def vips(group: Group) -> tuple[Vip, ...]:
-    """Return a group's VIPs in the form that the address adapter uses."""
-    return tuple(
-        Vip(str(vip.address.ip), vip.address.network.prefixlen, vip.interface or None)
-        for vip in group.vips
-    )

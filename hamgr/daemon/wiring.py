@@ -9,7 +9,7 @@ from pathlib import Path
 from hamgr.adapters.deadman import DeadmanProcess, KillRule
 from hamgr.adapters.fence import Devices, FenceTestRecords
 from hamgr.adapters.net.addresses import Addresses
-from hamgr.adapters.net.interfaces import locate_vips
+from hamgr.adapters.net.interfaces import VipLocation, locate_vips
 from hamgr.adapters.net.vip import Vip
 from hamgr.adapters.peer_status import PeerStatusExchange
 from hamgr.adapters.runtime.lock import RunLock
@@ -30,24 +30,25 @@ from hamgr.adapters.zookeeper import RecordCodec, ZooKeeper, deadline_for
 from hamgr.attributes.gossip import AttributeGossip
 from hamgr.attributes.persistence import FILE, AttributeFile, FileCopy, boot_id
 from hamgr.attributes.replication import SharedAttributes
-from hamgr.config.diff import missing_maintenance_items
+from hamgr.config.diff import groups_exempt_from_cleanup, missing_maintenance_items
 from hamgr.config.keys import read_keys
 from hamgr.config.load import digest, read
+from hamgr.config.network import group_network, group_networks, local_vip
 from hamgr.config.schema import Config, Group
 from hamgr.config.specs import drivers_config
 from hamgr.config.wiring import configured_devices, fence_device_digests, zookeeper_access
 from hamgr.daemon.expiry import CertificateExpiry
 from hamgr.daemon.protections import ProtectionMonitor
-from hamgr.daemon.reload import LoadedConfig, NodeState, check_config, rings, vips
+from hamgr.daemon.reload import LoadedConfig, NodeState, check_config, rings
 from hamgr.daemon.startup import StartupConfig
 from hamgr.drivers.manager import DriverManager
 from hamgr.engine.cleanup import kill_delay
 from hamgr.engine.engine import Engine
-from hamgr.engine.inspect import cluster_topology
+from hamgr.engine.inspect import cluster_topology, may_be_in_maintenance
 from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.records import ConfigRecord, Plan
 from hamgr.model.topology import ClusterTopology, single_node_topology
-from hamgr.model.types import SECOND, Duration, GroupName, Instant
+from hamgr.model.types import SECOND, Duration, GroupName, Instant, NodeName
 from hamgr.options.issues import ConfigIssue
 from hamgr.options.secrets import SecretFileError
 from hamgr.ports import (
@@ -88,7 +89,8 @@ class Adapters:
         self.transport.add = gossip.add
         self.peer_status = PeerStatusExchange(self.transport.send_status_message)
         self.transport.on_status_message = self.peer_status.receive
-        self.addresses = create_addresses(self._merged, post, self._interfaces_changed)
+        self._current_engine: Callable[[], Engine | None] = lambda: None
+        self.addresses = create_addresses(startup, post, self._interfaces_changed, self._is_managed)
         self.fence_tests = FenceTestRecords(fence_device_digests(config))
         self.coordinator = ZooKeeper(
             startup.node,
@@ -142,7 +144,7 @@ class Adapters:
             store=self.store,
             configurator=self,
             runtime=_Runtime(self, alarm),
-            diagnostics=_Diagnostics(self, realtime),
+            diagnostics=_Diagnostics(self, self._node, realtime),
         )
 
     def connect_engine(self, current_engine: Callable[[], Engine | None]) -> None:
@@ -156,6 +158,7 @@ class Adapters:
             return cluster_topology(engine, time.monotonic_ns())
 
         self.drivers.set_topology_source(topology)
+        self._current_engine = current_engine
 
     def check(self, record: ConfigRecord, plan: Plan | None) -> LoadedConfig:
         """Verify that this node can use a configuration record. Raises ConfigRefusedError or
@@ -170,6 +173,12 @@ class Adapters:
             missing_in_maintenance=lambda config: missing_in_maintenance(config, self.store),
         )
         return check_config(record, state)
+
+    async def probe(self, config: NodeConfig) -> tuple[str, ...]:
+        """Check that no host uses a new VIP. Returns those not probed. Raises OSError."""
+        assert isinstance(config, LoadedConfig)
+        skipped = await self.addresses.probe_new_vips(group_networks(config.config, self._node))
+        return tuple(vip.address for vip in skipped)
 
     async def prepare(self, config: NodeConfig) -> None:
         """Make the adapters support both the current and the new configuration. Raises OSError."""
@@ -239,7 +248,7 @@ class Adapters:
 
     async def _configure_addresses(self, groups: dict[GroupName, Group], config: Config) -> None:
         await self.addresses.configure(
-            {name: vips(group) for name, group in groups.items()},
+            {name: group_network(group, self._node) for name, group in groups.items()},
             lifetime_s=config.address.lifetime // SECOND,
             renew_interval_s=config.address.renew_interval / SECOND,
         )
@@ -250,6 +259,14 @@ class Adapters:
             None if device is None else Settings(device=device, timeout=int(timeout)),
             {name: self._merged.stop_within(name) for name in self._merged.group},
         )
+
+    def _is_managed(self, group: GroupName) -> bool:
+        """Return whether a group is known not to be in maintenance, here or on another node."""
+        engine = self._current_engine()
+        if engine is None or may_be_in_maintenance(engine, group):
+            return False
+        saved = self.store.maintenance_vips()
+        return not saved or group not in groups_exempt_from_cleanup(self.config, saved)
 
     def _interfaces_changed(self) -> None:
         self.coordinator.announce_again()
@@ -304,32 +321,25 @@ class _Runtime:
 class _Diagnostics:
     """Answers status queries about the VIPs and I/O components (`hamgr.ports.Diagnostics`)."""
 
-    def __init__(self, adapters: Adapters, realtime: RealTime) -> None:
-        self._adapters, self._realtime = adapters, realtime
+    def __init__(self, adapters: Adapters, node: NodeName, realtime: RealTime) -> None:
+        self._adapters, self._node, self._realtime = adapters, node, realtime
 
     def kernel_addresses(self) -> tuple[KernelAddress, ...]:
-        addresses = self._adapters.addresses
-        present = {
-            (group, entry.address): entry
-            for group, entries in addresses.assigned_vips().items()
-            for entry in entries
-        }
-        interfaces = addresses.interfaces()
-        result = []
-        for name, group in self._adapters.config.group.items():
-            for vip in group.vips:
-                ip = str(vip.address.ip)
-                entry = present.get((name, ip))
-                result.append(
-                    KernelAddress(
-                        group=name,
-                        address=str(vip.address),
-                        interface=entry.interface if entry else interfaces.get(ip, ""),
-                        present=entry is not None,
-                        lifetime_s=entry.lifetime_s if entry else None,
-                    )
-                )
-        return tuple(result)
+        adapters = self._adapters
+        statuses = adapters.addresses.statuses()
+        return tuple(
+            KernelAddress(
+                group=name,
+                address=vip.label,
+                interface=status.interface,
+                present=status.present,
+                lifetime_s=status.lifetime_s,
+                virtual_mac=group.virtual_mac or "",
+            )
+            for name, group in adapters.config.group.items()
+            for vip in group.vips
+            for status in [statuses.get(local_vip(vip, self._node), VipLocation("", False))]
+        )
 
     def status(self) -> AdapterStatus:
         adapters = self._adapters
@@ -394,13 +404,18 @@ def create_drivers(
 
 
 def create_addresses(
-    config: Config, post: Post, interfaces_changed: Callable[[], None] = lambda: None
+    startup: StartupConfig,
+    post: Post,
+    interfaces_changed: Callable[[], None] = lambda: None,
+    is_managed: Callable[[GroupName], bool] = lambda group: False,
 ) -> Addresses:
-    """Return the object that adds, announces and removes the VIPs of `config`."""
+    """Return the object that manages the VIPs of the current and former configurations."""
+    config = startup.merged
     return Addresses(
-        {name: vips(group) for name, group in config.group.items()},
+        group_networks(config, startup.node),
         post,
         interfaces_changed=interfaces_changed,
+        is_managed=is_managed,
         lifetime_s=config.address.lifetime // SECOND,
         renew_interval_s=config.address.renew_interval / SECOND,
     )

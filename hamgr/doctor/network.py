@@ -213,7 +213,7 @@ def _peers(here: LocalNode, ring: int) -> list[tuple[str, str]]:
 
 def _vips(here: LocalNode) -> list[str]:
     return [
-        str(vip.address)
+        vip.label
         for group in here.config.group.values()
         if here.node in group.nodes
         for vip in group.vips

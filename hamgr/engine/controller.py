@@ -74,6 +74,8 @@ class GroupController:
         self._started_after: dict[GroupName, list[GroupName]] = {}
         """For each group, the groups that list it in `start_after`."""
         self._attribute_overrides: dict[str, str | None] = {}
+        self._early_conditions: dict[GroupName, Reason | None] = {}
+        """The conditions of groups that this node does not manage yet. They are reported once."""
         self._cleared: deque[str] = deque(maxlen=100)
         """The `clear` requests already executed. ZooKeeper keeps fewer requests than this."""
         self.configure(0)
@@ -191,7 +193,7 @@ class GroupController:
                 self._started_after.setdefault(name, []).append(spec.name)
         for name, spec in specs.items():
             if name not in self.groups:
-                self.groups[name] = ManagedGroup(LocalGroup(spec, self._next_id))
+                self._add_group(spec)
         for name, group in self.groups.items():
             local = group.local
             spec = specs.get(name) or replace(local.spec, nodes=())
@@ -205,6 +207,10 @@ class GroupController:
         self._evaluate_attributes()
         self._changed = True
         self.is_config_checked = True
+
+    def _add_group(self, spec: GroupSpec) -> None:
+        group = self.groups[spec.name] = ManagedGroup(LocalGroup(spec, self._next_id))
+        group.eligibility.set_condition_failure(self._early_conditions.pop(spec.name, None))
 
     def _dependency_depth(self, name: GroupName) -> int:
         later = self._started_after.get(name, ())
@@ -223,9 +229,11 @@ class GroupController:
             group.eligibility.evaluate_attributes(attributes)
 
     def handle(self, event: GroupEvent, now: Instant) -> list[Effect]:
-        """Process an event of one group. Events of unknown groups are ignored."""
+        """Process an event of one group. Of an unknown group, only the condition is kept."""
         group = self.groups.get(event.group)
         if group is None:
+            if isinstance(event, ev.ConditionChanged):
+                self._early_conditions[event.group] = _condition_failure(event)
             return []
         effects: list[Effect] = []
         if (
@@ -265,9 +273,7 @@ class GroupController:
                 return group.maintenance.on_saved(event)
 
     def _condition_changed(self, group: ManagedGroup, event: ev.ConditionChanged) -> list[Effect]:
-        reason = None
-        if not event.ok:
-            reason = Code.TEXT(detail=event.reason) if event.reason else Code.CONDITION()
+        reason = _condition_failure(event)
         if reason == group.eligibility.condition_failure:
             return []
         group.eligibility.set_condition_failure(reason)
@@ -586,8 +592,7 @@ class GroupController:
         """
         for name, plan in self._view.planned.items():
             if name not in self.groups and own_grants(self._view, plan):
-                spec = GroupSpec(name=name, nodes=())
-                self.groups[name] = ManagedGroup(LocalGroup(spec, self._next_id))
+                self._add_group(GroupSpec(name=name, nodes=()))
 
     def _adopt_generation_bump(self) -> None:
         """Switch to the new lease number (generation) that the leader has given this node.
@@ -612,3 +617,9 @@ class GroupController:
 
     def _log(self, group: ManagedGroup, reason: Reason) -> Log:
         return Log(reason=reason, group=group.name, node=self._view.node)
+
+
+def _condition_failure(event: ev.ConditionChanged) -> Reason | None:
+    if event.ok:
+        return None
+    return Code.TEXT(detail=event.reason) if event.reason else Code.CONDITION()

@@ -759,6 +759,12 @@ def rebuild_operations(
     return rebuild_transaction(engine.view, cluster_id, down)
 
 
+def may_be_in_maintenance(engine: Engine, group: GroupName) -> bool:
+    """Return whether a group is in maintenance, or this node has not read the plan yet."""
+    plan = engine.view.plan
+    return plan is None or plan.groups.get(group, UNPLANNED).maintenance is not Maintenance.OFF
+
+
 def cluster_topology(engine: Engine, now: Instant) -> ClusterTopology:
     """Return the nodes and service locations as this engine sees them, for service drivers."""
     view = engine.view

@@ -6,10 +6,13 @@ from decimal import Decimal
 from ipaddress import (
     IPv4Address,
     IPv4Interface,
+    IPv4Network,
     IPv6Address,
     IPv6Interface,
+    IPv6Network,
     ip_address,
     ip_interface,
+    ip_network,
 )
 from typing import Annotated
 
@@ -20,14 +23,17 @@ from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND
 Address = IPv4Address | IPv6Address
 Interface = IPv4Interface | IPv6Interface
 """An address with the length of its prefix."""
-LinkName = Annotated[str, "link"]
-"""The name of a network interface."""
+Network = IPv4Network | IPv6Network
+HostAddress = Annotated[Address, "host"]
+"""The address of a router or a source address, which may be link-local."""
+MacAddress = Annotated[str, "mac"]
+"""A unicast Ethernet address in lower case, with colons."""
 Preference = Annotated[int, "preference"]
 """A group's score for a node. The file can say "never", which is read as FORBIDDEN."""
 
 ZOOKEEPER_PORT = 2181
-LINK_NAME_MAX = 15
-"""IFNAMSIZ (16) without the terminating null byte."""
+LINK_NAME_MAX = 127
+"""The length of an alternative name: ALTIFNAMSIZ (128) without the terminating null byte."""
 
 _UNITS = {"us": MICROSECOND, "ms": MILLISECOND, "s": SECOND, "m": 60 * SECOND, "h": 3600 * SECOND}
 _DAY = 24 * _UNITS["h"]
@@ -99,6 +105,25 @@ class Plugs(dict[str, str]):
                 "a plug contains a control character; use the name that the device gives the plug"
             )
         return cls(plugs)
+
+
+class LinkName(tuple[tuple[str, str], ...]):
+    """The name of an interface, as pairs of node and name. The node "" stands for every node."""
+
+    @classmethod
+    def parse(cls, value: object) -> "LinkName":
+        """Parse a name or a table of node = name. Raises ValueError with a remedy."""
+        names = value if isinstance(value, dict) and value else {"": value}
+        return cls((node, parse_link(name)) for node, name in sorted(names.items()))
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """The nodes that are named. Empty if one name applies to all nodes."""
+        return tuple(node for node, _ in self if node)
+
+    def on(self, node: str) -> str | None:
+        """Return the name on a node, or None if none is given."""
+        return next((name for key, name in self if key in ("", node)), None)
 
 
 class Command(tuple[str, ...]):
@@ -216,6 +241,43 @@ def parse_interface(value: object) -> Interface:
             f'"{address.ip}/{24 if address.version == 4 else 64}"'
         )
     return address
+
+
+def parse_network(value: object) -> Network:
+    """Parse a subnet, or a single address. Raises ValueError with a remedy."""
+    try:
+        return ip_network(value if isinstance(value, str) and "%" not in value else "")
+    except ValueError:
+        raise ValueError(
+            f"{_quoted(value)} is not a subnet; write one without host bits, such as "
+            '"10.1.0.0/16", or "0.0.0.0/0" or "::/0" for all addresses'
+        ) from None
+
+
+def parse_host(value: object) -> Address:
+    """Parse the address of a host, which may be link-local. Raises ValueError with a remedy."""
+    try:
+        address = ip_address(value if isinstance(value, str) and "%" not in value else "")
+    except ValueError:
+        address = None
+    if address is None or address.is_multicast or _names_no_host(address):
+        raise ValueError(
+            f"{_quoted(value)} is not the address of a host; write one without a prefix length, "
+            'such as "10.0.0.1"'
+        )
+    return address
+
+
+def parse_mac(value: object) -> str:
+    """Parse a unicast MAC address. Raises ValueError with a remedy."""
+    text = value.lower() if isinstance(value, str) else ""
+    is_valid = re.fullmatch(r"[0-9a-f][02468ace](:[0-9a-f]{2}){5}", text) and text.strip("0:")
+    if not is_valid:
+        raise ValueError(
+            f"{_quoted(value)} is not a unicast MAC address; write an unused one, such as "
+            '"02:00:5e:00:01:33"'
+        )
+    return text
 
 
 def parse_link(value: object) -> str:

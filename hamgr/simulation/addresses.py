@@ -1,9 +1,16 @@
 """Simulated VIP operations of an agent: add, remove, pin, unpin and renew."""
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
-from hamgr.model.events import AddressesAdded, AddressesDisturbed, AddressesRemoved, Event
+from hamgr.engine.address_failure import AddressFailure
+from hamgr.model.events import (
+    AddressesAdded,
+    AddressesDisturbed,
+    AddressesRemoved,
+    ConditionChanged,
+    Event,
+)
 from hamgr.model.types import (
     MICROSECOND,
     MILLISECOND,
@@ -21,6 +28,7 @@ PROBE_TIME: Duration = 30 * MILLISECOND
 NETLINK_TIME: Duration = 800 * MICROSECOND
 ADD_FAILURE_RATE = 0.002
 REMOVE_FAILURE_RATE = 0.001
+REFUSED = "cannot add the VIP: Cannot allocate memory"
 
 
 class SimulatedAddresses:
@@ -42,12 +50,26 @@ class SimulatedAddresses:
         self._adding: dict[GroupName, Epoch] = {}
         self._free_at: dict[GroupName, Instant] = {}
         self._renewed: list[GroupName] = []
+        self._failures: dict[GroupName, AddressFailure] = {}
+        self._reported: dict[GroupName, str] = {}
+        self.refused_at: dict[GroupName, Instant] = {}
+        """When the kernel refused a group's VIPs, unless a later attempt has succeeded."""
         self._ended = False
         scheduler.after(int(rng.random() * RENEWAL), in_process, self._renew)
 
     def is_adding(self, group: GroupName) -> bool:
         """Return whether the group's VIPs are being added."""
         return group in self._adding
+
+    def report_conditions(self, groups: Iterable[GroupName]) -> None:
+        """Post the condition of each of these groups, if it has changed."""
+        for group in groups:
+            failure = self._failures.get(group)
+            error = failure.problem(self._scheduler.now) if failure else ""
+            problem = error if self._kernel.has_carrier else "no carrier"
+            if problem != self._reported.get(group, ""):
+                self._reported[group] = problem
+                self._post(ConditionChanged(group=group, ok=not problem, reason=problem))
 
     def add(self, group: GroupName, epoch: Epoch, probe: ProbeMode) -> None:
         """Add the group's VIPs after a random delay and post the result."""
@@ -97,16 +119,27 @@ class SimulatedAddresses:
     def _finish_add(self, group: GroupName, epoch: Epoch) -> None:
         if self._ended or self._adding.get(group) != epoch:
             return
-        ok = self._rng.random() >= ADD_FAILURE_RATE
+        error = self._try_add(group) if self._rng.random() >= ADD_FAILURE_RATE else "conflict"
+        ok = not error
         if ok:
-            self._kernel.add(group)
             self._renewed.append(group)
         del self._adding[group]
         if not ok:
             self._kernel.recheck(group)
-        self._post(
-            AddressesAdded(group=group, epoch=epoch, ok=ok, reason="" if ok else "address conflict")
-        )
+        self._post(AddressesAdded(group=group, epoch=epoch, ok=ok, reason=error))
+        self.report_conditions([group])
+
+    def _try_add(self, group: GroupName) -> str:
+        """Add or renew a group's VIPs, and record the result. Returns the error, or ""."""
+        if self._kernel.refuses_addresses:
+            self._failures.setdefault(group, AddressFailure()).record(REFUSED, self._scheduler.now)
+            self.refused_at[group] = self._scheduler.now
+            return REFUSED
+        self._kernel.add(group)
+        self.refused_at.pop(group, None)
+        if group in self._failures:
+            self._failures[group].clear()
+        return ""
 
     def _finish_remove(self, group: GroupName, epoch: Epoch) -> None:
         if self._ended:
@@ -137,7 +170,7 @@ class SimulatedAddresses:
             return
         for group in list(self._renewed):
             was_there = self._kernel.has(group)
-            self._kernel.add(group)
-            if not was_there:
+            if not self._try_add(group) and not was_there:
                 self._post(AddressesDisturbed(group=group, what="removed"))
+        self.report_conditions(list(self._failures))
         self._scheduler.after(RENEWAL, self._in_process, self._renew)

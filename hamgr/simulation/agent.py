@@ -9,7 +9,6 @@ from typing import Any
 
 from hamgr.model import effects as fx
 from hamgr.model.events import (
-    ConditionChanged,
     ConfigurationApplied,
     DeadlineSet,
     Event,
@@ -274,21 +273,21 @@ class SimulatedAgent:
         self._session.start()
         self._due = now
         self._handle(Tick(), now)
-        if not host.carrier:
-            self.post_carrier_state()
+        self.report_conditions()
 
-    def post_carrier_state(self) -> None:
-        """Post the carrier state of the VIP interface to the engine, for every group."""
-        carrier = self.host.carrier
-        reason = "" if carrier else "no carrier"
-        for group in self._world.spec.groups:
-            self.post(ConditionChanged(group=group.name, ok=carrier, reason=reason))
+    def report_conditions(self) -> None:
+        """Post the changed conditions, including those of groups that the engine lacks so far."""
+        if self._addresses is not None:
+            self._addresses.report_conditions(self._world.known_groups)
+
+    def refused_at(self, group: GroupName) -> Instant | None:
+        """Return the world time at which the last attempt to add a group's VIPs was refused."""
+        return self._addresses.refused_at.get(group) if self._addresses is not None else None
 
     def _configure(self, spec: ClusterSpec, digest: str) -> None:
         self._world.note(self.host.name, f"APPLIED configuration {digest}")
+        self.report_conditions()
         self.post(ConfigurationApplied(spec=spec, digest=digest))
-        if not self.host.carrier:
-            self.post_carrier_state()
 
     def _end_incarnation(self, flush: bool) -> None:
         self.engine = None

@@ -31,6 +31,8 @@ It covers a node without ZooKeeper ending its generation (ten failure timeouts),
 ZooKeeper lease (2.2 s), and nodes refuting stale suspicions one after another.
 """
 POLL_INTERVAL: Duration = 500 * MILLISECOND
+INELIGIBLE_FOR: Duration = 3 * SECOND
+"""The shortest time for which a refused address operation must make a node ineligible."""
 OPERATOR_ACTIONS = (
     "switchover",
     "standby",
@@ -77,6 +79,7 @@ class AvailabilityChecker:
         self._down_since: dict[GroupName, Instant] = {}
         self._holders: dict[GroupName, NodeName] = {}
         self._stopped_at: dict[GroupName, Instant] = {}
+        self._wrongly_eligible: set[tuple[NodeName, GroupName]] = set()
 
     def on_fault_start(self, fault: Fault, target: NodeName, peer: NodeName) -> int:
         """Record the start of a fault. Return the number to pass to `on_fault_end`."""
@@ -103,6 +106,7 @@ class AvailabilityChecker:
         """Check that no group has been down for too long, and schedule the next check."""
         world = self._world
         world.scheduler.after(POLL_INTERVAL, self.poll)
+        self._check_eligibility()
         healthy = self._healthy_nodes(0)
         if not self._is_majority(healthy) or world.ensemble.leader is None:
             self._healthy_since = NEVER
@@ -155,6 +159,23 @@ class AvailabilityChecker:
         ):
             self.needless_failovers += 1
             world.note("", f"NEEDLESS failover of {group} from {before}")
+
+    def _check_eligibility(self) -> None:
+        """Check that a node that cannot serve a VIP says so by the next poll (rule 12.4)."""
+        found = set()
+        for host in self._world.hosts.values():
+            agent = host.agent
+            if agent is None or agent.engine is None or not agent.is_running or host.paused:
+                continue
+            for name, group in agent.engine.controller.groups.items():
+                refused_at = agent.refused_at(name)
+                refused = refused_at is not None and self._world.now - refused_at < INELIGIBLE_FOR
+                is_unable = refused or not host.kernel.has_carrier
+                if is_unable and group.eligibility.condition_failure is None:
+                    found.add((host.name, name))
+        for node, name in sorted(found & self._wrongly_eligible):
+            self._violate("eligibility", f"{node} is eligible for {name} but cannot add its VIPs")
+        self._wrongly_eligible = found
 
     def _must_be_served(self, name: GroupName, healthy: list[NodeName]) -> bool:
         world, plan = self._world, self._world.plan()

@@ -171,7 +171,6 @@ class AgentHost(Protocol):
     installed: ClusterSpec
     version: int
     newer_wire: NewerWire
-    carrier: bool
 
     def in_place(self, group: GroupName) -> bool:
         """Return whether a group in maintenance may still have VIPs or services on this host."""

@@ -343,12 +343,20 @@ def _carrier_lost(context: FaultContext, fault: Fault, target: NodeName, peer: N
     host = _host(context, target)
 
     def set_carrier(ok: bool) -> None:
-        host.carrier = ok
+        host.kernel.has_carrier = ok
         if host.agent is not None:
-            host.agent.in_process(host.agent.post_carrier_state)
+            host.agent.in_process(host.agent.report_conditions)
 
     set_carrier(False)
     return lambda: set_carrier(True)
+
+
+def _address_fails(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    """Make the kernel refuse to add or renew VIPs, so that those that it has expire."""
+    kernel = _host(context, target).kernel
+    context.world.observer.on_resources_lost(target)
+    kernel.refuses_addresses = True
+    return lambda: setattr(kernel, "refuses_addresses", False)
 
 
 def _address_removed(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
@@ -420,6 +428,7 @@ KINDS: dict[str, Inject] = {
     "fence_false_failure": _device_failure("false_failure"),
     "disk_full": _disk_full,
     "carrier_lost": _carrier_lost,
+    "address_fails": _address_fails,
     "address_removed": _address_removed,
 }
 """The injection function for each value of `Fault.kind`."""

@@ -43,7 +43,6 @@ class Host:
         self.version = CURRENT
         """The installed hamgr version, used by the next agent that starts."""
         self.newer_wire = NewerWire(world.spec.name, [KEY])
-        self.carrier = True
         self.power_off_pending = False
         """Whether the fence device has reported the host as off while it is still running."""
         self.resumed_at: Instant = -1

@@ -22,6 +22,10 @@ class Kernel:
         self._rng = rng
         self._changed = changed
         self._expiry: dict[GroupName, Instant] = {}
+        self.has_carrier = True
+        """Whether the interface of the VIPs works."""
+        self.refuses_addresses = False
+        """Whether adding and renewing VIPs fails, for a cause that the agent cannot observe."""
         self._reaper = clock.timer(self._reap)
 
     def has(self, group: GroupName) -> bool:

@@ -136,7 +136,7 @@ class ServiceChecker:
             recently_in_standby
             or host.agent is None
             or bool(host.agent.engine.stopping)
-            or not host.carrier
+            or not host.kernel.has_carrier
             or (plan is not None and host.name in plan.standby)
         )
 

@@ -325,12 +325,30 @@ def _group(inputs: StatusInputs, spec: GroupSpec, nodes: tuple[NodeRow, ...]) ->
         reason=planned.reason or ("runs on every eligible node" if spec.clone else ""),
     )
     if inputs.agent is not None:
-        return _with_reports(row, spec, inputs.agent, inputs.group_view(spec.name))
+        row = _with_reports(row, spec, inputs.agent, inputs.group_view(spec.name))
+        return _with_virtual_mac_identified(row, inputs)
     if spec.clone:
         return row  # ZooKeeper does not record where a clone runs.
-    return replace(
-        row, active=tuple(node.name for node in nodes if node.name == holder and node.alive)
-    )
+    active = tuple(node.name for node in nodes if node.name == holder and node.alive)
+    return _with_virtual_mac_identified(replace(row, active=active), inputs)
+
+
+def _with_virtual_mac_identified(row: GroupRow, inputs: StatusInputs) -> GroupRow:
+    """Attribute the probe replies from a group's virtual MAC address to the remote holder."""
+    local = inputs.local
+    remote = [node for node in row.active or (row.holder,) if local and node != local.node]
+    if local is None or not remote:
+        return row
+    macs = {vip.virtual_mac for vip in local.addresses if vip.group == row.name}
+
+    def identified(probe: ProbeResult) -> ProbeResult:
+        replies = (
+            replace(reply, node=remote[0]) if reply.mac in macs else reply
+            for reply in probe.replies
+        )
+        return replace(probe, replies=tuple(replies))
+
+    return replace(row, vips=tuple(replace(vip, probe=identified(vip.probe)) for vip in row.vips))
 
 
 def _with_reports(

@@ -114,6 +114,7 @@ SWARM_KINDS: dict[str, float] = {
             "stop_fails",
             "services_false_success",
             "disk_full",
+            "address_fails",
         ),
         0.15,
     ),

@@ -387,6 +387,16 @@ INCIDENTS: dict[str, Incident] = {
             Step(900, "crash", SUCCESSOR, "", 2000),
         )
     ),
+    # Only an attempt shows that a node cannot add the VIP, so the group must pass two nodes.
+    "address-operations-fail": Incident(
+        (
+            BIND_ROLES,
+            Step(5, "address_fails", SUCCESSOR, "", 13000),
+            Step(10, "address_fails", HOLDER, "", 13000),
+        ),
+        nodes=5,
+        groups=("address",),
+    ),
     # A voter that does not know it was declared dead still reaches the holder.
     "dead-voter-acks": Incident(
         (

@@ -211,6 +211,11 @@ CORRECTNESS = (
         ("expiry-with-replicas-and-clone",),
         detected_by=("needless action",),
     ),
+    Mutant(
+        mutants_service.address_failure_ignored,
+        ("address-operations-fail",),
+        detected_by=("eligibility", "downtime"),
+    ),
 )
 """Mutants that cause downtime, wrong placement or needless actions."""
 MUTANTS = {mutant.name: mutant for mutant in (*SAFETY, *CORRECTNESS)}

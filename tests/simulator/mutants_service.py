@@ -4,6 +4,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from hamgr.engine import controller, dependencies, eligibility, group
+from hamgr.engine.address_failure import AddressFailure
 from hamgr.engine.service import LocalService, Observation, merge_services
 from hamgr.model.effects import Effect
 from hamgr.model.reasons import Code, Reason
@@ -111,3 +112,8 @@ def removed_service_not_stopped(stack: ExitStack) -> None:
         return [service for service in merge_services(*args) if not service.is_orphan]
 
     patch_attribute(stack, group, "merge_services", without_orphans)
+
+
+def address_failure_ignored(stack: ExitStack) -> None:
+    """A node stays eligible although the kernel refuses its VIPs."""
+    patch_attribute(stack, AddressFailure, "record", lambda self, error, now: None)

@@ -25,6 +25,8 @@ ETH_P_ARP, ETH_P_IPV6 = 0x0806, 0x86DD
 # Positions in an Ethernet frame without a VLAN tag or IPv6 extension headers.
 _SOURCE_MAC, _ETHERTYPE = slice(6, 12), slice(12, 14)
 _ARP_SENDER_MAC, _ARP_SENDER = slice(22, 28), slice(28, 32)
+_ARP_TARGET_MAC, _ARP_TARGET = slice(32, 38), slice(38, 42)
+_REFRESH_MARK = b"\xff" * 6
 _IPV6_ADDRESSES, _ICMPV6, _ICMPV6_CHECKSUM = slice(22, 54), slice(54, None), slice(56, 58)
 _NA_TARGET, _NA_OPTION, _NA_MAC = slice(62, 78), slice(78, 80), slice(80, 86)
 TARGET_MAC_OPTION = b"\x02\x01"
@@ -43,8 +45,12 @@ class Frames(NamedTuple):
     """
 
 
-def frames_for(templates: Templates, address: bytes, mac: bytes, *, router: bool) -> Frames:
+def frames_for(
+    templates: Templates, address: bytes, mac: bytes, *, router: bool, virtual_mac: bytes = b""
+) -> Frames:
     """Return the frames for a packed IP address on an interface with this MAC address.
+
+    Only announcements use a `virtual_mac`. A probe from it would divert the holder's traffic.
 
     `router` sets the Router flag of a neighbor advertisement. A node that forwards IPv6 must set
     it, or hosts stop using the address as their router (RFC 4861, section 7.2.5).
@@ -54,9 +60,29 @@ def frames_for(templates: Templates, address: bytes, mac: bytes, *, router: bool
     else:
         names = ["advertisement_as_router" if router else "advertisement"]
     return Frames(
-        announcements=tuple(fill_frame(templates[name], address, mac) for name in names),
+        announcements=tuple(
+            fill_frame(templates[name], address, virtual_mac or mac) for name in names
+        ),
         probe=fill_frame(templates["probe"], address, mac),
     )
+
+
+def refresh_request(probe: bytes) -> bytes:
+    """Return a variant of a probe that makes the holder of the VIP announce it to all hosts.
+
+    The kernel already answers an IPv6 probe by multicast (RFC 4861, section 7.2.4). An ARP probe is
+    marked in its target hardware address, which other hosts ignore (RFC 5227, section 2.1.1).
+    """
+    frame = bytearray(probe)
+    if ethertype(probe) == ETH_P_ARP:
+        frame[_ARP_TARGET_MAC] = _REFRESH_MARK
+    return bytes(frame)
+
+
+def parse_refresh_request(frame: bytes) -> bytes | None:
+    """Return the packed address in an ARP frame from `refresh_request`, or None for other ones."""
+    is_request = frame[_ARP_SENDER] == bytes(4) and frame[_ARP_TARGET_MAC] == _REFRESH_MARK
+    return frame[_ARP_TARGET] if is_request else None
 
 
 def fill_frame(template: bytes, address: bytes, mac: bytes) -> bytes:

@@ -1,81 +1,92 @@
-"""Choose the interface for each VIP, and report whether a group's interfaces work (rule 12)."""
+"""Read the node's interfaces, addresses and connected routes, and choose each VIP's interface."""
 
-import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import closing
 from typing import NamedTuple
 
-from hamgr.adapters.net.rtnetlink import InterfaceAddress, Rtnetlink
-from hamgr.adapters.net.vip import Binding, Nic, Vip
-from hamgr.model.events import ConditionChanged
-from hamgr.model.types import GroupName
-from hamgr.ports import Post
+from hamgr.adapters.net import macvlan
+from hamgr.adapters.net.rtnetlink import RTPROT_KERNEL, InterfaceAddress, Rtnetlink
+from hamgr.adapters.net.vip import Nic, Subnet, Vip
 
-RECOVERY_DELAY_S = 1.0
-"""How long a failed link must work before its recovery is reported.
 
-Links often flap while they come up, and a switch port may not forward immediately. Failures are
-reported without delay.
-"""
+class NetworkState:
+    """The kernel's network state at one instant. Only `nics` follows later notifications."""
+
+    def __init__(self, netlink: Rtnetlink, vips: Collection[bytes]) -> None:
+        """Read the state. The packed `vips` do not count as node addresses. Raises OSError."""
+        self.nics = {nic.index: nic for nic in netlink.links()}
+        self._by_name = {
+            name: nic.index for nic in self.nics.values() for name in (nic.name, *nic.altnames)
+        }
+        addresses = [address for address in netlink.addresses() if address.ifindex in self.nics]
+        self.vip_addresses = [address for address in addresses if address.packed in vips]
+        """Every occurrence of the VIPs, on any interface."""
+        self.node_addresses = [address for address in addresses if address.packed not in vips]
+        self.connected: dict[int, list[Subnet]] = {}
+        """The subnets to which each interface has a route of its own."""
+        for route in netlink.routes(RTPROT_KERNEL):
+            if not (route.gateway or route.source in vips):
+                self.connected.setdefault(route.ifindex, []).append(route.destination)
+        self._candidates: dict[Subnet, list[InterfaceAddress]] = {}
+
+    def named(self, name: str) -> Nic | None:
+        """Return the interface with this name or alternative name."""
+        return self.nics.get(self._by_name.get(name, 0))
+
+    def is_connected(self, ifindex: int, packed: bytes) -> bool:
+        """Return whether an interface has a route of its own to a subnet with this address."""
+        subnets = self.connected.get(ifindex, ())
+        return any(subnet.covers(packed) and not subnet.is_host for subnet in subnets)
+
+    def choose(self, vip: Vip, current: int = 0) -> tuple[Nic, Subnet] | str:
+        """Return a VIP's interface and the clients' subnet, or why no interface is suitable.
+
+        `current` is the index of the interface on which the VIP is in use. That interface is kept
+        while it is suitable, so that an address on an unrelated interface cannot attract the VIP.
+        """
+        in_subnet = [own for own in self._in_subnet(vip.subnet) if own.subnet.covers(vip.packed)]
+        if vip.interface is not None:
+            nic = self.named(vip.interface)
+            if nic is None:
+                return f"there is no interface {vip.interface}"
+        elif in_subnet:
+            best = min(in_subnet, key=lambda own: self._rank(own, vip, current))
+            nic = self.nics[best.ifindex]
+        else:
+            return (
+                f"no interface has an address in {vip.subnet}; add an address in that subnet, or "
+                f"name the interface of {vip.address} in the configuration"
+            )
+        if vip.subnet.is_host:
+            subnets = (own.subnet.network for own in in_subnet if own.ifindex == nic.index)
+            return nic, next(subnets, vip.subnet)
+        return nic, vip.subnet
+
+    def _in_subnet(self, subnet: Subnet) -> list[InterfaceAddress]:
+        """Return the node addresses in a subnet. A single address does not narrow the choice."""
+        key = Subnet(bytes(len(subnet.packed)), 0) if subnet.is_host else subnet
+        if key not in self._candidates:
+            self._candidates[key] = [
+                own
+                for own in self.node_addresses
+                if key.covers(own.packed) and not self.nics[own.ifindex].is_loopback
+            ]
+        return self._candidates[key]
+
+    def _rank(self, own: InterfaceAddress, vip: Vip, current: int) -> tuple[int, ...]:
+        has_problem = bool(self.nics[own.ifindex].problem)
+        is_other_prefix = own.prefix != vip.prefix
+        return own.ifindex != current, is_other_prefix, -own.prefix, has_problem, own.ifindex
 
 
 class VipLocation(NamedTuple):
     """The interface that has a VIP, or that would get it."""
 
     interface: str
-    """Empty if no interface is suitable."""
+    """Empty if no interface is suitable. For a VIP on hamgr's macvlan, this is the parent."""
     present: bool
     lifetime_s: int | None = None
     """The remaining lifetime, or None if the VIP is absent or does not expire."""
-
-
-def choose_binding(
-    vip: Vip,
-    nics: Mapping[int, Nic],
-    node_addresses: Iterable[InterfaceAddress],
-) -> Binding | str:
-    """Return the interface and prefix length for a VIP, or the reason why no interface is suitable.
-
-    `node_addresses` must not contain VIPs. If the interface has an address in the VIP's subnet, the
-    route to the clients exists, and the VIP is added as /32 or /128. It is then not a secondary
-    address, which the kernel would delete along with the subnet's first address (see
-    promote_secondaries in ip-sysctl). Otherwise the interface must be configured by name, and the
-    VIP is added with its configured prefix to create the route.
-    """
-    in_subnet = [
-        address
-        for address in node_addresses
-        if address.ifindex in nics and vip.shares_subnet(address.packed, address.prefix)
-    ]
-    host_prefix = 8 * len(vip.packed)
-    if vip.interface is None:
-        if not in_subnet:
-            return (
-                f"no interface has an address in {vip.subnet}; add an address in that subnet, or "
-                f"name the interface of {vip.address} in the configuration"
-            )
-        best = min(in_subnet, key=lambda address: (-address.prefix, address.ifindex))
-        return Binding(nics[best.ifindex], host_prefix, has_route=True)
-    named = next((nic for nic in nics.values() if nic.name == vip.interface), None)
-    if named is None:
-        return f"there is no interface {vip.interface}"
-    has_route = any(address.ifindex == named.index for address in in_subnet)
-    return Binding(named, host_prefix if has_route else vip.prefix, has_route)
-
-
-def next_binding(
-    old: Binding | None, chosen: Binding | str, nics: Mapping[int, Nic], in_use: bool
-) -> Binding | None:
-    """Return a VIP's binding after a rescan in which `choose_binding` returned `chosen`.
-
-    A VIP in use keeps its interface and prefix length unless the interface was removed or another
-    was chosen. Restarting the network service flushes the node's addresses briefly, and that must
-    not affect the VIP. Returns None if the VIP has no interface.
-    """
-    if in_use and old is not None and old.nic.index in nics:
-        stays = isinstance(chosen, str) or chosen.nic.index == old.nic.index
-        if stays:
-            return Binding(nics[old.nic.index], old.prefix, old.has_route)
-    return None if isinstance(chosen, str) else chosen
 
 
 def locate_vips(vips: Sequence[Vip]) -> list[VipLocation]:
@@ -83,124 +94,36 @@ def locate_vips(vips: Sequence[Vip]) -> list[VipLocation]:
 
     Pass all configured VIPs, so that none is taken for an address of the node. Raises OSError.
     """
-    nics, addresses = _scan()
-    node_addresses = _without_vips(addresses, vips)
-    return [_locate(vip, nics, node_addresses, addresses) for vip in vips]
+    state = _read_state(vips)
+    copies: dict[bytes, list[InterfaceAddress]] = {}
+    for address in state.vip_addresses:
+        copies.setdefault(address.packed, []).append(address)
+    return [_locate(vip, state, copies.get(vip.packed, ())) for vip in vips]
 
 
 def missing_interface_reasons(vips: Sequence[Vip], others: Sequence[Vip]) -> list[str]:
-    """Return a message for each of `vips` for which this node has no suitable interface.
+    """Return for each of `vips` why this node has no suitable interface, or "" if it has one.
 
     `others` are the remaining configured VIPs, which must not be taken for addresses of the node.
     Raises OSError.
     """
-    nics, addresses = _scan()
-    node_addresses = _without_vips(addresses, (*vips, *others))
-    choices = (choose_binding(vip, nics, node_addresses) for vip in vips)
-    return [choice for choice in choices if isinstance(choice, str)]
+    state = _read_state((*vips, *others))
+    return [choice if isinstance(choice, str) else "" for choice in map(state.choose, vips)]
 
 
-def _scan() -> tuple[dict[int, Nic], list[InterfaceAddress]]:
-    netlink = Rtnetlink()
-    try:
-        return {nic.index: nic for nic in netlink.links()}, netlink.addresses()
-    finally:
-        netlink.close()
+def _read_state(vips: Iterable[Vip]) -> NetworkState:
+    with closing(Rtnetlink()) as netlink:
+        return NetworkState(netlink, {vip.packed for vip in vips})
 
 
-def _without_vips(
-    addresses: Sequence[InterfaceAddress], vips: Sequence[Vip]
-) -> list[InterfaceAddress]:
-    packed_vips = {vip.packed for vip in vips}
-    return [address for address in addresses if address.packed not in packed_vips]
-
-
-def _locate(
-    vip: Vip,
-    nics: Mapping[int, Nic],
-    node_addresses: Sequence[InterfaceAddress],
-    all_addresses: Sequence[InterfaceAddress],
-) -> VipLocation:
-    for address in all_addresses:
-        if address.packed == vip.packed and address.ifindex in nics:
-            return VipLocation(nics[address.ifindex].name, True, address.lifetime_s)
-    binding = choose_binding(vip, nics, node_addresses)
-    return VipLocation("" if isinstance(binding, str) else binding.nic.name, False)
-
-
-class LinkTracker:
-    """Posts ConditionChanged when an interface of a group fails and when all have recovered.
-
-    No event is posted for a group whose interfaces have never failed.
-    """
-
-    def __init__(self, post: Post) -> None:
-        self._post = post
-        self._required: dict[GroupName, Mapping[int, str]] = {}
-        self._nics: dict[int, Nic] = {}
-        self._unbound_reason: dict[GroupName, str] = {}
-        self._reported: dict[GroupName, str] = {}
-        self._recovery_timers: dict[GroupName, asyncio.TimerHandle] = {}
-
-    def track(self, group: GroupName, nics: Mapping[int, str], unbound_reason: str = "") -> None:
-        """Set the interfaces that a group depends on, as names by index.
-
-        `unbound_reason` explains why a VIP of the group has no interface, and counts as a failure.
-        """
-        self._required[group], self._unbound_reason[group] = nics, unbound_reason
-
-    def untrack(self, group: GroupName) -> None:
-        """Stop tracking a group, and clear its failure if one was reported."""
-        self._required.pop(group, None)
-        self._unbound_reason.pop(group, None)
-        self._cancel_recovery(group)
-        if self._reported.pop(group, None):
-            self._post(ConditionChanged(group=group, ok=True, reason="no longer configured"))
-
-    def update_all(self, nics: Mapping[int, Nic]) -> None:
-        """Replace the state of all interfaces and evaluate every group."""
-        self._nics = dict(nics)
-        for group in self._required:
-            self._evaluate(group)
-
-    def update(self, nic: Nic, exists: bool) -> None:
-        """Record the state or removal of an interface and evaluate the groups that use it."""
-        self._nics.pop(nic.index, None)
-        if exists:
-            self._nics[nic.index] = nic
-        for group, required in self._required.items():
-            if nic.index in required:
-                self._evaluate(group)
-
-    def close(self) -> None:
-        """Cancel pending recovery reports."""
-        for timer in self._recovery_timers.values():
-            timer.cancel()
-        self._recovery_timers.clear()
-
-    def _evaluate(self, group: GroupName) -> None:
-        link_problems = (
-            self._nics[index].problem if index in self._nics else f"{name} was removed"
-            for index, name in self._required[group].items()
-        )
-        problem = self._unbound_reason[group] or "; ".join(filter(None, link_problems))
-        if problem:
-            self._cancel_recovery(group)
-            if problem != self._reported.get(group):
-                self._reported[group] = problem
-                self._post(ConditionChanged(group=group, ok=False, reason=problem))
-        elif group in self._reported and group not in self._recovery_timers:
-            self._recovery_timers[group] = asyncio.get_running_loop().call_later(
-                RECOVERY_DELAY_S, self._report_recovery, group
-            )
-
-    def _report_recovery(self, group: GroupName) -> None:
-        self._cancel_recovery(group)
-        problem = self._reported.pop(group)
-        reason = f"interfaces have been up for {RECOVERY_DELAY_S:g} s (previously: {problem})"
-        self._post(ConditionChanged(group=group, ok=True, reason=reason))
-
-    def _cancel_recovery(self, group: GroupName) -> None:
-        timer = self._recovery_timers.pop(group, None)
-        if timer is not None:
-            timer.cancel()
+def _locate(vip: Vip, state: NetworkState, copies: Iterable[InterfaceAddress]) -> VipLocation:
+    choice = state.choose(vip)
+    chosen = None if isinstance(choice, str) else choice[0]
+    for copy in copies:
+        nic = state.nics[copy.ifindex]
+        if macvlan.is_ours(nic):
+            nic = state.nics.get(nic.lower, nic)
+        could_be_here = copy.is_marked or (chosen is None and not nic.is_loopback)
+        if nic is chosen or (vip.interface is None and could_be_here):
+            return VipLocation(nic.name, True, copy.lifetime_s)
+    return VipLocation(chosen.name if chosen else "", False)

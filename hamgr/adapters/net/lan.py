@@ -7,14 +7,14 @@ traffic does not wake the agent.
 """
 
 import asyncio
-import ctypes
 import errno
 import logging
 import socket
-import struct
-from collections.abc import Callable, Collection, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack, closing
+from functools import partial
 
+from hamgr.adapters.net import bpf, macvlan, sysctl
 from hamgr.adapters.net.frames import (
     ETH_P_ARP,
     ETH_P_IPV6,
@@ -25,27 +25,31 @@ from hamgr.adapters.net.frames import (
     frames_for,
     parse_advertisement,
     parse_arp,
+    parse_refresh_request,
+    refresh_request,
 )
 from hamgr.adapters.net.templates import build_templates
 from hamgr.adapters.net.vip import Binding, Nic, Vip
 
 logger = logging.getLogger(__name__)
 
-_SO_ATTACH_FILTER = 26
-_LOAD_WORD, _LOAD_BYTE, _IF_EQUAL, _RETURN = 0x20, 0x30, 0x15, 0x06
+PROBE_REPEATS_S = (0.08, 0.16)
+"""Times after the first conflict probe at which it is repeated, in case a frame is lost."""
+PROBE_TIMEOUT_S = 0.24
+"""How long a conflict probe waits for a reply.
+
+RFC 5227 waits 5 to 7 s and RFC 4862 waits 1 s, which is too long while a service is down.
+"""
 _FRAMES_PER_READ = 64
-_READY_TIMEOUT_S = 10.0
-"""How long `Lan.ready` waits for templates. The build continues in the background afterwards."""
-_RETRY_S = 5.0
-"""Delay before a failed template build is retried."""
 _Parser = Callable[[bytes], Announcement | None]
 
 
 class PacketSockets:
     """The ARP and IPv6 packet sockets of one interface.
 
-    `received` is called for each frame that announces one of the packed `addresses`. The
-    constructor raises OSError if a socket cannot be opened.
+    `received` is called for each frame that announces one of the packed `addresses`, and with an
+    empty MAC address for a request to announce one. The constructor raises OSError if a socket
+    cannot be opened.
     """
 
     def __init__(
@@ -57,7 +61,7 @@ class PacketSockets:
         ipv4 = [address for address in addresses if len(address) == 4]
         ipv6 = [address for address in addresses if len(address) == 16]
         if ipv4:
-            self._listen(ETH_P_ARP, arp_filter(ipv4), parse_arp)
+            self._listen(ETH_P_ARP, arp_filter(ipv4), _parse_arp)
         if ipv6:
             self._listen(ETH_P_IPV6, advertisement_filter(ipv6), parse_advertisement)
 
@@ -78,7 +82,7 @@ class PacketSockets:
         sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
         self._sockets[protocol] = sock
         try:
-            _attach_filter(sock, program)
+            bpf.attach(sock, program)
             sock.bind((self.nic.name, protocol))
         except OSError:
             self.close()
@@ -101,9 +105,19 @@ class PacketSockets:
                 self._received(announcement)
 
 
+def _parse_arp(frame: bytes) -> Announcement | None:
+    requested = parse_refresh_request(frame)
+    return parse_arp(frame) if requested is None else Announcement(requested, b"")
+
+
 def arp_filter(addresses: Sequence[bytes]) -> bytes:
-    """Return a BPF program that accepts ARP frames whose sender is one of the packed addresses."""
-    return _instruction(_LOAD_WORD, 28) + _accept_any_of(addresses)
+    """Return a BPF program that accepts ARP frames from the packed addresses, and their probes."""
+    return (
+        bpf.instruction(bpf.LOAD_WORD, 28)  # sender address
+        + bpf.instruction(bpf.IF_EQUAL, 0, 0, 1)
+        + bpf.instruction(bpf.LOAD_WORD, 38)  # target address
+        + bpf.accept_any_of(map(int.from_bytes, addresses))
+    )
 
 
 def advertisement_filter(addresses: Sequence[bytes]) -> bytes:
@@ -111,38 +125,15 @@ def advertisement_filter(addresses: Sequence[bytes]) -> bytes:
 
     The program compares only the last 32 bits of the target. The receiver must check all 128.
     """
-    drop = _instruction(_RETURN, 0)
     return (
-        _instruction(_LOAD_BYTE, 20)  # IPv6 next header
-        + _instruction(_IF_EQUAL, socket.IPPROTO_ICMPV6, 1, 0)
-        + drop
-        + _instruction(_LOAD_BYTE, 54)  # ICMPv6 type
-        + _instruction(_IF_EQUAL, 136, 1, 0)
-        + drop
-        + _instruction(_LOAD_WORD, 74)  # end of the target address
-        + _accept_any_of([address[-4:] for address in addresses])
-    )
-
-
-def _accept_any_of(values: Sequence[bytes]) -> bytes:
-    comparisons = b"".join(
-        _instruction(_IF_EQUAL, int.from_bytes(value), 0, 1) + _instruction(_RETURN, 0xFFFF)
-        for value in values
-    )
-    return comparisons + _instruction(_RETURN, 0)
-
-
-def _instruction(operation: int, value: int, if_true: int = 0, if_false: int = 0) -> bytes:
-    return struct.pack("=HBBI", operation, if_true, if_false, value)
-
-
-def _attach_filter(sock: socket.socket, program: bytes) -> None:
-    buffer = ctypes.create_string_buffer(program, len(program))
-    # struct sock_fprog holds the number of 8-byte instructions and a pointer to them.
-    sock.setsockopt(
-        socket.SOL_SOCKET,
-        _SO_ATTACH_FILTER,
-        struct.pack("HxxxxxxQ", len(program) // 8, ctypes.addressof(buffer)),
+        bpf.instruction(bpf.LOAD_BYTE, 20)  # IPv6 next header
+        + bpf.instruction(bpf.IF_EQUAL, socket.IPPROTO_ICMPV6, 1, 0)
+        + bpf.DROP
+        + bpf.instruction(bpf.LOAD_BYTE, 54)  # ICMPv6 type
+        + bpf.instruction(bpf.IF_EQUAL, 136, 1, 0)
+        + bpf.DROP
+        + bpf.instruction(bpf.LOAD_WORD, 74)  # end of the target address
+        + bpf.accept_any_of(int.from_bytes(address[-4:]) for address in addresses)
     )
 
 
@@ -150,146 +141,161 @@ class Lan:
     """Maintains frames and packet sockets for every VIP that is bound to an Ethernet interface.
 
     `conflict` is called with a VIP and the MAC address of another host that announces it.
-    `frames_changed` is called after `start` whenever a VIP has new frames.
-
-    The templates are built once, when the first VIP needs them.
+    `refresh_requested` is called with a VIP that another node asks the holder to announce.
     """
 
     def __init__(
-        self, *, conflict: Callable[[Vip, bytes], None], frames_changed: Callable[[], None]
+        self, *, conflict: Callable[[Vip, bytes], None], refresh_requested: Callable[[Vip], None]
     ) -> None:
-        self._conflict, self._frames_changed = conflict, frames_changed
+        self._conflict, self._refresh_requested = conflict, refresh_requested
         self._bindings: dict[Vip, Binding] = {}
         self._templates: dict[int, Templates] = {}
         """By IP version."""
         self._frames: dict[Vip, Frames] = {}
-        self._pending: dict[Vip, Nic] = {}
-        """VIPs that still need frames, with their interfaces."""
         self._sockets: dict[int, PacketSockets] = {}
         """By interface index."""
-        self._vips: dict[bytes, Vip] = {}
-        self._local_macs: Collection[bytes] = ()
-        self._started = False
-        self._build_task: asyncio.Task[None] | None = None
+        self._vips: dict[tuple[bytes, int], Vip] = {}
+        """By packed address and interface index."""
+        self._nics: Mapping[int, Nic] = {}
 
-    async def start(self) -> None:
-        """Build the frames for the VIPs that were passed to `update`. Raises OSError."""
-        await self._build()
-        self._started = True
+    async def prepare(self) -> None:
+        """Build the frame templates unless they exist. Must precede any VIP. Raises OSError."""
+        if not self._templates:
+            self._templates = await build_templates()
 
-    def update(self, bindings: Mapping[Vip, Binding], nics: Mapping[int, Nic]) -> None:
-        """Open the sockets and, after `start`, prepare the frames for the current bindings.
+    def update(self, bindings: Mapping[Vip, Binding], nics: Mapping[int, Nic]) -> list[Vip]:
+        """Open the sockets and prepare the frames for the bindings. Returns VIPs with new frames.
 
         Raises OSError if a socket cannot be opened. The previous sockets then stay open, and VIPs
         whose interface or MAC address changed are not announced until a later call succeeds.
         """
-        self._set_bindings(bindings, nics)
-        if not self._started:
-            return
-        if self._fill_pending():
-            self._frames_changed()
-        if self._pending and (self._build_task is None or self._build_task.done()):
-            self._build_task = asyncio.get_running_loop().create_task(self._build_with_retries())
-
-    async def ready(self) -> None:
-        """Wait up to 10 seconds until every VIP has frames."""
-        if self._build_task is not None:
-            await asyncio.wait((self._build_task,), timeout=_READY_TIMEOUT_S)
+        self._nics = nics
+        # Drop outdated frames first, in case opening a socket fails. They would misdirect clients.
+        self._frames = {
+            vip: frames
+            for vip, frames in self._frames.items()
+            if vip in bindings and _frame_key(bindings[vip]) == _frame_key(self._bindings[vip])
+        }
+        ethernet = {vip: binding for vip, binding in bindings.items() if binding.nic.ethernet}
+        self._open_sockets(ethernet)
+        self._bindings = ethernet
+        self._vips = {(vip.packed, binding.nic.index): vip for vip, binding in ethernet.items()}
+        new = [vip for vip in ethernet if vip not in self._frames]
+        routers = {
+            nic.index: bool(sysctl.read(6, nic.name, "forwarding"))
+            for nic in {ethernet[vip].nic for vip in new}
+        }
+        for vip in new:
+            nic = ethernet[vip].nic
+            self._frames[vip] = frames_for(
+                self._templates[vip.version],
+                vip.packed,
+                nic.mac,
+                router=routers[nic.index],
+                virtual_mac=ethernet[vip].mac,
+            )
+        return new
 
     def announce(self, vip: Vip) -> None:
         """Send gratuitous ARP or a neighbor advertisement. Does nothing without frames."""
         if vip in self._frames:
             for frame in self._frames[vip].announcements:
-                self._sockets[self._bindings[vip].nic.index].send(frame)
+                self._send(vip, frame)
 
     def probe(self, vip: Vip) -> bool:
         """Send a conflict probe. Returns False if the VIP has no frames and nothing was sent."""
-        if vip not in self._frames:
-            return False
-        self._sockets[self._bindings[vip].nic.index].send(self._frames[vip].probe)
-        return True
+        if vip in self._frames:
+            self._send(vip, self._frames[vip].probe)
+        return vip in self._frames
 
-    async def close(self) -> None:
-        """Cancel a running template build and close the sockets."""
-        if self._build_task is not None:
-            self._build_task.cancel()
-            await asyncio.gather(self._build_task, return_exceptions=True)
+    def request_refresh(self, vip: Vip) -> None:
+        """Ask the holder of a VIP to announce it, because clients may have learned this node."""
+        if vip in self._frames:
+            self._send(vip, refresh_request(self._frames[vip].probe))
+
+    async def find_conflicts(self, vips: Mapping[Vip, Nic]) -> dict[Vip, bytes]:
+        """Probe VIPs that need not be bound, and return the MAC address of each that is in use.
+
+        Raises OSError.
+        """
+        found: dict[Vip, bytes] = {}
+
+        def received(by_packed: Mapping[bytes, Vip], announcement: Announcement) -> None:
+            if announcement.mac and not self._is_local(announcement.mac):
+                found[by_packed[announcement.packed]] = announcement.mac
+
+        with ExitStack() as stack:
+            probes = []
+            for nic, own in _by_nic(vips.items()).items():
+                callback = partial(received, {vip.packed: vip for vip in own})
+                sockets = PacketSockets(nic, [vip.packed for vip in own], callback)
+                stack.enter_context(closing(sockets))
+                for vip in own:
+                    templates = self._templates[vip.version]
+                    frames = frames_for(templates, vip.packed, nic.mac, router=False)
+                    probes.append((sockets, frames.probe))
+            attempts = 1 + len(PROBE_REPEATS_S)
+            for _ in range(attempts if probes else 0):
+                for sockets, frame in probes:
+                    sockets.send(frame)
+                await asyncio.sleep(PROBE_TIMEOUT_S / attempts)
+        return found
+
+    def close(self) -> None:
+        """Close the sockets."""
         for sockets in self._sockets.values():
             sockets.close()
         self._sockets.clear()
+        self._frames.clear()
 
-    def _set_bindings(self, bindings: Mapping[Vip, Binding], nics: Mapping[int, Nic]) -> None:
-        # This node may reply through another interface on the same network ("ARP flux").
-        self._local_macs = frozenset(nic.mac for nic in nics.values())
-        for vip in {**self._bindings, **bindings}:
-            if _frame_key(self._bindings.get(vip)) != _frame_key(bindings.get(vip)):
-                # Drop outdated frames first, in case opening a socket fails. Their MAC address
-                # would misdirect clients.
-                self._frames.pop(vip, None)
-                self._pending.pop(vip, None)
-        ethernet = {vip: binding for vip, binding in bindings.items() if binding.nic.ethernet}
-        self._open_sockets(ethernet)
-        self._bindings, self._vips = ethernet, {vip.packed: vip for vip in ethernet}
-        self._pending = {
-            vip: binding.nic for vip, binding in ethernet.items() if vip not in self._frames
-        }
+    def _send(self, vip: Vip, frame: bytes) -> None:
+        self._sockets[self._bindings[vip].nic.index].send(frame)
 
     def _open_sockets(self, bindings: Mapping[Vip, Binding]) -> None:
         """Open the sockets that `bindings` need and close the others. No change on failure."""
-        wanted = {binding.nic.index: binding.nic for binding in bindings.values()}
+        wanted = _by_nic((vip, binding.nic) for vip, binding in bindings.items())
         opened: dict[int, PacketSockets] = {}
         try:
-            for index, nic in wanted.items():
-                addresses = [
-                    vip.packed for vip, binding in bindings.items() if binding.nic.index == index
-                ]
-                old = self._sockets.get(index)
+            for nic, vips in wanted.items():
+                addresses = [vip.packed for vip in vips]
+                old = self._sockets.get(nic.index)
                 if old is None or old.addresses != frozenset(addresses):
-                    opened[index] = PacketSockets(nic, addresses, self._received)
+                    received = partial(self._received, nic.index)
+                    opened[nic.index] = PacketSockets(nic, addresses, received)
         except OSError:
             for sockets in opened.values():
                 sockets.close()
             raise
-        for index in [index for index in self._sockets if index in opened or index not in wanted]:
+        kept = {nic.index for nic in wanted} - opened.keys()
+        for index in self._sockets.keys() - kept:
             self._sockets.pop(index).close()
         self._sockets |= opened
 
-    def _fill_pending(self) -> bool:
-        """Create frames for the pending VIPs whose templates exist. Returns whether any did."""
-        fillable = [vip for vip in self._pending if vip.version in self._templates]
-        for vip in fillable:
-            nic = self._pending[vip]
-            router = vip.version == 6 and _forwards_ipv6(nic.name)
-            templates = self._templates[vip.version]
-            self._frames[vip] = frames_for(templates, vip.packed, nic.mac, router=router)
-            del self._pending[vip]
-        return bool(fillable)
+    def _is_local(self, mac: bytes) -> bool:
+        """Return whether a MAC address is this node's, which may reply on any interface.
 
-    async def _build(self) -> None:
-        if self._pending and not self._templates:
-            self._templates = await build_templates()
-        self._fill_pending()
+        A virtual MAC address is not, because frames from it come from another node.
+        """
+        return any(nic.mac == mac and not macvlan.is_ours(nic) for nic in self._nics.values())
 
-    async def _build_with_retries(self) -> None:
-        while True:
-            try:
-                await self._build()
-            except OSError as error:
-                logger.error("cannot announce new VIPs: %s; retrying in %g s", error, _RETRY_S)
-                await asyncio.sleep(_RETRY_S)
-            else:
-                self._frames_changed()
-                return
-
-    def _received(self, announcement: Announcement) -> None:
-        if announcement.mac not in self._local_macs and announcement.packed in self._vips:
-            self._conflict(self._vips[announcement.packed], announcement.mac)
+    def _received(self, ifindex: int, announcement: Announcement) -> None:
+        vip = self._vips.get((announcement.packed, ifindex))
+        if vip is None:
+            return
+        if not announcement.mac:
+            self._refresh_requested(vip)
+        elif not self._is_local(announcement.mac):
+            self._conflict(vip, announcement.mac)
 
 
-def _frame_key(binding: Binding | None) -> tuple[int, bytes] | None:
-    return None if binding is None else (binding.nic.index, binding.nic.mac)
+def _by_nic(vips: Iterable[tuple[Vip, Nic]]) -> dict[Nic, list[Vip]]:
+    """Return the VIPs of each Ethernet interface."""
+    result: dict[Nic, list[Vip]] = {}
+    for vip, nic in vips:
+        if nic.ethernet:
+            result.setdefault(nic, []).append(vip)
+    return result
 
 
-def _forwards_ipv6(interface: str) -> bool:
-    path = Path("/proc/sys/net/ipv6/conf") / interface / "forwarding"
-    return path.exists() and path.read_text().strip() != "0"
+def _frame_key(binding: Binding) -> tuple[int, bytes, bytes]:
+    return binding.nic.index, binding.nic.mac, binding.mac

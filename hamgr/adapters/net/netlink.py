@@ -6,7 +6,7 @@ import socket
 import struct
 from collections.abc import Iterator, Mapping
 
-from pyroute2.netlink import NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST
+from pyroute2.netlink import NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST
 
 HEADER = struct.Struct("=IHHII")
 """struct nlmsghdr: length, type, flags, sequence number and port."""
@@ -15,7 +15,12 @@ ATTRIBUTE_HEADER = struct.Struct("=HH")
 NLMSG_ERROR, NLMSG_DONE = 2, 3
 RECEIVE_SIZE = 1 << 17
 """Buffer size for one recv(2) call. The kernel returns at most 32 KiB."""
+SOCKET_BUFFER_SIZE = 4 << 20
+"""Saves rescans after bursts of notifications. Nothing depends on getting this much."""
 _DUMP_ATTEMPTS = 5
+_SO_RCVBUFFORCE = 33
+_TYPE_MASK = 0x3FFF
+"""Removes NLA_F_NESTED and NLA_F_NET_BYTEORDER from an attribute type."""
 
 
 def split_messages(data: bytes) -> Iterator[tuple[int, bytes]]:
@@ -27,26 +32,37 @@ def split_messages(data: bytes) -> Iterator[tuple[int, bytes]]:
         offset += (length + 3) & ~3
 
 
+def each_attribute(data: bytes, offset: int = 0) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and the undecoded value of each attribute from `offset` on."""
+    while offset + 4 <= len(data):
+        length, kind = ATTRIBUTE_HEADER.unpack_from(data, offset)
+        yield kind & _TYPE_MASK, data[offset + 4 : offset + length]
+        offset += max(4, (length + 3) & ~3)
+
+
 def split_attributes(message: bytes, struct_size: int) -> dict[int, bytes]:
     """Return the undecoded attribute values of a message, by attribute type.
 
     `struct_size` is the size of the fixed struct between the netlink header and the attributes.
     """
-    attributes = {}
-    offset = HEADER.size + struct_size
-    while offset + 4 <= len(message):
-        length, kind = ATTRIBUTE_HEADER.unpack_from(message, offset)
-        attributes[kind] = message[offset + 4 : offset + length]
-        offset += (length + 3) & ~3
-    return attributes
+    return dict(each_attribute(message, HEADER.size + struct_size))
 
 
-def with_attributes(message: bytes, struct_size: int, attributes: Mapping[int, bytes]) -> bytes:
-    """Return a copy of a message that has only the given attributes."""
-    body = message[HEADER.size : HEADER.size + struct_size]
-    for kind, value in attributes.items():
-        body += ATTRIBUTE_HEADER.pack(4 + len(value), kind) + value + bytes(-len(value) % 4)
-    return HEADER.pack(HEADER.size + len(body), *HEADER.unpack_from(message)[1:]) + body
+def request(kind: int, flags: int, fixed: bytes, attributes: Mapping[int, bytes]) -> bytes:
+    """Return a request with NLM_F_ACK set, built from its fixed struct and its attributes."""
+    body = fixed
+    for number, value in attributes.items():
+        body += ATTRIBUTE_HEADER.pack(4 + len(value), number) + value + bytes(-len(value) % 4)
+    flags |= NLM_F_REQUEST | NLM_F_ACK
+    return HEADER.pack(HEADER.size + len(body), kind, flags, 0, 0) + body
+
+
+def enlarge_receive_buffer(sock: socket.socket) -> None:
+    """Ask for a large receive buffer. Only a process with CAP_NET_ADMIN can exceed rmem_max."""
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, SOCKET_BUFFER_SIZE)
+    except PermissionError:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SOCKET_BUFFER_SIZE)
 
 
 def error_number(message: bytes) -> int:
@@ -54,15 +70,15 @@ def error_number(message: bytes) -> int:
     return -int(struct.unpack_from("=i", message, HEADER.size)[0])
 
 
-def dump(sock: socket.socket, kind: int, struct_size: int) -> list[bytes]:
+def dump(sock: socket.socket, kind: int, fixed: bytes) -> list[bytes]:
     """Request a kernel table and return its messages.
 
-    `struct_size` is the size of the fixed struct of this message type. Raises OSError, with EAGAIN
-    if the table changed during every attempt to read it.
+    `fixed` is the fixed struct of this message type, which can select entries. Raises OSError, with
+    EAGAIN if the table changed during every attempt to read it.
     """
-    header = HEADER.pack(HEADER.size + struct_size, kind, NLM_F_REQUEST | NLM_F_DUMP, 0, 0)
+    header = HEADER.pack(HEADER.size + len(fixed), kind, NLM_F_REQUEST | NLM_F_DUMP, 0, 0)
     for _ in range(_DUMP_ATTEMPTS):
-        sock.send(header + bytes(struct_size))
+        sock.send(header + fixed)
         messages, consistent = _read_dump(sock)
         if consistent:
             return messages

@@ -16,7 +16,9 @@ import logging
 import os
 import socket
 import struct
-from collections.abc import Sequence
+import sys
+from collections.abc import Collection, Sequence
+from ipaddress import IPv6Address
 
 from hamgr.adapters.net.netlink import HEADER, NLMSG_DONE, NLMSG_ERROR, error_number, split_messages
 
@@ -34,6 +36,10 @@ _FIND, _DESTROY = struct.Struct("=4x48xII"), struct.Struct("=BBBxI")
 _OP = struct.Struct("=BBH")
 _FAMILY_AT, _ID = 16, slice(20, 68)
 """Positions of the address family and of struct inet_diag_sockid in a reply."""
+_SOURCE, _INTERFACE = slice(4, 20), slice(36, 40)
+"""Positions of the local address and of the bound interface in struct inet_diag_sockid."""
+_ADDRESSES_PER_PROGRAM = 1024
+"""A filter program needs up to 32 bytes per address, and its length is a 16-bit number."""
 
 
 class SocketDestroyer:
@@ -43,9 +49,10 @@ class SocketDestroyer:
         self._socket = self._open()
         self._supported = True
 
-    def destroy(self, addresses: Sequence[bytes]) -> int:
-        """Destroy the TCP sockets with one of these packed local addresses and return their number.
+    def destroy(self, addresses: Collection[tuple[bytes, int]]) -> int:
+        """Destroy the TCP sockets with one of these local addresses and return their number.
 
+        Each address is packed and comes with an interface index, which identifies a link-local one.
         If the kernel lacks support, this logs one warning and returns 0 from then on. Raises
         OSError for other failures.
         """
@@ -68,10 +75,14 @@ class SocketDestroyer:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
         return sock
 
-    def _destroy_all(self, addresses: Sequence[bytes]) -> int:
-        if not addresses or not self._supported:
-            return 0
-        return sum(self._destroy(family, socket_id) for family, socket_id in self._find(addresses))
+    def _destroy_all(self, addresses: Collection[tuple[bytes, int]]) -> int:
+        packed = [address for address, _ in addresses] if self._supported else []
+        return sum(
+            self._destroy(family, socket_id)
+            for start in range(0, len(packed), _ADDRESSES_PER_PROGRAM)
+            for family, socket_id in self._find(packed[start : start + _ADDRESSES_PER_PROGRAM])
+            if not (family == socket.AF_INET6 and _is_on_another_link(socket_id, addresses))
+        )
 
     def _find(self, addresses: Sequence[bytes]) -> list[tuple[int, bytes]]:
         program = filter_program(addresses)
@@ -112,6 +123,11 @@ class SocketDestroyer:
                 "will not notice that a VIP has moved until they send data"
             )
         self._supported = False
+
+
+def _is_on_another_link(socket_id: bytes, addresses: Collection[tuple[bytes, int]]) -> bool:
+    source, index = socket_id[_SOURCE], int.from_bytes(socket_id[_INTERFACE], sys.byteorder)
+    return IPv6Address(source).is_link_local and (source, index) not in addresses
 
 
 def filter_program(addresses: Sequence[bytes]) -> bytes:

@@ -1,10 +1,54 @@
-"""Data types for VIPs, network interfaces and the binding between them."""
+"""Data types for a group's network settings, network interfaces and the binding between them."""
 
 import ipaddress
 import socket
 from functools import cached_property
+from typing import NamedTuple
 
 from msgspec import Struct
+
+MAIN_TABLE = 254
+"""RT_TABLE_MAIN, the routing table that `ip route` shows."""
+
+
+def family_of(packed: bytes) -> socket.AddressFamily:
+    """Return AF_INET or AF_INET6 for an address in network byte order."""
+    return socket.AF_INET if len(packed) == 4 else socket.AF_INET6
+
+
+def text_of(packed: bytes) -> str:
+    """Return the usual notation of an address in network byte order."""
+    return socket.inet_ntop(family_of(packed), packed)
+
+
+class Subnet(NamedTuple):
+    """An IP prefix. `packed` is in network byte order, and may have host bits set."""
+
+    packed: bytes
+    prefix: int
+
+    def __str__(self) -> str:
+        """Format the prefix in CIDR notation, without host bits."""
+        return f"{text_of(self.network.packed)}/{self.prefix}"
+
+    @property
+    def is_host(self) -> bool:
+        """Whether the prefix contains a single address."""
+        return self.prefix == 8 * len(self.packed)
+
+    @property
+    def network(self) -> "Subnet":
+        """The same prefix with the host bits cleared."""
+        shift = 8 * len(self.packed) - self.prefix
+        number = int.from_bytes(self.packed) >> shift << shift
+        return Subnet(number.to_bytes(len(self.packed)), self.prefix)
+
+    def covers(self, packed: bytes) -> bool:
+        """Return whether the prefix contains an address, which may be of the other IP version."""
+        if len(packed) != len(self.packed):
+            return False
+        shift = 8 * len(packed) - self.prefix
+        return int.from_bytes(packed) >> shift == int.from_bytes(self.packed) >> shift
 
 
 class Vip(Struct, frozen=True, dict=True):
@@ -21,27 +65,50 @@ class Vip(Struct, frozen=True, dict=True):
         """The address in network byte order (4 or 16 bytes). Compare this instead of the text."""
         return ipaddress.ip_address(self.address).packed
 
-    @property
-    def family(self) -> socket.AddressFamily:
-        """AF_INET or AF_INET6."""
-        return socket.AF_INET if len(self.packed) == 4 else socket.AF_INET6
+    @cached_property
+    def subnet(self) -> Subnet:
+        """The clients' subnet."""
+        return Subnet(self.packed, self.prefix).network
 
     @property
     def version(self) -> int:
         """The IP version, 4 or 6."""
         return 4 if len(self.packed) == 4 else 6
 
-    @property
-    def subnet(self) -> str:
-        """The clients' subnet in CIDR notation, for messages."""
-        return str(ipaddress.ip_network(f"{self.address}/{self.prefix}", strict=False))
 
-    def shares_subnet(self, packed: bytes, prefix: int) -> bool:
-        """Return whether the VIP is in the subnet of a packed address with this prefix length."""
-        if len(packed) != len(self.packed):
-            return False
-        shift = 8 * len(packed) - prefix
-        return int.from_bytes(packed) >> shift == int.from_bytes(self.packed) >> shift
+class Route(Struct, frozen=True):
+    """A route that exists while a group's VIPs do. Addresses are packed, or empty if unset."""
+
+    destination: Subnet
+    gateway: bytes = b""
+    interface: str | None = None
+    """The interface name, or None to use the interface on which the gateway is."""
+    source: bytes = b""
+    metric: int = 0
+    table: int = MAIN_TABLE
+
+
+class Rule(Struct, frozen=True):
+    """A policy routing rule (ip-rule(8)) that exists while a group's VIPs do."""
+
+    priority: int
+    table: int
+    source: Subnet
+    destination: Subnet
+    fwmark: int = 0
+
+
+class GroupNetwork(Struct, frozen=True):
+    """The network settings of one group, as they apply to this node."""
+
+    vips: tuple[Vip, ...] = ()
+    routes: tuple[Route, ...] = ()
+    rules: tuple[Rule, ...] = ()
+    virtual_mac: bytes = b""
+    tracked: tuple[str, ...] = ()
+    """Names of further interfaces that must work."""
+    is_member: bool = True
+    """This node is one of the group's nodes. Other nodes only remove the VIPs if they appear."""
 
 
 class Nic(Struct, frozen=True):
@@ -55,12 +122,27 @@ class Nic(Struct, frozen=True):
     """The interface uses ARP and neighbor discovery over Ethernet, so VIPs can be announced."""
     problem: str = ""
     """Why the interface is unusable, such as "eth0 has no carrier"; empty if it works."""
+    is_up: bool = True
+    """The administrative state."""
+    is_loopback: bool = False
+    mtu: int = 0
+    altnames: tuple[str, ...] = ()
+    lower: int = 0
+    """The index of the parent or veth peer, if that is in this network namespace."""
+    master: int = 0
+    """The index of the bridge, bond or VRF of which the interface is a port."""
+    table: int = MAIN_TABLE
+    """The routing table of the interface's VRF."""
 
 
 class Binding(Struct, frozen=True):
-    """The interface and prefix length with which a VIP is added on this node."""
+    """The place of a VIP on this node."""
 
     nic: Nic
-    prefix: int
-    has_route: bool
-    """The interface has its own address in the VIP's subnet, and therefore a route to it."""
+    """The interface that connects to the clients."""
+    device: int
+    """The index of the interface that gets the address: `nic`, or a macvlan on top of it."""
+    mac: bytes
+    """The MAC address that is announced."""
+    subnet: Subnet
+    """The clients' subnet."""

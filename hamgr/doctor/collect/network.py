@@ -10,7 +10,8 @@ from pathlib import Path
 
 from hamgr.adapters.net import interfaces
 from hamgr.adapters.net.rtnetlink import Rtnetlink
-from hamgr.adapters.net.vip import Nic, Vip
+from hamgr.adapters.net.vip import Nic
+from hamgr.config.network import local_vip
 from hamgr.doctor.facts import Link, LocalNode, Network, VipInterface
 from hamgr.doctor.network import UNROUTED_ADDRESS
 
@@ -31,9 +32,7 @@ def network(here: LocalNode) -> Network:
         for address in node.addresses
     ]
     vips = {
-        str(vip.address): Vip(
-            str(vip.address.ip), vip.address.network.prefixlen, vip.interface or None
-        )
+        vip.label: local_vip(vip, here.node)
         for group in config.group.values()
         if here.node in group.nodes
         for vip in group.vips

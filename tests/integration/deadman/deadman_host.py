@@ -54,7 +54,7 @@ class Node(Segment):
             data = self.monitor.recv(65536)
             now = time.monotonic_ns()
             for kind, _, _, message in deadman.each_message(data):
-                if kind == deadman.RTM_DELADDR and deadman.address_of(message) == wanted:
+                if kind == deadman.RTM_DELADDR and deadman.place_of(message)[0] == wanted:
                     return now
         raise AssertionError(f"{cidr} was not removed within {within} s")
 

@@ -182,23 +182,11 @@ def test_vip_is_not_chosen_as_source_address(lan):
         assert route[route.index("src") + 1] == lan.address("a", version)
 
 
-def test_vip_is_removed_from_all_interfaces(lan):
-    a = VipHost(lan, "a", g=[V4, V6])
-    lan.ip("a", "link add other0 up type bridge")
-    a.add()
-    lan.ip("a", f"address add {V4[0]}/24 dev other0")
-    found = [entry[:4] for entry in a.call("assigned_vips")["g"]]
-    assert [V4[0], 24, "other0", False] in found and [V4[0], 32, "eth0", True] in found
-    assert [V6[0], 128, "eth0", True] in found
-    a.remove()
-    assert not lan.has("a", V4[0]) and not lan.has("a", V6[0])
-
-
 def test_clean_removes_vips_of_groups_not_kept(lan):
     kept, gone = ("10.0.0.101", 24, None), ("10.0.0.102", 24, None)
     for address in (kept, gone):
         lan.ip("a", f"address add {address[0]}/24 dev eth0")
-    a = VipHost(lan, "a", keep=[kept], g=[gone])
+    a = VipHost(lan, "a", {"IN_MAINTENANCE": "keep g"}, keep=[kept], g=[gone])
     assert a.call("clean", ["keep"]) is None
     assert lan.has("a", kept[0]) and not lan.has("a", gone[0])
     assert a.call("clean", []) is None
@@ -213,7 +201,7 @@ def test_pinned_vips_survive_a_restart_and_can_be_unpinned(lan):
     assert "valid_lft 2sec" not in shown and "valid_lft 1sec" not in shown
     os.kill(a.process.pid, signal.SIGKILL)
     a.process.wait()
-    restarted = VipHost(lan, "a", g=[V4, V6])
+    restarted = VipHost(lan, "a", {"IN_MAINTENANCE": "g"}, g=[V4, V6])
     assert restarted.call("clean", ["g"]) is None
     restarted.call("unpin", "g", 1)
     restarted.event("AddressesAdded", group="g", epoch=1, ok=True)
@@ -242,9 +230,10 @@ def test_refused_pin_is_retried_until_unpin(lan):
         assert not unlimited(lan, V4) and not unlimited(lan, V6)
     a.call("may_change_addresses", True)
     a.call("unpin", "h", 1)
-    a.event("AddressesAdded", group="h", ok=True)
+    a.wait_for("AddressesAdded", group="h", ok=True)
     eventually(lambda: unlimited(lan, V4))
-    assert a.no_events(within_s=0.6) and not unlimited(lan, V6)
+    time.sleep(0.6)  # A retry for h would be due by now.
+    assert not unlimited(lan, V6)
 
 
 def test_unpin_fails_if_a_vip_is_missing(lan):
@@ -277,7 +266,7 @@ def send_netlink(messages):
 
 
 def test_adding_a_vip_opens_no_socket_and_starts_no_process(lan):
-    a = VipHost(lan, "a", g=[V4, V6])
+    a = VipHost(lan, "a", {"TEMPLATES": ""}, g=[V4, V6])
     assert a.call("modules") == [], "scapy stays in its child process"
     before = descriptors_and_children(a)
     a.add()

@@ -39,9 +39,9 @@ def frozen_until_another_took_over(lan: Segment, a: VipHost, b: VipHost) -> None
 
 
 def assert_no_vips_or_announcements(lan: Segment, a: VipHost, b: VipHost) -> None:
-    assert a.call("assigned_vips") == {"g": []}, "the reply follows the interrupted operation"
+    assert a.call("present") == [], "the reply follows the interrupted operation"
     assert b.no_events(within_s=1.2), "b would report an address conflict"
-    assert a.call("assigned_vips") == {"g": []}
+    assert a.call("present") == []
     assert lan.neighbour("client", V4[0]) == lan.mac("b")
 
 

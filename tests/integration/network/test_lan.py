@@ -191,7 +191,6 @@ def test_missing_interface_is_reported_with_a_remedy(lan):
     a.call("add", "g", 1, "none")
     assert "192.0.2.0/24" in a.event("AddressesAdded", ok=False)["reason"]
     lan.ip("a", "address add 192.0.2.1/24 dev eth0")
-    a.event("interfaces")
     a.event("ConditionChanged", group="g", ok=True)
     a.add(epoch=2)
     assert lan.has("a", "192.0.2.100")
@@ -368,5 +367,5 @@ def test_refused_vip_rolls_back_the_whole_group(lan):
     lan.run("a", "sh", "-c", "echo 1 > /proc/sys/net/ipv6/conf/eth0/disable_ipv6")
     a = VipHost(lan, "a", g=[V4, (V6[0], 64, "eth0")])
     a.call("add", "g", 1, "none")
-    failed = a.event("AddressesAdded", ok=False)
+    failed = a.wait_for("AddressesAdded", ok=False)
     assert V6[0] in failed["reason"] and not lan.has("a", V4[0])

@@ -1,6 +1,9 @@
 """Test-side control of a vip_host.py process."""
 
+import asyncio
+import functools
 import json
+import os
 import queue
 import signal
 import subprocess
@@ -9,17 +12,26 @@ import threading
 from pathlib import Path
 from typing import Any
 
+from hamgr.adapters.net.templates import build_templates
 from tests.support.netns import EVENT_TIMEOUT_S, Segment, eventually, frozen
 
 HOST = Path(__file__).with_name("vip_host.py")
 V4, V6 = ("10.0.0.100", 24, None), ("2001:db8::100", 64, None)
 
 
+@functools.cache
+def _templates() -> str:
+    """Build the frame templates once, because that takes longer than most tests."""
+    return repr(asyncio.run(build_templates()))
+
+
 class VipHost:
     """An Addresses adapter that runs as a separate process on one machine."""
 
-    def __init__(self, lan: Segment, machine: str, **groups: list[tuple[str, int, str | None]]):
-        self.lan, self.machine = lan, machine
+    def __init__(
+        self, lan: Segment, machine: str, env: dict[str, str] | None = None, **groups: Any
+    ):
+        self.lan, self.machine, self.groups = lan, machine, groups
         self.process = lan.start(
             machine,
             sys.executable,
@@ -28,6 +40,7 @@ class VipHost:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
+            env=os.environ | {"TEMPLATES": _templates()} | (env or {}),
         )
         self._answers: queue.Queue[dict[str, Any]] = queue.Queue()
         self._events: queue.Queue[dict[str, Any]] = queue.Queue()
@@ -69,6 +82,13 @@ class VipHost:
         assert {key: event[key] for key in facts} == facts, event
         return event
 
+    def wait_for(self, name: str, **facts: Any) -> dict[str, Any]:
+        """Skip events until one has this type and the given fields, and return it."""
+        while True:
+            event = self._events.get(timeout=EVENT_TIMEOUT_S)
+            if event["event"] == name and {key: event[key] for key in facts} == facts:
+                return event
+
     def no_events(self, within_s: float) -> bool:
         """Assert that no event arrives within the given time, and return True."""
         try:
@@ -80,12 +100,17 @@ class VipHost:
     def add(self, group: str = "g", epoch: int = 1, probe: str = "none") -> dict[str, Any]:
         """Add a group's VIPs and wait for success."""
         self.call("add", group, epoch, probe)
-        return self.event("AddressesAdded", group=group, epoch=epoch, ok=True)
+        return self._succeeded(self.wait_for("AddressesAdded", group=group, epoch=epoch))
 
     def remove(self, group: str = "g", epoch: int = 1) -> dict[str, Any]:
         """Remove a group's VIPs and wait for success."""
         self.call("remove", group, epoch)
-        return self.event("AddressesRemoved", group=group, epoch=epoch, ok=True)
+        return self._succeeded(self.wait_for("AddressesRemoved", group=group, epoch=epoch))
+
+    @staticmethod
+    def _succeeded(event: dict[str, Any]) -> dict[str, Any]:
+        assert event["ok"], event
+        return event
 
     def _read(self) -> None:
         assert self.process.stdout is not None

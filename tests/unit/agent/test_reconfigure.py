@@ -75,6 +75,9 @@ class Harness:
     def commit(self, config: NodeConfig) -> None:
         self.steps.append(f"commit {config.record.digest}")
 
+    async def probe(self, config: NodeConfig) -> tuple[str, ...]:
+        return ()
+
     async def prune(self) -> None:
         self.steps.append("prune")
 

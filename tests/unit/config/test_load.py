@@ -32,7 +32,7 @@ def test_values_have_their_types() -> None:
     )
     assert found.cluster.zookeeper[0] == Server("10.0.0.11", 2181)
     assert found.node["n1"].addresses == (ip_address("10.0.0.11"), ip_address("10.1.0.11"))
-    assert [(vip.address, vip.interface) for vip in found.group["crm"].vips] == [
+    assert [(vip.address, vip.interface.on("n1") or "") for vip in found.group["crm"].vips] == [
         (ip_interface("10.0.0.100/24"), ""),
         (ip_interface("2001:db8::9/64"), "x"),
     ]

@@ -263,7 +263,7 @@ GROUP = [
     (VIPS, 'vips = ["fe80::7%eth0/64"]', 22, "group.crm.vips[0]", 'interface = "eth0"'),
     (
         VIPS,
-        'vips = [{ address = "10.0.0.9/24", interface = "a-name-too-long0" }]',
+        'vips = [{ address = "10.0.0.9/24", interface = "not a name" }]',
         22,
         "group.crm.vips[0].interface",
         "is not the name of an interface",

@@ -51,6 +51,7 @@ QUICK = (
     "start-after-ignored",
     "anti-colocation-ignored",
     "services-not-probed",
+    "address-failure-ignored",
 )
 """The mutants that are detected within about ten runs."""
 SLOW = [

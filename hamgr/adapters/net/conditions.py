@@ -1,0 +1,62 @@
+"""Report to the engine whether this node can serve each group (protocol rule 12.4)."""
+
+import asyncio
+
+from hamgr.model.events import ConditionChanged
+from hamgr.model.types import GroupName
+from hamgr.ports import Post
+
+RECOVERY_DELAY_S = 1.0
+"""How long a problem must be gone before the recovery is reported.
+
+Links often flap while they come up, and a switch port may not forward immediately.
+"""
+GRACE_S = 1.0
+"""How long a tolerable problem may last. Network tools often flush and re-add addresses."""
+
+
+class ConditionReporter:
+    """Posts ConditionChanged when a group has a new problem, and when it has none any more."""
+
+    def __init__(self, post: Post) -> None:
+        self._post = post
+        self._current: dict[GroupName, str] = {}
+        self._reported: dict[GroupName, str] = {}
+        self._timers: dict[GroupName, asyncio.TimerHandle] = {}
+
+    def update(self, group: GroupName, problem: str, *, is_tolerable: bool = False) -> None:
+        """Set a group's problem, or "". A tolerable problem is reported only if it lasts."""
+        self._current[group] = problem
+        reported = self._reported.get(group, "")
+        if problem and (reported or not is_tolerable):
+            self._report(group)
+        elif problem == reported:
+            self._cancel(group)
+        elif group not in self._timers:
+            self._timers[group] = asyncio.get_running_loop().call_later(
+                GRACE_S if problem else RECOVERY_DELAY_S, self._report, group
+            )
+
+    def forget(self, group: GroupName) -> None:
+        """Withdraw the problem of a group that is no longer configured."""
+        self._current[group] = ""
+        self._report(group)
+        del self._current[group]
+
+    def close(self) -> None:
+        """Cancel the pending reports."""
+        for group in list(self._timers):
+            self._cancel(group)
+
+    def _report(self, group: GroupName) -> None:
+        self._cancel(group)
+        problem, previous = self._current[group], self._reported.pop(group, "")
+        if problem:
+            self._reported[group] = problem
+        if problem != previous:
+            reason = problem or f"resolved: {previous}"
+            self._post(ConditionChanged(group=group, ok=not problem, reason=reason))
+
+    def _cancel(self, group: GroupName) -> None:
+        if timer := self._timers.pop(group, None):
+            timer.cancel()
