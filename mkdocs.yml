@@ -62,6 +62,7 @@ nav:
       - explanation/services.md
       - explanation/placement.md
       - explanation/fencing.md
+      - explanation/security.md
       - explanation/architecture.md
       - explanation/simulator.md
       - explanation/performance.md

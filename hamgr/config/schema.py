@@ -49,8 +49,8 @@ class Cluster(Struct, frozen=True, kw_only=True):
     """All servers of the ZooKeeper ensemble. The port defaults to 2181. Put an IPv6 address in
     brackets: `"[2001:db8::11]:2181"`."""
     key_file: Annotated[str, Meta(examples=['"/etc/hamgr/cluster.key"'])]
-    """Absolute path of the cluster key, which authenticates heartbeats and the applied
-    configuration. `hamgr init` creates it. Only root may have access to it."""
+    """Absolute path of the cluster key, which authenticates heartbeats and ZooKeeper
+    records. `hamgr init` creates it. Only root may have access to it."""
 
 
 class HeartbeatSettings(Struct, frozen=True, kw_only=True):

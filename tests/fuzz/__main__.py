@@ -1,4 +1,4 @@
-"""Fuzz the heartbeat receive path with atheris.
+"""Fuzz the code that receives heartbeats and ZooKeeper records, with atheris.
 
     make fuzz DATAGRAMS=10000000 FUZZ="--target wire --keep"
 
@@ -20,6 +20,7 @@ import click
 from tests.fuzz import hostile
 from tests.fuzz.corpus import load, save
 from tests.fuzz.reach import PACKAGE, fewest
+from tests.fuzz.targets import TARGETS
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / "fuzz"
@@ -32,16 +33,17 @@ HANGS_AFTER_S = 20
 @click.option(
     "--target",
     default="wire",
-    type=click.Choice(sorted(hostile.TARGETS)),
-    help="wire: decoder and cluster view (10,000 datagrams/s); engine: whole engine (1,000/s).",
+    type=click.Choice(sorted(TARGETS)),
+    help="wire: decoder and cluster view (10,000 datagrams/s); engine: whole engine (1,000/s); "
+    "records: ZooKeeper records, through to the engine and the status.",
 )
 @click.option("--seed", default=0, help="Random seed for libFuzzer; 0 picks a new one.")
 @click.option("--keep", is_flag=True, help="Replace the stored corpus with a minimized one.")
 @click.option("--replay", type=click.Path(exists=True, path_type=Path), help="Run only this input.")
 def main(datagrams: int, target: str, seed: int, keep: bool, replay: Path | None) -> None:
-    """Fuzz incoming datagrams. The exit status is 1 if an input fails."""
+    """Fuzz incoming datagrams or records. The exit status is 1 if an input fails."""
     if replay is not None:
-        click.echo(hostile.play(hostile.TARGETS[target], replay.read_bytes()))
+        click.echo(hostile.play(TARGETS[target], replay.read_bytes()))
         return
     folder, statistics = BUILD / target, BUILD / f"{target}.json"
     folder.mkdir(parents=True, exist_ok=True)
@@ -71,7 +73,7 @@ def main(datagrams: int, target: str, seed: int, keep: bool, replay: Path | None
         raise click.ClickException(f"the fuzzer found a failing input; see {BUILD}/{target}-*")
     if keep:
         inputs = [path.read_bytes() for path in folder.iterdir()]
-        kept, steps = fewest(hostile.TARGETS[target], inputs)
+        kept, steps = fewest(TARGETS[target], inputs)
         save(target, kept)
         files = Counter(
             name.removeprefix(PACKAGE + "/")

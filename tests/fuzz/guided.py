@@ -17,12 +17,13 @@ import atheris
 
 with atheris.instrument_imports(include=["hamgr"]):
     from tests.fuzz import hostile
+    from tests.fuzz.targets import TARGETS
 
 SAVE_EVERY = 10_000
 
 
 def main(target: str, datagrams: int, statistics: Path, arguments: list[str]) -> None:
-    kind, total = hostile.TARGETS[target], Counter[str]()
+    kind, total = TARGETS[target], Counter[str]()
     hostile.engines()
 
     def run_input(data: bytes) -> None:

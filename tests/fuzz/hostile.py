@@ -72,6 +72,10 @@ class Receiver:
         self.view.receive(event.heartbeat, event.ring, self.now)
         self.view.detector.suspect_unreachable(self.now)
 
+    def counters(self) -> Counter[str]:
+        """Return the transport's counters."""
+        return self.transport._counters
+
     def check(self) -> None:
         """Check the invariants at the end of the script."""
         view = self.view
@@ -208,11 +212,8 @@ class Victim(Receiver):
             assert lease_manager.deadline <= self.now + longest
 
 
-TARGETS = {"wire": Receiver, "engine": Victim}
-
-
 def play(target: type[Receiver], data: bytes) -> Counter[str]:
-    """Run one input. Return the transport's counters."""
+    """Run one input. Return the target's counters."""
     script = Script(data)
     node = target(script)
     for _ in range(STEPS_MAX):
@@ -220,7 +221,7 @@ def play(target: type[Receiver], data: bytes) -> Counter[str]:
             break
         node.step()
     node.check()
-    return node.transport._counters
+    return node.counters()
 
 
 def seen(counters: Counter[str]) -> Counter[str]:

@@ -9,11 +9,12 @@ import pytest
 
 from hamgr.model.codec import DropReason
 from tests.fuzz.corpus import load
-from tests.fuzz.hostile import TARGETS, datagrams, play, seeds, seen
+from tests.fuzz.hostile import datagrams, play, seeds, seen
 from tests.fuzz.reach import fewest
+from tests.fuzz.targets import TARGETS
 
 
-@pytest.mark.parametrize("target", TARGETS)
+@pytest.mark.parametrize("target", ["wire", "engine"])
 def test_stored_inputs_violate_no_invariant(target: str) -> None:
     total = Counter[str]()
     for data in (*load(target), *seeds()):
@@ -22,6 +23,13 @@ def test_stored_inputs_violate_no_invariant(target: str) -> None:
     assert total.keys() == {"received", *(f"dropped.{drop.value}" for drop in DropReason)}, (
         "the corpus must cover every drop reason"
     )
+
+
+def test_stored_records_violate_no_invariant() -> None:
+    total = Counter[str]()
+    for data in load("records"):
+        total.update(seen(play(TARGETS["records"], data)))
+    assert total["received"] > 50 and total["dropped.invalid"] > 10
 
 
 def test_corpus_minimization_preserves_coverage() -> None:

@@ -1,5 +1,7 @@
-"""A fake ZooKeeper session that serves fixed records."""
+"""Signs records for tests, and serves fixed records through a fake ZooKeeper session."""
 
+from contextlib import suppress
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -39,6 +41,22 @@ def signed(
         record=msgspec.Raw(body),
     )
     return msgspec.json.encode(msgspec.structs.replace(envelope, mac=signer._mac(path, envelope)))
+
+
+def rewrite(zk: Any, cluster: str, key: bytes, path: str, **changes: Any) -> dict[str, Any]:
+    """Change fields of a record in a real ZooKeeper, as a node could. Return the previous fields.
+
+    `zk` is a kazoo client.
+    """
+    znode = f"/hamgr/{cluster}/{path}"
+    while True:
+        data, stat = zk.get(znode)
+        stored = msgspec.json.decode(data)
+        signer = RecordCodec(cluster, [key], partial(str, stored["cluster"]))
+        body = msgspec.json.encode(stored["record"] | changes)
+        with suppress(BadVersionError):  # An agent has written the record meanwhile.
+            zk.set(znode, signed(path, body, stat.version + 1, stat.czxid, signer), stat.version)
+            return dict(stored["record"])
 
 
 class Unsigned(bytes):

@@ -151,8 +151,9 @@ class ZooKeeper:
                 if self._permission.reason
                 else self._send(write.ops)
             )
-        except UnwritableRecordError as error:
-            log.error("ZooKeeper: %s", error)
+        except (UnwritableRecordError, NotSent) as error:
+            if isinstance(error, UnwritableRecordError):
+                log.error("ZooKeeper: %s", error)
             future = _not_sent(str(error))
         future.add_done_callback(functools.partial(self._wrote, write))
 
@@ -437,7 +438,7 @@ class ZooKeeper:
     # Writing
 
     def _send(self, ops: tuple[Op, ...]) -> "asyncio.Future[Any]":
-        """Sign and submit a transaction. Raises UnwritableRecordError."""
+        """Sign and submit a transaction. Raises UnwritableRecordError or NotSent."""
         if any(op.kind == "create" and needs_placeholder(op.path) for op in ops):
             (op,) = ops  # Such a record takes two steps, so it cannot be part of a transaction.
             task = asyncio.ensure_future(self._create(op))

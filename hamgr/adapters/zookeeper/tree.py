@@ -101,9 +101,14 @@ class Tree:
         return self.codec.verify(path, Znode(data, stat.version, stat.czxid)), stat
 
     def sign(self, path: str, body: bytes, replaces: int, cluster_id: str = "") -> bytes:
-        """Return the data that replaces version `replaces` of a znode, or creates it if -1."""
+        """Return the data that replaces version `replaces` of a znode, or creates it if -1.
+
+        Raises NotSent for a plan whose znode has not been read yet, because it could be replayed.
+        """
         if replaces < 0:
             self._created.pop(path, None)
+        elif path == PLAN and path not in self._created:
+            raise NotSent("the plan has not been read yet")
         return self.codec.sign(path, body, replaces + 1, self._created.get(path, 0), cluster_id)
 
     async def read(self, path: str) -> tuple[Verified | None, Any]:

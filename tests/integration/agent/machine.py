@@ -271,21 +271,11 @@ def _serves() -> bool:
 
 
 def _declare_dead(cluster: str) -> None:
-    import json
-
     from kazoo.client import KazooClient
+
+    from tests.support.records import rewrite
 
     zk = KazooClient("127.0.0.1:2181")
     zk.start()
-    path = f"/hamgr/{cluster}/members/n1"
-    while True:
-        data, stat = zk.get(path)
-        dead = json.dumps({**json.loads(data), "state": "dead", "by": "test"}).encode()
-        try:
-            zk.set(path, dead, stat.version)
-        except Exception as error:  # BadVersionError: the agent wrote the record first.
-            if type(error).__name__ != "BadVersionError":
-                raise
-            continue
-        break
+    rewrite(zk, cluster, bytes(32), "members/n1", state="dead", by="test")
     zk.stop()

@@ -311,57 +311,6 @@ def test_apply_uses_zookeeper_when_agent_is_down(harness: Harness) -> None:
     assert_uninterrupted(harness, holder, since)
 
 
-TAMPER_SCRIPT = """
-import json, sys
-from kazoo.client import KazooClient
-zk = KazooClient(hosts=sys.argv[1])
-zk.start(timeout=10)
-path = f"/hamgr/{sys.argv[2]}/config"
-data, stat = zk.get(path)
-record = json.loads(data)
-record["revision"] += 1
-record["document"] = eval(sys.argv[3])(record["document"])
-zk.set(path, json.dumps(record).encode(), stat.version)
-zk.stop()
-"""
-"""A script that edits the configuration record without the cluster key. Agents must reject the
-result, because a configuration names commands that run as root.
-"""
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        "lambda text: text.replace('500ms', '700ms')",
-        "lambda text: text + 'x = ' + '1' * 5000",
-        "lambda text: 'x = ' + '[' * 100_000",
-        "lambda text: text",
-    ],
-    ids=["changed", "long number", "deep nesting", "unchanged"],
-)
-def test_unsigned_configuration_in_zookeeper_is_rejected(harness: Harness, change: str) -> None:
-    lab, holder, since = harness.lab, harness.client.served_by, time.monotonic_ns()
-    before = digests(lab)
-    pids = {name: node.agent_pid() for name, node in lab.nodes.items()}
-    lab.output("n1", [sys.executable, "-c", TAMPER_SCRIPT, "127.0.0.1:2181", lab.spec.name, change])
-    wait_until(
-        lab,
-        lambda: all(refusal_code(lab, node) == "invalid-signature" for node in lab.nodes),
-    )
-    assert digests(lab) == before
-    output = lab.hamgr("n2", "status")
-    assert output.returncode == 1 and "config_rejected" in problem_codes(lab, "n2")
-    assert {name: node.agent_pid() for name, node in lab.nodes.items()} == pids, (
-        "an agent has restarted"
-    )
-    apply_ok(lab, original_config(lab))
-    wait_until(
-        lab,
-        lambda: not any(node.status()["process"]["config_refused"] for node in lab.nodes.values()),
-    )
-    assert_uninterrupted(harness, holder, since)
-
-
 class ConfirmationPrompt:
     """Run `hamgr config apply` on a terminal until it asks for confirmation."""
 

@@ -36,6 +36,8 @@ from tests.integration.lab.wrapped_agents import (
     small_state_dir,
     start_wrapped_agent,
 )
+from tests.integration.security.intruder import intruding
+from tests.support.records import rewrite
 
 SEND_SCRIPT = """
 import json, socket, sys
@@ -45,17 +47,6 @@ sock.bind((sys.argv[2], 0))
 for _ in range(count):
     for datagram in datagrams:
         sock.sendto(bytes.fromhex(datagram), (sys.argv[3], 7410))
-"""
-EDIT_RECORD_SCRIPT = """
-import json, sys
-from kazoo.client import KazooClient
-path, change = sys.argv[1], json.loads(sys.argv[2])
-client = KazooClient(sys.argv[3])
-client.start()
-data = json.loads(client.get(path)[0])
-client.set(path, json.dumps({**data, **change}).encode())
-print(json.dumps(data))
-client.stop()
 """
 FAKETIME = "/usr/lib/*/faketime/libfaketime.so.1"
 
@@ -162,16 +153,11 @@ def test_plan_in_newer_format_is_rejected_and_unknown_fields_are_kept(
     lab: Lab, harness: Harness
 ) -> None:
     holder = current_holder(lab)
-    path = f"/hamgr/{lab.spec.name}/plan"
+    (key,) = read_keys(lab.directory / KEY)
 
     def change(**fields: Any) -> dict[str, Any]:
-        before: dict[str, Any] = json.loads(
-            lab.output(
-                holder,
-                ["python3", "-c", EDIT_RECORD_SCRIPT, path, json.dumps(fields), "127.0.0.1:2181"],
-            )
-        )
-        return before
+        with intruding(lab) as client:
+            return rewrite(client.zk, lab.spec.name, key, "plan", **fields)
 
     change(mood="good")
     before = change(format=FORMAT + 1)

@@ -1,0 +1,6 @@
+"""The fuzz targets by name."""
+
+from tests.fuzz.hostile import Receiver, Victim
+from tests.fuzz.records import RecordVictim
+
+TARGETS: dict[str, type[Receiver]] = {"wire": Receiver, "engine": Victim, "records": RecordVictim}

@@ -1,0 +1,57 @@
+"""Attacks on real agents and a real ZooKeeper without ACLs, by a host that lacks the cluster key.
+
+SECURITY.md states what each attack may achieve. Most tests share one lab, and leave it healed.
+"""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+pytest.register_assert_rewrite("tests.integration.security.intruder")
+
+from hamgr.lab.lab import Lab  # noqa: E402 - after the registration
+from tests.integration.field.support import field_lab  # noqa: E402
+from tests.integration.security.intruder import Intruder, intruding  # noqa: E402
+
+TIMEOUT_S = 280
+GROUPS = """
+[fence.power]
+command = "{fence}"
+nodes = ["n1", "n2", "n3"]
+
+[group.app]
+nodes = ["n1", "n2", "n3"]
+vips = ["10.77.1.100/24"]
+stop_within = "5s"
+fencing = "required"
+
+[[group.app.service]]
+name = "s"
+start = "{hook}"
+stop = "{hook}"
+stop_timeout = "4s"
+monitor = { command = "{hook}", interval = "5s" }
+"""
+
+
+@pytest.fixture(scope="package")
+def lab() -> Iterator[Lab]:
+    with field_lab("sec", rings=1, custom_groups=GROUPS) as lab:
+        yield lab
+
+
+@pytest.fixture
+def intruder(lab: Lab) -> Iterator[Intruder]:
+    """A ZooKeeper client on the lab's client host. The cluster has settled."""
+    lab.wait_settled()
+    with intruding(lab) as intruder:
+        yield intruder
+    lab.heal()
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Allow each test of this suite the time to start a lab on a busy machine."""
+    for item in items:
+        if Path(__file__).parent in item.path.parents and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(TIMEOUT_S))

@@ -1,0 +1,36 @@
+"""Debian's ocf:heartbeat:mariadb passes attributes to `eval`, with real MariaDB servers."""
+
+import pytest
+
+from tests.integration.databases.test_mariadb import PASSWORD, SCORE, WAITING, running_cluster
+from tests.integration.field.support import INTERVAL, wait_until
+from tests.integration.security.intruder import agent_status, intruding, wait_rejected
+
+
+@pytest.mark.timeout(600)
+def test_forged_attribute_runs_no_command_and_zookeeper_holds_no_password() -> None:
+    with running_cluster("mariadb", interval=INTERVAL) as cluster:
+        lab, primary = cluster.lab, cluster.promoted()
+        marker = lab.directory / "marker"
+        with intruding(lab) as intruder:
+            assert f'"{PASSWORD}"' not in intruder.get("config")["document"]
+            for node in lab.nodes:
+                path = f"attributes/{node}"
+                wait_until(lambda path=path: intruder.exists(path), f"{path} exists")  # type: ignore[misc]
+                record = intruder.get(path)
+                record["reboot"].pop(SCORE, None)
+                record["reboot"][WAITING] = f"$(id>>{marker})"
+                record["by"]["reboot"] = {name: [2**58, node] for name in (SCORE, WAITING)}
+                intruder.forge(path, record)
+            for node in lab.nodes:
+                wait_rejected(lab, f"attributes/{node}", primary, repaired=True)
+
+        def monitors() -> set[int]:
+            entries = lab.nodes[primary].recorder()
+            return {entry["at"] for entry in entries if entry["event"] == "ServiceAnswered"}
+
+        before = monitors()
+        wait_until(lambda: len(monitors() - before) > 6, "the resource agent has run again")
+        assert not marker.exists()
+        assert cluster.promoted() == primary
+        assert PASSWORD not in str(agent_status(lab, primary)["spec"])
