@@ -39,6 +39,7 @@ nav:
       - how-to/secrets.md
       - how-to/rotate-key.md
       - how-to/rebuild-zookeeper.md
+      - how-to/recover-last-node.md
       - how-to/migrate-from-keepalived.md
       - how-to/migrate-from-pacemaker.md
       - how-to/write-a-driver.md

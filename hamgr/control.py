@@ -128,6 +128,8 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     """Why writes to the state directory fail or hang; empty if they succeed."""
     zookeeper_error: str = ""
     """Which ZooKeeper server rejects this node, and why; empty if none does."""
+    unresolved_servers: dict[str, str] = field(default_factory=dict)
+    """The names of ZooKeeper servers that this node cannot resolve, with the errors."""
     rejected_records: dict[str, RejectedRecord] = field(default_factory=dict)
     """The ZooKeeper records that this agent cannot decode: the error by path."""
     layers: dict[GroupName, tuple[str, ...]] = field(default_factory=dict)
@@ -216,6 +218,20 @@ class RebuildCommand(_Command, frozen=True, tag="rebuild"):
 
     down: tuple[NodeName, ...] = ()
     """Nodes that the operator has confirmed to be powered off."""
+
+
+class RecoverCommand(_Command, frozen=True, tag="recover"):
+    """Start or finish running this node alone.
+
+    Replies: any number of {"progress": text}, then {"answer": summary text}.
+    """
+
+    by: str
+    down: tuple[NodeName, ...] = ()
+    """Nodes that the operator has confirmed to be powered off."""
+    finish: bool = False
+    check_only: bool = False
+    """Only test whether a start is permitted."""
 
 
 class FenceTestCommand(_Command, frozen=True, tag="fence-test"):
@@ -329,6 +345,7 @@ ControlCommand = (
     | ConfigurationCommand
     | ApplyCommand
     | RebuildCommand
+    | RecoverCommand
     | StopCommand
     | ReloadCommand
     | RecorderCommand

@@ -16,7 +16,7 @@ from msgspec import Struct
 from hamgr.model.effects import NotifyReplicas, RunDevice, RunService, Write
 from hamgr.model.events import Event
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.records import ConfigRecord, Plan
+from hamgr.model.records import ConfigRecord, Plan, Record
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import (
     DeviceName,
@@ -103,6 +103,10 @@ class Coordinator(Protocol):
 
         Returns their paths. Raises OSError if ZooKeeper is unavailable or refuses a deletion.
         """
+
+    @property
+    def unresolved(self) -> Mapping[str, str]:
+        """The error of each server name that cannot be resolved."""
 
     async def close(self, within_s: float) -> None:
         """End the session. Returns within `within_s` seconds even if ZooKeeper does not respond."""
@@ -311,6 +315,10 @@ class FenceTestHistory(Protocol):
         """Record a successful fence test. Returns False if it is not in ZooKeeper yet."""
 
 
+LocalRecords = Mapping[str, tuple[int, Record]]
+"""The cluster's records on this node's disk during a recovery: the version and record by path."""
+
+
 class Store(Protocol):
     """Persists the node's state in its state directory.
 
@@ -339,6 +347,12 @@ class Store(Protocol):
 
     def save_maintenance(self, group: GroupName, epoch: Epoch, on: bool) -> None:
         """Save whether a group is in maintenance on this node."""
+
+    def recovery(self) -> LocalRecords:
+        """Return the records of the recovery in progress; empty if there is none (rule 28)."""
+
+    def save_recovery(self, records: LocalRecords) -> None:
+        """Save the records of a recovery, or with no records that it has ended."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -19,7 +19,9 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
+from hamgr.model import codec
 from hamgr.model.types import Epoch, GroupName
+from hamgr.ports import LocalRecords
 
 T = TypeVar("T")
 SALVAGE_TIMEOUT_S = 3.0
@@ -63,6 +65,12 @@ class Configuration(Struct, frozen=True, forbid_unknown_fields=True):
     """The TOML text."""
     former: tuple[str, ...] = ()
     """Earlier configurations, kept while something that only they define may still be running."""
+
+
+class SavedRecovery(Struct, frozen=True, forbid_unknown_fields=True):
+    """The contents of recovery.json: the version and JSON of each record, by path (rule 28)."""
+
+    records: dict[str, tuple[int, msgspec.Raw]] = {}
 
 
 NOT_APPLIED = Configuration(0, "")
@@ -171,6 +179,7 @@ class DirectoryStore:
         self._maintenance = _read(self._dir / "maintenance.json", InMaintenance, InMaintenance({}))
         _read(self._dir / "incarnation.json", Incarnation, Incarnation(0))
         self._configuration = load_configuration(state_dir)
+        self._recovery = _load_recovery(self._dir / "recovery.json")
         self._copy("maintenance.json", self._maintenance)
         self._copy("configuration.json", self._configuration)
 
@@ -240,6 +249,19 @@ class DirectoryStore:
         """Return the VIPs that each group in maintenance had when it entered maintenance."""
         return {group: self._maintenance.vips.get(group, ()) for group in self._maintenance.groups}
 
+    def recovery(self) -> LocalRecords:
+        """Return the records of the recovery in progress; empty if there is none."""
+        return self._recovery
+
+    def save_recovery(self, records: LocalRecords) -> None:
+        """Save the records of a recovery durably. No records end it. Raises StoreError."""
+        encoded = {
+            path: (version, msgspec.Raw(codec.encode(record)))
+            for path, (version, record) in records.items()
+        }
+        self._save("recovery.json", SavedRecovery(encoded))
+        self._recovery = records
+
     def _copy(self, name: str, value: Struct) -> None:
         if self._copies is not None:
             write_copy(self._copies / name, msgspec.json.encode(value))
@@ -267,6 +289,19 @@ class DirectoryStore:
             os.fsync(directory)
         finally:
             os.close(directory)
+
+
+def _load_recovery(file: Path) -> LocalRecords:
+    saved = _read(file, SavedRecovery, SavedRecovery()).records
+    try:
+        return {
+            path: (version, codec.decode(path, bytes(data)))
+            for path, (version, data) in saved.items()
+        }
+    except (msgspec.MsgspecError, LookupError) as error:
+        raise StoreError(
+            f"{file} is damaged ({error}); delete it, and run `hamgr recover start` again"
+        ) from error
 
 
 def _read(path: Path, kind: type[T], missing: T) -> T:

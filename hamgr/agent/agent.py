@@ -13,6 +13,7 @@ import secrets
 import signal
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -26,7 +27,9 @@ from hamgr.agent.housekeeping import Housekeeping
 from hamgr.agent.loop import EngineLoop
 from hamgr.agent.rebuild import Rebuilder
 from hamgr.agent.reconfigure import ConfigManager
+from hamgr.agent.record_source import RecordSource
 from hamgr.agent.recorder import Recorder
+from hamgr.agent.recovery import Recoverer
 from hamgr.agent.requests import RequestSubmitter
 from hamgr.agent.status import AgentInfo, StatusReporter, encode_for_peers, status_line
 from hamgr.agent.tasks import spawn
@@ -78,7 +81,7 @@ class Agent:
         self, info: AgentInfo, config: NodeConfig, ports: Ports, attributes: AttributesHandler
     ) -> None:
         """Create the agent with its initial configuration. Requires a running event loop."""
-        self._info, self._ports, self._runtime = info, ports, ports.runtime
+        self._info, self._runtime = info, ports.runtime
         self._loop = EngineLoop(
             perform=self._perform,
             record=self._record,
@@ -88,6 +91,8 @@ class Agent:
         self._disk = DiskWorker(changed=lambda ok: self.post(StateDiskChanged(ok=ok)))
         self._reader = DiskWorker()
         """Reads keys and configuration files, which must not wait for the state disk."""
+        self._records = RecordSource(ports.coordinator, ports.store, self._disk, self._loop.post)
+        self._ports = ports = replace(ports, coordinator=self._records)
         self._recorder = Recorder(info.state_dir)
         self._calls = PendingCalls()
         self._config = ConfigManager(
@@ -132,6 +137,15 @@ class Agent:
             configuration=self._config.describe,
             apply=self._config.apply,
             rebuild=Rebuilder(self.current_engine, ports.coordinator, self._calls).rebuild,
+            recover=Recoverer(
+                self.current_engine,
+                self._records,
+                ports.store,
+                self._calls,
+                end_incarnation=lambda reason: self._end(
+                    BeginNewIncarnation(incarnation_above=0, reason=reason)
+                ),
+            ).recover,
             fence_test=self._fence_tester.test,
         )
         self._control = ControlServer(info.run_dir, handlers)
@@ -145,7 +159,7 @@ class Agent:
     @property
     def post(self) -> Callable[[Event], None]:
         """The function that adapters call, in the event loop's thread, to deliver events."""
-        return self._loop.post
+        return self._records.post
 
     def current_engine(self) -> Engine | None:
         """Return the running decision engine, or None during startup and while it is being
@@ -187,6 +201,7 @@ class Agent:
         """Start all I/O components. Returns None, or the reason if the agent must exit."""
         self._disk.start()
         self._reader.start()
+        await asyncio.to_thread(int)  # Starting a thread later would block the event loop.
         ports = self._ports
         return await self._run_steps(
             ("listen on the control socket", self._control.start),

@@ -35,6 +35,7 @@ from hamgr.control import (
     FenceTestResult,
     RebuildCommand,
     RecorderCommand,
+    RecoverCommand,
     ReloadCommand,
     RequestCommand,
     StatusCommand,
@@ -67,7 +68,7 @@ Progress = Callable[[str], None]
 """Sends a progress message to the client."""
 AttributesHandler = Callable[[AttributesCommand], tuple[Attribute, ...]]
 """Executes an `attributes` command. Raises ValueError if the command is invalid."""
-_LongCommand = RequestCommand | ApplyCommand | RebuildCommand | FenceTestCommand
+_LongCommand = RequestCommand | ApplyCommand | RebuildCommand | RecoverCommand | FenceTestCommand
 
 
 class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,6 +88,7 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     configuration: Callable[[], dict[str, Any]]
     apply: Callable[[ConfigRecord, Progress], Awaitable[ConfigRecord]]
     rebuild: Callable[[tuple[NodeName, ...], Progress], Awaitable[str]]
+    recover: Callable[[RecoverCommand, Progress], Awaitable[str]]
     fence_test: Callable[[FenceTestCommand, float, Progress], Awaitable[FenceTestResult]]
 
 
@@ -207,7 +209,13 @@ class ControlServer:
                 await client.send({"explanation": handlers.explain(group, node)})
             case ConfigurationCommand():
                 await client.send(handlers.configuration())
-            case RequestCommand() | ApplyCommand() | RebuildCommand() | FenceTestCommand():
+            case (
+                RequestCommand()
+                | ApplyCommand()
+                | RebuildCommand()
+                | RecoverCommand()
+                | FenceTestCommand()
+            ):
                 await self._execute_with_progress(command, client)
             case AttributesCommand():
                 await client.send({"attributes": self._attributes(command)})
@@ -275,6 +283,8 @@ class ControlServer:
                 return handlers.apply(config, progress)
             case RebuildCommand(down=down):
                 return handlers.rebuild(down, progress)
+            case RecoverCommand():
+                return handlers.recover(command, progress)
             case FenceTestCommand(within_s=within_s):
                 return handlers.fence_test(command, min(within_s, WITHIN_S_MAX), progress)
 

@@ -64,6 +64,7 @@ class StatusReporter:
             failed_protections=adapters.failed_protections,
             disk_error=disk_error,
             zookeeper_error=ports.coordinator.access_error,
+            unresolved_servers=dict(ports.coordinator.unresolved),
             rejected_records=dict(ports.coordinator.rejected),
             addresses=addresses,
             watchdog=watchdog,

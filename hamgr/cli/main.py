@@ -60,6 +60,7 @@ COMMANDS: Mapping[str, Subcommand] = {
     "history": Subcommand("hamgr.cli.history:history", "Show past changes and their causes."),
     "doctor": Subcommand("hamgr.cli.doctor:doctor", "Check this node and its environment."),
     "config": Subcommand("hamgr.cli.config:config", "Check, show and apply the configuration."),
+    "recover": Subcommand("hamgr.cli.recover:recover", "Run the last surviving node alone."),
     "rebuild": Subcommand("hamgr.cli.rebuild:rebuild", "Recreate lost ZooKeeper data."),
     "key": Subcommand("hamgr.cli.key:key", "Rotate the cluster key."),
     "certificate": Subcommand("hamgr.cli.provision:certificate", "Renew this node's certificate."),

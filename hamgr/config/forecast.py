@@ -322,6 +322,7 @@ def _service(who: str, old: Service, new: Service) -> Iterator[Consequence]:
     counted = (
         *(f"{action}_timeout" for action in ACTIONS),
         "max_restarts",
+        "restart_primary",
         "restart_window",
         "on_failure",
     )

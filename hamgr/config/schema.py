@@ -281,6 +281,10 @@ class Service(Struct, frozen=True, kw_only=True):
     max_restarts: int = SERVICE_DEFAULTS.max_restarts
     """How often a failed service is restarted on the same node within `restart_window` before
     `on_failure` applies."""
+    restart_primary: bool = False
+    """For a promotable service with `on_failure = "move"`: restart a failed primary on its node,
+    up to `max_restarts` times. By default a replica takes over at once, because a restarted
+    primary may have lost data that its replicas still have."""
     restart_window: TimeSpan = TimeSpan(SERVICE_DEFAULTS.restart_window)
     """Period in which failures count towards `max_restarts`."""
     on_failure: str = SERVICE_DEFAULTS.on_failure.value

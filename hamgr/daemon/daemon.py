@@ -29,6 +29,7 @@ from hamgr.daemon.wiring import (
     create_store,
     missing_in_maintenance,
 )
+from hamgr.drivers import registry
 from hamgr.engine.cleanup import max_service_time
 from hamgr.model.events import Event
 from hamgr.model.records import ConfigRecord
@@ -51,6 +52,7 @@ def run(startup: StartupConfig) -> int:
     lock.take()
     _check_maintenance(startup, create_store(startup))
     lock.stop_previous_deadman()
+    registry.preload()
     realtime = become_realtime()
     sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
     return asyncio.run(_run_agent(startup, lock, realtime))

@@ -197,13 +197,17 @@ class Driver(ABC, Generic[SettingsT]):
         self._scores = {key: score for key, score in self._scores.items() if key in self.services}
         self.details = {key: value for key, value in self.details.items() if key in self.services}
 
+    @classmethod  # noqa: B027 - most drivers import nothing late
+    def preload(cls) -> None:
+        """Import the modules that only the agent needs. An import in `start` delays heartbeats."""
+
     async def start(self) -> None:
         """Prepare to run actions. Called again after services were added. Raises OSError.
 
         The default starts the command runner now, so that a failover does not wait for it.
         """
         if self.services:
-            self.context.runner.open()
+            await self.context.runner.open()
 
     @abstractmethod
     def run(self, effect: RunService) -> None:

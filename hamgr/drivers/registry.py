@@ -66,6 +66,15 @@ def load(name: str) -> "DriverClass":
     return _load_entry_point(entries[0])
 
 
+def preload() -> None:
+    """Import all built-in drivers, so that a later configuration has nothing to import.
+
+    Loading a module holds the GIL while it waits for the disk, whichever thread does it.
+    """
+    for name in BUILTIN:
+        load(name).preload()
+
+
 def resolve(name: str) -> "DriverClass":
     """Like `load`, but also accept PLACEHOLDER."""
     if name == PLACEHOLDER:

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from hamgr.engine.controller import GroupController
 from hamgr.engine.leader.leader import Leadership
 from hamgr.engine.lease import SHUTDOWN_TIMEOUT, LeaseManager
+from hamgr.engine.recovery import describe, is_recovering, superseding_revision
 from hamgr.engine.rejoin import PriorityDelay, RejoinPolicy
 from hamgr.engine.sender import (
     HeartbeatBuilder,
@@ -177,6 +178,8 @@ class Engine:
         See protocol rules 4.2 and 13.20.
         """
         lease_manager = self.lease_manager
+        if lease_manager.state in LEASED_STATES and (peer := self.view.records.superseded_by):
+            self._end_generation(Code.ZK_RECOVERY(node=peer), effects)
         fenced = self.view.is_fenced(self.node, lease_manager.lease_id)
         if lease_manager.state in LEASED_STATES and (fenced or now >= lease_manager.deadline):
             reason = Code.NO_ACKS() if lease_manager.generation else Code.NO_LEASE()
@@ -309,6 +312,8 @@ class Engine:
             or was_complete != peer.reassembler.is_complete
             or (before.decision_fields != heartbeat.decision_fields)
         )
+        if revision := superseding_revision(view, heartbeat):
+            self._yield_to_recovery(peer.node, revision, now, effects)
         known = before.suspicions if before is not None else ()
         effects += [
             self._report(
@@ -335,6 +340,21 @@ class Engine:
         if not heartbeat.is_reply and peer.reassembler.is_complete and view.is_voter:
             self._reply(heartbeat, now, effects)
         return True
+
+    def _yield_to_recovery(
+        self, peer: NodeName, revision: int, now: Instant, effects: list[fx.Effect]
+    ) -> None:
+        """Give up the lease and the plan, also across a restart (protocol rule 28.4)."""
+        records = self.view.records
+        was_superseded = bool(records.superseded_by)
+        records.supersede(peer, revision)
+        if not was_superseded:
+            self._changed = True
+            effects.append(self._report(Code.ZOOKEEPER_DATA_UNUSABLE(cause=records.zk_problem())))
+            self._check_lease(now, effects)
+        if (state := (records.cluster_id, records.revision)) != self._saved_state:
+            self._saved_state = state
+            effects.append(fx.SaveClusterState(cluster_id=state[0], revision=state[1]))
 
     def _reply(self, heartbeat: Heartbeat, now: Instant, effects: list[fx.Effect]) -> None:
         """Acknowledge a heartbeat at once if its sender needs that to keep its lease.
@@ -363,11 +383,14 @@ class Engine:
         previous_problem = view.zk_problem()
         if event.path == member_path(self.node) and self.lease_manager.is_past(event.version):
             view.records.invalidate()
+        was_recovering = is_recovering(view)
         changed = False
         if event.rejected is not None:
             view.records.reject(event.path, event.rejected, event.version)
         else:
             changed = view.apply_record(event.path, event.record, event.version, now)
+        if not was_recovering and view.plan is not None and view.plan.recovery is not None:
+            effects.append(fx.Log(reason=describe(view.plan.recovery)))
         if event.path == member_path(self.node):
             self.lease_manager.on_member_record(now)
         if view.records.take_reread():

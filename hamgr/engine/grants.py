@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.lease import LeaseManager
+from hamgr.engine.recovery import must_delay_start
 from hamgr.engine.view import ClusterView, unplanned_stop_failures
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import Grant, GroupPlan
@@ -112,6 +113,8 @@ class GrantState:
             return None
         holder, successor, group = plan.holder, plan.successor, self._local.spec.name
         if holder is None or not lease.is_valid(now) or own_eviction(view, lease, now):
+            return None
+        if must_delay_start(view, group, now):
             return None
         unclean = (*plan.unclean, *unplanned_stop_failures(group, view, now))
         if _names_own_lease(holder, view, lease) and self._is_usable(holder, view):

@@ -711,7 +711,8 @@ class LocalGroup:
         `ignore`, never restart.
         """
         name, detail = service.spec.name, event.reason
-        count = service.record_failure(now)
+        is_primary = service.spec.promotable and self.is_active and service.is_in(Role.PROMOTED)
+        count = service.record_failure(now, is_primary=is_primary)
         service.record_error(detail, now)
         limit = service.restart_limit
         log = self._log(Code.SERVICE_FAILED(service=name, detail=detail, count=count, limit=limit))

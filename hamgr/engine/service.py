@@ -262,6 +262,8 @@ class LocalService:
         self.score_reason = ""
         self.blocked = False
         """The service exceeded its restart limit and is left as it is until `hamgr clear`."""
+        self._was_primary = False
+        """The last failure was that of a working primary."""
         self.failure_times: list[Instant] = []
         """The failures that count toward the restart limit, oldest first."""
         self.has_worked = False
@@ -354,8 +356,15 @@ class LocalService:
 
     @property
     def restart_limit(self) -> int:
-        """The number of local restarts: `max_restarts`, or 0 if the service is not installed."""
-        return 0 if self._not_installed_for else self.spec.max_restarts
+        """The number of local restarts: `max_restarts`, or 0 if a restart is useless or unsafe.
+
+        A restarted primary may have lost data, and its replicas would copy the loss (rule 12.14).
+        """
+        spec = self.spec
+        prefers_replica = spec.on_failure is OnFailure.MOVE and not spec.restart_primary
+        if self._not_installed_for or (self._was_primary and prefers_replica):
+            return 0
+        return spec.max_restarts
 
     @property
     def is_over_limit(self) -> bool:
@@ -581,7 +590,7 @@ class LocalService:
         self.score = score
         self.score_reason = reason
 
-    def record_failure(self, now: Instant) -> int:
+    def record_failure(self, now: Instant, *, is_primary: bool) -> int:
         """Count a failure, and return the number of failures that count toward the limit.
 
         Earlier failures do not expire unless the service has worked since. Otherwise a service
@@ -590,7 +599,7 @@ class LocalService:
         earlier = self.failure_times if self.has_worked else [now] * len(self.failure_times)
         earlier = [at for at in earlier if now - at < self.spec.restart_window]
         self.failure_times = [*earlier, now]
-        self.has_worked = False
+        self.has_worked, self._was_primary = False, is_primary
         return len(self.failure_times)
 
     def mark_failed(self, reason: str, found: ObservedState) -> None:

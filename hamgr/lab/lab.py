@@ -280,6 +280,14 @@ class Lab:
         """Clear the hook faults and keep all other faults."""
         return self._change_faults(lambda faults: faults.hooks.clear())
 
+    def heal_network(self) -> Instant:
+        """Undo `isolate`, `block` and the drops in one direction, without waiting for anything."""
+
+        def reconnect(faults: Faults) -> None:
+            faults.inbound_dropped, faults.outbound_dropped, faults.blocked = [], [], []
+
+        return self._change_faults(reconnect)
+
     def zookeeper_down(self, *names: str) -> Instant:
         """Kill ZooKeeper servers, all if none is named."""
         at = time.monotonic_ns()

@@ -177,6 +177,17 @@ class FenceRecord(Struct, frozen=True, kw_only=True):
         return LeaseId(self.incarnation, self.generation)
 
 
+class Recovery(Struct, frozen=True, kw_only=True):
+    """An operator's order that one node runs alone (protocol rule 28)."""
+
+    node: NodeName
+    by: str
+    since: str
+    """The wall clock time in ISO 8601 format."""
+    down: tuple[NodeName, ...] = ()
+    """The nodes that the operator confirmed to be powered off."""
+
+
 class Plan(BaseRecord, frozen=True, kw_only=True):
     """The ZooKeeper record that assigns groups to nodes and holds the cluster-wide settings.
 
@@ -194,6 +205,8 @@ class Plan(BaseRecord, frozen=True, kw_only=True):
     """The last confirmed fence of each node."""
     generation_bump: NodeName = ""
     """The node that may acquire a ZooKeeper lease for a generation bump, or empty (rule 19.4)."""
+    recovery: Recovery | None = None
+    """Set only in a plan that is on the disk of a recovering node, never in ZooKeeper."""
     reason: str = ""
 
 

@@ -32,6 +32,8 @@ class ProblemCode(StrEnum):
     AGENT_NOT_READY = auto()
     ZOOKEEPER_UNAVAILABLE = auto()
     RECORD_REJECTED = auto()
+    NAME_UNRESOLVED = auto()
+    RECOVERY = auto()
     NO_QUORUM = auto()
     ISOLATED = auto()
     NO_LEADER = auto()

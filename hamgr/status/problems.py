@@ -9,6 +9,7 @@ from datetime import datetime
 
 from hamgr.control import AgentStatus
 from hamgr.engine.inspect import Snapshot
+from hamgr.engine.recovery import describe
 from hamgr.model.reasons import Code
 from hamgr.model.records import Plan
 from hamgr.model.spec import ClusterSpec
@@ -59,6 +60,7 @@ def find_problems(
     snapshot = agent.snapshot if agent is not None else None
     yield from _source_problems(inputs)
     if agent is not None and snapshot is not None:
+        yield from _recovery_problems(snapshot)
         yield from _isolation_problems(agent, snapshot)
         yield from _quorum_problems(snapshot, nodes)
     for group in groups:
@@ -161,10 +163,17 @@ def _own_problems(peer: AgentStatus, is_zookeeper_up: bool) -> Iterator[Problem]
 def _quorum_problems(snapshot: Snapshot, nodes: Sequence[NodeRow]) -> Iterator[Problem]:
     reachable = sum(node.alive for node in nodes if node.name in snapshot.voters)
     if reachable < majority(snapshot.voters):
+        remedy = (
+            ". If all other nodes are lost, `hamgr recover start` runs the groups on this node "
+            "(docs/how-to/recover-last-node.md)"
+            if reachable <= 1 and not snapshot.zookeeper
+            else ""
+        )
         yield failed(
             ProblemCode.NO_QUORUM,
             f"{snapshot.node} reaches only {reachable} of {len(snapshot.voters)} voters. It may be "
-            "partitioned, in which case groups may be running elsewhere; check its network first",
+            "partitioned, in which case groups may be running elsewhere; check its network first"
+            f"{remedy}",
         )
 
 
@@ -274,10 +283,28 @@ def _disk_problems(agent: AgentStatus) -> Iterator[Problem]:
         )
 
 
-def _zookeeper_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Problem]:
-    if snapshot.zookeeper:
-        return
+def _recovery_problems(snapshot: Snapshot) -> Iterator[Problem]:
     reason = snapshot.zookeeper_reason
+    if reason is not None and reason.code is Code.ZK_RECOVERY:
+        yield degraded(ProblemCode.RECOVERY, f"{snapshot.node} runs no groups: {reason}")
+    elif snapshot.plan is not None and snapshot.plan.recovery is not None:
+        yield degraded(
+            ProblemCode.RECOVERY,
+            f"{describe(snapshot.plan.recovery)}; no group can fail over. When ZooKeeper and the "
+            "other nodes are back, run `hamgr recover finish` on this node",
+        )
+
+
+def _zookeeper_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Problem]:
+    for name, error in agent.unresolved_servers.items():
+        yield degraded(
+            ProblemCode.NAME_UNRESOLVED,
+            f"{agent.node} cannot resolve the ZooKeeper server {name} ({error}), and uses its last "
+            "known address, if any; check the name and /etc/resolv.conf",
+        )
+    reason = snapshot.zookeeper_reason
+    if snapshot.zookeeper or (reason is not None and reason.code is Code.ZK_RECOVERY):
+        return
     code = reason.code if reason is not None else Code.ZK_DISCONNECTED
     data_unusable = code not in (Code.ZK_DISCONNECTED, Code.ZK_NOT_READ)
     if agent.zookeeper_error:
@@ -313,7 +340,7 @@ def _config_problems(agent: AgentStatus, plan: Plan | None) -> Iterator[Problem]
         )
     # Outside a change of voters, a plan that differs from the configuration means that
     # `hamgr config apply` was interrupted.
-    if plan is None or plan.voters.outgoing or plan.voters.pending:
+    if plan is None or plan.voters.outgoing or plan.voters.pending or plan.recovery:
         return
     spec = agent.spec
     if {*spec.voters} != {*plan.voters.names}:

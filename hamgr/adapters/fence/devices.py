@@ -67,7 +67,7 @@ class Devices:
         again when it is needed.
         """
         if self._devices:
-            self._runs.open()
+            await self._runs.open()
             for error in await asyncio.to_thread(self.read_secrets):
                 log.error("%s", error)
 
@@ -157,6 +157,11 @@ class Devices:
             return
         reading = asyncio.get_running_loop().run_in_executor(None, self.read_secrets)
         abort_count = self._abort_count
+        # The read may hang with its disk. The action then fails, so that the next level is tried.
+        timer = asyncio.get_running_loop().call_later(
+            request.effect.timeout / SECOND, reading.cancel
+        )
+        reading.add_done_callback(lambda _: timer.cancel())
         reading.add_done_callback(lambda _: self._secrets_read(request, abort_count))
 
     def _secrets_read(self, request: _Request, abort_count: int) -> None:

@@ -119,10 +119,18 @@ class CommandRunner:
         self._running: dict[int, tuple[ResultCallback, asyncio.TimerHandle]] = {}
         self._socket: socket.socket | None = None
 
-    def open(self) -> None:
-        """Start the runner process unless it is running. Raises OSError."""
+    async def open(self) -> None:
+        """Start the runner process unless it is running. Raises OSError.
+
+        A thread does this, because starting a process waits until the child has been scheduled.
+        """
         if self._socket is None:
-            self._open()
+            link, process = await asyncio.to_thread(_spawn)
+            if self._socket is None:
+                self._attach(link, process)
+            else:  # A command has started a runner meanwhile.
+                link.close()
+                await asyncio.to_thread(_wait_or_kill, process)
 
     def start(
         self,
@@ -189,7 +197,8 @@ class CommandRunner:
             await asyncio.to_thread(_wait_or_kill, process)
 
     def _send(self, request: Mapping[str, object], attached: socket.socket | None = None) -> None:
-        self.open()
+        if self._socket is None:
+            self._attach(*_spawn())
         assert self._socket is not None
         packet = json.dumps(request).encode()
         if attached is None:
@@ -197,24 +206,11 @@ class CommandRunner:
         else:
             socket.send_fds(self._socket, [packet], [attached.fileno()])
 
-    def _open(self) -> None:
+    def _attach(self, link: socket.socket, process: "subprocess.Popen[bytes]") -> None:
         if self.process is not None:
             self.process.poll()  # reap the previous runner
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        try:
-            with theirs:
-                ours.setblocking(False)
-                self.process = subprocess.Popen(
-                    [sys.executable, "-I", "-S", runner.__file__, str(theirs.fileno())],
-                    pass_fds=(theirs.fileno(),),
-                    stdin=subprocess.DEVNULL,
-                    start_new_session=True,
-                )
-        except OSError:
-            ours.close()
-            raise
-        self._socket = ours
-        asyncio.get_running_loop().add_reader(ours.fileno(), self._read_reply)
+        self._socket, self.process = link, process
+        asyncio.get_running_loop().add_reader(link.fileno(), self._read_reply)
 
     def _read_reply(self) -> None:
         assert self._socket is not None
@@ -251,6 +247,23 @@ class CommandRunner:
             done(CommandResult(None, reason))
         if lost:
             log.warning("aborted %d running commands: %s", len(lost), reason)
+
+
+def _spawn() -> "tuple[socket.socket, subprocess.Popen[bytes]]":
+    """Start a runner, and return the socket to it and its process. Raises OSError."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    try:
+        with theirs:
+            ours.setblocking(False)
+            return ours, subprocess.Popen(
+                [sys.executable, "-I", "-S", runner.__file__, str(theirs.fileno())],
+                pass_fds=(theirs.fileno(),),
+                stdin=subprocess.DEVNULL,
+                start_new_session=True,
+            )
+    except OSError:
+        ours.close()
+        raise
 
 
 def _wait_or_kill(process: "subprocess.Popen[bytes]") -> None:

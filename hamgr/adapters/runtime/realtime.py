@@ -5,6 +5,10 @@ settings. They only make it less likely that a delay expires the lease.
 
 Child processes inherit neither the priority (SCHED_RESET_ON_FORK, sched(7)) nor the memory locks
 (mlock(2)).
+
+Threads lose the priority in the same way. An ordinary thread that is preempted while it holds the
+GIL stops the event loop for as long as the machine is busy, so each thread takes THREAD_PRIORITY.
+A process that such a thread starts inherits that priority, and must give it up.
 """
 
 import contextlib
@@ -12,6 +16,7 @@ import ctypes
 import gc
 import os
 import resource
+import sys
 import threading
 import time
 from collections import deque
@@ -25,6 +30,8 @@ from hamgr.model.types import Duration, Instant
 
 PRIORITY = 40
 """The SCHED_RR priority: below the deadman (41) and above all ordinary processes."""
+THREAD_PRIORITY = PRIORITY - 1
+"""The priority of the agent's other threads."""
 OOM_SCORE = -900
 """The oom_score_adj of the agent. The OOM killer chooses it late, but before the deadman."""
 THREAD_STACK = 512 * 1024
@@ -52,6 +59,8 @@ def become_realtime() -> RealTime:
     Call this before starting any thread, because it sets the thread stack size.
     """
     scheduling = _schedule()
+    if os.sched_getparam(0).sched_priority:
+        threading.setprofile(_raise_thread_priority)
     refused = _lock_memory()
     return RealTime(
         scheduling=scheduling,
@@ -78,6 +87,13 @@ def _schedule() -> str:
     except OSError as error:
         return f"ordinary ({error.strerror}: needs CAP_SYS_NICE or RLIMIT_RTPRIO)"
     return f"SCHED_RR {PRIORITY}"
+
+
+def _raise_thread_priority(*_: object) -> None:
+    """Run once as the profile function of each new thread, including those of libraries."""
+    sys.setprofile(None)
+    with contextlib.suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(THREAD_PRIORITY))
 
 
 def _lock_memory() -> str:

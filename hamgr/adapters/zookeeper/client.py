@@ -18,6 +18,7 @@ import ssl
 import struct
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
 from typing import Any
 
 from kazoo.client import KazooClient
@@ -28,6 +29,7 @@ from kazoo.security import OPEN_ACL_UNSAFE
 
 from hamgr.adapters.zookeeper.access import OPEN, Access, HandshakeError
 from hamgr.adapters.zookeeper.connection import LoginConnection
+from hamgr.adapters.zookeeper.servers import Address, ServerList
 
 
 class NotSent(ConnectionError):
@@ -61,6 +63,8 @@ class LoopHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo ha
         self._timeout_s = timeout_s
         self._access = access
         self._connection: socket.socket | None = None
+        self.dialed: Future[socket.socket] = Future()
+        """The finished call of `dial` that kazoo uses next."""
 
     def start(self) -> None:
         """Do nothing, because the event loop replaces kazoo's worker threads."""
@@ -72,22 +76,23 @@ class LoopHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo ha
         """Run a watch callback in the loop."""
         self.callback_queue.put(functools.partial(callback.func, *callback.args))
 
-    def create_connection(
-        self, address: tuple[str, int], *, hostname: str, timeout: float, **_: Any
-    ) -> socket.socket:
-        """Open a connection, with TLS if configured. kazoo's own TLS options are ignored.
+    def dial(self, address: Address) -> socket.socket:
+        """Open a connection, with TLS if configured. Any thread may call this.
 
         Raises OSError, HandshakeError or AccessError.
         """
         context = self._access.tls() if self._access.tls is not None else None
-        connect_timeout = min(timeout, self._timeout_s)
-        sock: socket.socket = super().create_connection(address, timeout=connect_timeout)
+        sock: socket.socket = super().create_connection(
+            (address.ip, address.port), timeout=self._timeout_s
+        )
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(self._timeout_s * 1000))
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        if context is not None:
-            sock = _encrypted(sock, context, hostname)
-        self._connection = sock
-        return sock
+        return sock if context is None else _encrypted(sock, context, address.host)
+
+    def create_connection(self, *_: Any, **__: Any) -> socket.socket:
+        """Give kazoo the connection in `dialed`, or raise the error of that attempt."""
+        self._connection = self.dialed.result()
+        return self._connection
 
     def select(self, readable: Sequence[Any], *others: Any, **options: Any) -> Any:
         """Wait until a socket is ready. A TLS socket with buffered data counts as readable."""
@@ -134,6 +139,7 @@ class StrictClient(KazooClient):  # type: ignore[misc]  # kazoo has no types
         *,
         handler: LoopHandler,
         access: Access,
+        servers: ServerList,
         failed: Callable[[str, str], None],
         **options: Any,
     ) -> None:
@@ -144,6 +150,7 @@ class StrictClient(KazooClient):  # type: ignore[misc]  # kazoo has no types
         self._connection = LoginConnection(
             self,
             access,
+            servers,
             lambda *arguments: handler.completion_queue.put(functools.partial(failed, *arguments)),
             retry_sleeper=self._conn_retry.copy(),
             logger=self.logger,

@@ -9,8 +9,9 @@ from collections.abc import Callable
 from typing import Any
 
 from kazoo.exceptions import ConnectionDropped, SASLException
-from kazoo.protocol.connection import ConnectionHandler
+from kazoo.protocol.connection import STOP_CONNECTING, ConnectionHandler
 from kazoo.protocol.serialization import SASL, Exists
+from kazoo.retry import ForceRetryError
 
 from hamgr.adapters.zookeeper.access import (
     REFUSALS,
@@ -19,6 +20,7 @@ from hamgr.adapters.zookeeper.access import (
     HandshakeError,
     describe_refusal,
 )
+from hamgr.adapters.zookeeper.servers import DialRound, ServerList, close_connection
 
 _SASL_STEPS = 3
 """The number of steps of a DIGEST-MD5 login (RFC 2831, section 2.1). A server without SASL users
@@ -30,7 +32,12 @@ class LoginConnection(ConnectionHandler):  # type: ignore[misc]  # kazoo has no 
     """Tries the servers in turn until one accepts the login. Runs in kazoo's thread."""
 
     def __init__(
-        self, client: Any, access: Access, failed: Callable[[str, str], None], **options: Any
+        self,
+        client: Any,
+        access: Access,
+        servers: ServerList,
+        failed: Callable[[str, str], None],
+        **options: Any,
     ) -> None:
         """`failed(server, reason)` is called in kazoo's thread after each failed attempt.
 
@@ -39,6 +46,25 @@ class LoginConnection(ConnectionHandler):  # type: ignore[misc]  # kazoo has no 
         super().__init__(client, **options)
         self._access = access
         self._failed = failed
+        self._servers = servers
+        self._round = DialRound(servers, self.handler.dial)
+
+    def _connect_loop(self, retry: Any) -> Any:
+        """Try the servers in the order in which they accept a connection, and use the first."""
+        self._round = DialRound(self._servers, self.handler.dial)
+        try:
+            for address, dialed in self._round:
+                self.handler.dialed = dialed
+                if self.client._stopped.is_set():
+                    close_connection(dialed)
+                    return STOP_CONNECTING
+                if self._connect_attempt(*address, retry) is STOP_CONNECTING:
+                    return STOP_CONNECTING
+        finally:
+            self._round.close()
+        if self.client._stopped.is_set():
+            return STOP_CONNECTING
+        raise ForceRetryError("Reconnecting")
 
     def _connect(self, host: str, hostip: str, port: int) -> Any:
         """Connect and log in. Raises ConnectionDropped, which makes kazoo try the next server.
@@ -51,6 +77,7 @@ class LoginConnection(ConnectionHandler):  # type: ignore[misc]  # kazoo has no 
             with self.client.unannounced():
                 timeouts = super()._connect(host, hostip, port)
                 self._invoke(timeouts[1] / 1000, Exists("/", None), xid=1)  # milliseconds
+                self._round.close()
                 return timeouts
         except (ConnectionDropped, HandshakeError, AccessError, RuntimeError, *REFUSALS) as error:
             reason = describe_refusal(error, self._access)

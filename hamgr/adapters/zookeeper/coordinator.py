@@ -36,6 +36,7 @@ from hamgr.adapters.zookeeper.records import (
     needs_placeholder,
 )
 from hamgr.adapters.zookeeper.rejections import Rejections
+from hamgr.adapters.zookeeper.servers import ServerList
 from hamgr.adapters.zookeeper.session import DEADLINE_S, NotAnswered, Session
 from hamgr.adapters.zookeeper.shared_records import Owner, SharedRecords
 from hamgr.adapters.zookeeper.tree import FIXED, TimedHistoryEntry, Tree, record_read
@@ -89,9 +90,10 @@ class ZooKeeper:
         self._member_paths = tuple(member_path(name) for name in nodes)
         self._post = post
         self._session_timeout_s = session_timeout_s
+        self._servers = ServerList(hosts)
         self._new_session = functools.partial(
             Session,
-            hosts,
+            self._servers,
             timeout_s=session_timeout_s,
             deadline_s=deadline_s,
             access=access,
@@ -196,6 +198,11 @@ class ZooKeeper:
         return f"{reason}; no answer from {silent}" if reason and silent else reason
 
     @property
+    def unresolved(self) -> dict[str, str]:
+        """The error of each server name that cannot be resolved."""
+        return self._servers.failures()
+
+    @property
     def rejected(self) -> dict[str, RejectedRecord]:
         """Some of the records that are rejected now or were repaired recently, by path."""
         return self._rejections.report()
@@ -216,6 +223,7 @@ class ZooKeeper:
         """Close the session, and return within `within_s` seconds in any case."""
         session, self._session = self._session, None
         self._connected = False
+        self._servers.close()
         self._permission.stop()
         self._rejections.stop()
         self._stop_following()

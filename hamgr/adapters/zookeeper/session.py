@@ -9,7 +9,7 @@ import asyncio
 import functools
 import logging
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 from kazoo.exceptions import (
@@ -27,6 +27,7 @@ from kazoo.retry import KazooRetry
 
 from hamgr.adapters.zookeeper.access import OPEN, Access
 from hamgr.adapters.zookeeper.client import LoopHandler, NotSent, StrictClient
+from hamgr.adapters.zookeeper.servers import ServerList
 from hamgr.model.timing import Timing
 from hamgr.model.types import SECOND
 
@@ -72,7 +73,7 @@ class Session:
 
     def __init__(
         self,
-        hosts: Sequence[str],
+        servers: ServerList,
         *,
         timeout_s: float,
         changed: Callable[["Session", bool], None],
@@ -99,11 +100,12 @@ class Session:
         self._closed = False
         self._handler = LoopHandler(self._loop, deadline_s, access)
         self._client = StrictClient(
-            hosts=",".join(hosts) + access.chroot,
+            hosts=",".join(servers.hosts) + access.chroot,
             timeout=timeout_s,
             handler=self._handler,
             logger=kazoo_log,
             access=access,
+            servers=servers,
             failed=self._on_refused,
             connection_retry=KazooRetry(
                 max_tries=-1,

@@ -23,6 +23,7 @@ from hamgr.adapters.zookeeper.records import (
     Znode,
     needs_placeholder,
 )
+from hamgr.adapters.zookeeper.servers import ServerList
 from hamgr.adapters.zookeeper.session import DEADLINE_S, Session
 from hamgr.model.codec import encode
 from hamgr.model.events import RecordRead
@@ -304,8 +305,9 @@ async def connected(
         raise NotSent(str(error)) from error
     up = asyncio.Event()
     refusals: dict[str, str] = {}
+    servers = ServerList(hosts)
     session = Session(
-        hosts,
+        servers,
         timeout_s=session_timeout_s,
         deadline_s=deadline_s,
         access=access,
@@ -316,16 +318,34 @@ async def connected(
     tree = Tree(cluster, lambda: session, RecordCodec(cluster, keys))
     session.start()
     try:
-        try:
-            async with asyncio.timeout(within_s):
-                await up.wait()
-        except TimeoutError:
-            raise NotSent(
+        if not await _wait_connected(up, servers, within_s):
+            reasons = [
                 "; ".join(dict.fromkeys(filter(None, refusals.values())))
-                or f"no ZooKeeper server ({', '.join(hosts)}) answered within {within_s:g} s"
-            ) from None
+                or f"no ZooKeeper server ({', '.join(hosts)}) answered within {within_s:g} s",
+                *(f"cannot resolve {name}: {error}" for name, error in servers.failures().items()),
+            ]
+            raise NotSent("; ".join(reasons))
         with contextlib.suppress(RecordRejectedError):
             await tree.read(ROOT)  # The cluster ID is needed to verify the other records.
         yield tree
     finally:
+        servers.close()
         await session.close(1.0)
+
+
+async def _wait_connected(up: asyncio.Event, servers: ServerList, within_s: float) -> bool:
+    """Wait for a connection, and twice more as long if a lookup was in progress meanwhile.
+
+    The resolver needs 5 s to give up on each name server that is down (resolv.conf(5)).
+    """
+    for _ in range(3):
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(within_s / 2):
+                await up.wait()
+        was_resolving = servers.awaits_lookup
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(within_s / 2):
+                await up.wait()
+        if up.is_set() or not was_resolving:
+            break
+    return up.is_set()

@@ -5,6 +5,7 @@ import logging
 import re
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -136,6 +137,11 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
         )
         return [f"{self._cgroup_root}/{path}".lstrip("/") for path in paths if path]
 
+    @classmethod
+    def preload(cls) -> None:
+        """Import dbus-fast."""
+        import_module("hamgr.drivers.systemd.manager")
+
     def kill_obstacle(self) -> str:
         """Return the reason why the control groups of the units are unknown, or ""."""
         return self._cgroup_error
@@ -148,7 +154,7 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
         if not self.services:
             return
         if self._client is None:
-            # Imported here so that only an agent with systemd services loads dbus-fast.
+            # Imported here so that commands do not load dbus-fast.
             from hamgr.drivers.systemd.manager import SystemdClient
 
             self._client = SystemdClient(

@@ -207,6 +207,8 @@ def change_voters(draft: Draft, request: Request) -> Answer:
 
 def _voters_error(draft: Draft, requested: tuple[NodeName, ...]) -> Reason | None:
     names = draft.plan.voters.names
+    if draft.plan.recovery is not None:
+        return Code.RECOVERY_IN_PROGRESS(node=draft.plan.recovery.node)
     if len(set(requested)) < len(requested):
         return Code.DUPLICATE_VOTER()
     if len({*requested, *names}) > VOTERS_MAX:
@@ -326,7 +328,7 @@ def rebuild_transaction(
     the nodes that the operator has confirmed to be powered off.
     """
     assert view.plan is not None
-    plan = _rebuilt_plan(view.plan, view.node)
+    plan = _rebuilt_plan(view.plan, view.node, view.records.revision)
     root = rec.Root(
         cluster_id=cluster_id,
         follows=(
@@ -390,14 +392,17 @@ def _rejected_members(view: ClusterView) -> dict[str, int]:
     }
 
 
-def _rebuilt_plan(plan: rec.Plan, by: str) -> rec.Plan:
+def _rebuilt_plan(plan: rec.Plan, by: str, known_revision: int) -> rec.Plan:
+    """Raise the counters of a plan, also above those of a recovery whose node was lost."""
+    skipped = known_revision - plan.revision + rec.EPOCHS_SKIPPED
+    floor = known_revision if known_revision > plan.revision else 0
     groups: dict[str, rec.GroupPlan] = {
-        name: replace(group, max_epoch=group.max_epoch + rec.EPOCHS_SKIPPED)
+        name: replace(group, max_epoch=max(group.max_epoch, floor) + skipped)
         for name, group in plan.groups.items()
     }
     return replace(
         plan,
-        revision=plan.revision + rec.EPOCHS_SKIPPED,
+        revision=plan.revision + skipped,
         by=by,
         groups=groups,
         reason=str(Code.REBUILT()),

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 from kazoo.client import KazooClient
 
+from hamgr.adapters.zookeeper.servers import ServerList
 from hamgr.adapters.zookeeper.session import IN_FLIGHT_MAX, Session
 from hamgr.model.effects import Op
 from hamgr.model.events import WriteAnswered
@@ -287,7 +288,9 @@ async def test_close_removes_session_record(server: Server) -> None:
 
 def test_close_leaves_no_thread_running() -> None:
     async def open_and_close() -> None:
-        session = Session(["127.0.0.1:1"], timeout_s=1, changed=print, stalled=print, failed=print)
+        session = Session(
+            ServerList(["127.0.0.1:1"]), timeout_s=1, changed=print, stalled=print, failed=print
+        )
         session.start()
         await session.close(10)
 

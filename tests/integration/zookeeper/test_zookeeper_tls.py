@@ -14,6 +14,7 @@ from kazoo.exceptions import ConnectionDropped
 
 from hamgr.adapters.zookeeper.access import Access, HandshakeError, describe_refusal
 from hamgr.adapters.zookeeper.client import LoopHandler
+from hamgr.adapters.zookeeper.servers import Address
 from hamgr.options.secrets import client_context
 from tests.support import certificates
 
@@ -57,9 +58,8 @@ def server(folder: Path, name: str, handle: Callable[[ssl.SSLSocket], None]) -> 
 def connected(folder: Path, port: int, ca: str = "ca") -> tuple[LoopHandler, socket.socket]:
     access = Access(tls=lambda: client_context(str(folder / f"{ca}.pem"), None, None))
     handler = LoopHandler(asyncio.new_event_loop(), TIMEOUT_S, access)
-    return handler, handler.create_connection(
-        (LOOPBACK, port), hostname=LOOPBACK, timeout=TIMEOUT_S
-    )
+    handler.dialed.set_result(handler.dial(Address(LOOPBACK, LOOPBACK, port)))
+    return handler, handler.create_connection()
 
 
 def test_select_reports_data_buffered_by_tls(folder: Path) -> None:
@@ -125,7 +125,7 @@ def test_handshake_with_silent_server_times_out(folder: Path) -> None:
         access = Access(tls=lambda: client_context(str(folder / "ca.pem"), None, None))
         handler = LoopHandler(asyncio.new_event_loop(), 0.3, access)
         with pytest.raises(HandshakeError, match="timed out"):
-            handler.create_connection(listener.getsockname(), hostname=LOOPBACK, timeout=60)
+            handler.dial(Address(LOOPBACK, *listener.getsockname()))
 
 
 @pytest.mark.parametrize("cause", [ConnectionResetError, BrokenPipeError, ssl.SSLEOFError])

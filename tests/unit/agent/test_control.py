@@ -102,6 +102,7 @@ def handlers(**overrides: Any) -> ControlHandlers:
             "configuration": dict,
             "apply": fake_apply,
             "rebuild": fake_rebuild,
+            "recover": None,
             "attributes": attributes,
             "fence_test": fake_fence_test,
             **overrides,

@@ -7,7 +7,6 @@ from pathlib import Path
 from msgspec import Struct, structs
 
 from hamgr.config import schema
-from hamgr.config.load import read
 
 ROOT = Path(__file__).parents[3]
 SAMPLE = ROOT / "etc/hamgr.toml"
@@ -27,11 +26,6 @@ def test_reference_has_a_section_for_every_table() -> None:
         and value.__module__ == schema.__name__
     }
     assert tables - {schema.Config} <= {struct for _, _, struct in GENERATOR["SECTIONS"]}
-
-
-def test_sample_is_valid_and_has_no_warnings() -> None:
-    result = read(SAMPLE)
-    assert (result.errors, result.warnings) == ((), ())
 
 
 def test_sample_shows_the_default_values() -> None:

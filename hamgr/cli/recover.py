@@ -1,0 +1,101 @@
+"""`hamgr recover`: run the last surviving node alone, and return to a full cluster."""
+
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import click
+
+from hamgr.cli import screen
+from hamgr.cli.options import json_option, run_dir_option, yes_option
+from hamgr.cli.requests import EXIT_HELP, cancelled, echo_outcome, elapsed_s, exit_status
+from hamgr.client import recovery
+from hamgr.client.agent import Progress
+from hamgr.client.operations import OperationResult
+
+START_WARNING = """\
+This node will run all groups that it can, without a quorum and without fencing. Its data may lack
+the last changes. The other nodes must be powered off, and must stay off until they can reach this
+node; otherwise a group becomes active on two nodes."""
+FINISH_WARNING = """\
+This node's plan will replace the plan in ZooKeeper. The other nodes rejoin, and their replicas
+follow this node, which discards any data that only they have."""
+
+Operation = Callable[[tuple[str, ...], Path, Progress], OperationResult]
+
+down_option = click.option(
+    "--down",
+    multiple=True,
+    metavar="NODE",
+    help="Confirm that NODE is powered off. Required for each unreachable node.",
+)
+
+
+@click.group()
+def recover() -> None:
+    """Run the last surviving node alone after ZooKeeper has lost its quorum too.
+
+    See docs/how-to/recover-last-node.md.
+    """
+
+
+@recover.command(epilog=EXIT_HELP)
+@down_option
+@yes_option
+@json_option
+@run_dir_option
+def start(down: tuple[str, ...], run_dir: Path, as_json: bool, yes: bool) -> None:
+    """Start the groups on this node, without ZooKeeper and the other nodes.
+
+    The command is refused if this node has received a heartbeat or reached ZooKeeper in the last
+    10 seconds, if another host answers for a VIP, or unless --down names every other node. The
+    recovery continues after a restart of the agent or the machine.
+    """
+    started = time.monotonic()
+    if not yes:
+        checked = _perform(recovery.check_start, "", down, run_dir, as_json)
+        if checked.state != "done":
+            _exit("start", checked, started, as_json)
+    outcome = _perform(recovery.start, "" if yes else START_WARNING, down, run_dir, as_json)
+    _exit("start", outcome, started, as_json)
+
+
+@recover.command(epilog=EXIT_HELP)
+@down_option
+@yes_option
+@json_option
+@run_dir_option
+def finish(down: tuple[str, ...], run_dir: Path, as_json: bool, yes: bool) -> None:
+    """End the recovery and let the other nodes rejoin. Active groups keep running.
+
+    Run this on the node that was recovered, once it reaches ZooKeeper and a majority of the voters.
+    """
+    started = time.monotonic()
+    outcome = _perform(recovery.finish, "" if yes else FINISH_WARNING, down, run_dir, as_json)
+    _exit("finish", outcome, started, as_json)
+
+
+def _perform(
+    operation: Operation, warning: str, down: tuple[str, ...], run_dir: Path, as_json: bool
+) -> OperationResult:
+    try:
+        if warning:
+            screen.confirm(warning, as_json=as_json, retype=",".join(down))
+    except screen.Cancelled as error:
+        return cancelled(error)
+    with screen.progress("recover", quiet=as_json) as progress:
+        return operation(down, run_dir, progress)
+
+
+def _exit(step: str, outcome: OperationResult, started: float, as_json: bool) -> None:
+    if as_json:
+        screen.echo_json(
+            kind=f"recover-{step}",
+            state=outcome.state,
+            reason=outcome.reason,
+            seconds=elapsed_s(started),
+        )
+    else:
+        echo_outcome(f"recover {step}", outcome, started)
+    sys.exit(exit_status(outcome))
