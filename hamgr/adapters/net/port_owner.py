@@ -27,9 +27,9 @@ def _sockets(address: str, port: int) -> Iterator[tuple[int, str]]:
             for line in (_PROC / "thread-self/net" / table).read_text().splitlines()[1:]:
                 fields = line.split()
                 host, _, number = fields[1].partition(":")
-                # The kernel prints each 32-bit word of the address in host byte order.
-                words = [int(host[at : at + 8], 16) for at in range(0, len(host), 8)]
-                bound = ip_address(struct.pack(f"{len(words)}I", *words))
+                # The kernel prints each 32-bit chunk of the address in host byte order.
+                chunks = [int(host[at : at + 8], 16) for at in range(0, len(host), 8)]
+                bound = ip_address(struct.pack(f"{len(chunks)}I", *chunks))
                 if isinstance(bound, IPv6Address):
                     bound = bound.ipv4_mapped or bound
                 if int(number, 16) == port and (bound.is_unspecified or bound == wanted):

@@ -15,7 +15,7 @@ _SO_ATTACH_FILTER, _SO_DETACH_FILTER, _SO_MEMINFO = 26, 27, 55
 _MEMINFO = struct.Struct("9I")
 """The counters of SO_MEMINFO. The last is SK_MEMINFO_DROPS (sock_diag(7))."""
 _INSTRUCTION = struct.Struct("HBBI")
-_LOAD_WORD, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
+_LOAD_32_BITS, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
 _NETWORK_HEADER = -0x100000 & 0xFFFFFFFF
 """SKF_NET_OFF. Offset 0 of a UDP socket's filter is the UDP header."""
 _SOURCE_AT = {socket.AF_INET: 12, socket.AF_INET6: 8}
@@ -56,12 +56,12 @@ def kernel_drops(sock: socket.socket) -> int:
 
 def _match(address: bytes, offset: int) -> bytes:
     """Return instructions that accept one source address, and otherwise continue after them."""
-    words = struct.unpack(f"!{len(address) // 4}I", address)
+    chunks = struct.unpack(f"!{len(address) // 4}I", address)
     instructions = []
-    for index, word in enumerate(words):
-        remaining = 2 * (len(words) - index) - 1
+    for index, chunk in enumerate(chunks):
+        remaining = 2 * (len(chunks) - index) - 1
         instructions += [
-            _INSTRUCTION.pack(_LOAD_WORD, 0, 0, _NETWORK_HEADER + offset + 4 * index),
-            _INSTRUCTION.pack(_JUMP_IF_EQUAL, 0, remaining, word),
+            _INSTRUCTION.pack(_LOAD_32_BITS, 0, 0, _NETWORK_HEADER + offset + 4 * index),
+            _INSTRUCTION.pack(_JUMP_IF_EQUAL, 0, remaining, chunk),
         ]
     return b"".join((*instructions, _INSTRUCTION.pack(_RETURN, 0, 0, _ACCEPT)))

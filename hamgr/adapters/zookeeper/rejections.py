@@ -65,7 +65,7 @@ class Rejections:
         report = {
             path: RejectedRecord(kind=error.kind, reason=str(error))
             for path, error in sorted(self._current.items(), key=lambda item: item[0].count("/"))
-            if self._is_reportable(error)
+            if self._is_reportable(path, error)
         }
         for path, reason, at_s in self._repaired:
             if time.monotonic() < at_s + REMEMBER_S:
@@ -82,7 +82,7 @@ class Rejections:
                 self._repaired.append(_Repaired(path, str(before), time.monotonic()))
             return
         self._current[path] = error
-        if str(before) != str(error) and self._is_reportable(error) and self._may_log():
+        if str(before) != str(error) and self._is_reportable(path, error) and self._may_log():
             log.error("ignoring the ZooKeeper record %r, because %s", path or "root", error)
         if self._removal is None or self._removal.done():
             self._removal = asyncio.create_task(self._remove())
@@ -97,9 +97,9 @@ class Rejections:
             if task is not None:
                 task.cancel()
 
-    def _is_reportable(self, error: RecordRejectedError) -> bool:
-        # Without this cluster's root record, every record has another ID, and status says why.
-        return error.kind is not Rejection.CLUSTER or self._tree.has_own_root
+    def _is_reportable(self, path: str, error: RecordRejectedError) -> bool:
+        # A wrong key, login or cluster ID affects every record, and naming the root is enough.
+        return self._tree.has_own_root or path == ROOT or error.kind is Rejection.INVALID
 
     def _is_automatic(self, path: str) -> bool:
         """Return whether the agents repair a record without an operator, who would know of it."""

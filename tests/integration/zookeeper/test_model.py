@@ -306,6 +306,7 @@ async def partition(servers: list[RealServer], namespaces: list[str], long: bool
     ):
         await n1.write(create("leader", Leader(term=1)))
         await n1.read("leader", version=0)
+        await wait_for_sessions(n1, ["n1", "n2"])  # A pending write would block the read.
         nft(
             inside,
             "add table ip cut",

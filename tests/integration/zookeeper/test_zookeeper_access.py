@@ -41,7 +41,7 @@ from tests.support.coordinator import (
     set_leader,
     wait_for_sessions,
 )
-from tests.support.records import KEY
+from tests.support.records import CLUSTER_ID, KEY
 from tests.support.zookeeper import Server, ensemble
 
 PROTECTED_ACL = {make_acl("sasl", secured.USER, all=True)}
@@ -73,7 +73,7 @@ async def populate_cluster(server: Server, cluster: str, settings: Access) -> No
 
 async def write_records(node: Node) -> None:
     for write in (
-        create("", Root(cluster_id="a")),
+        create("", Root(cluster_id=CLUSTER_ID)),
         create("leader", Leader(term=1)),
         create("members/n1", MEMBER),
         create("requests/r", Request(id="r", kind="resume")),
@@ -207,7 +207,7 @@ def test_rejected_connection_reports_server_and_cause_once(
             error = await wait_for_access_error(node)
             assert error.startswith(server.host)
             assert detail in error
-            assert (await node.write(create("", Root(cluster_id="a")))).outcome is REFUSED
+            assert (await node.write(create("", Root(cluster_id=CLUSTER_ID)))).outcome is REFUSED
             await asyncio.sleep(0.7)  # Allow several connection attempts.
             assert not [event for event in node.events if isinstance(event, ZooKeeperChanged)]
         with pytest.raises(NotSent) as raised:
@@ -255,7 +255,7 @@ def test_invalid_secret_file_is_reported_and_reread_after_repair(
             shutil.copy(getattr(keys(server), name), file)
             await node.change(up=True)
             assert node.zk.access_error == ""
-            assert (await node.write(create("", Root(cluster_id="a")))).outcome is DONE
+            assert (await node.write(create("", Root(cluster_id=CLUSTER_ID)))).outcome is DONE
 
     asyncio.run(run())
 
