@@ -32,6 +32,8 @@ from hamgr.model.types import Duration, GroupName, Instant
 from hamgr.ports import Post
 
 READY_WITHIN_S = 5.0
+FIRST_READY_WITHIN_S = 40.0
+"""The limit when the agent starts. The machine may be busy booting, and no VIP is unguarded yet."""
 _REPORT_SIZE = 64 * 1024
 _SO_SNDBUFFORCE = 32
 _SEND_BUFFER_SIZE = 4 << 20
@@ -79,7 +81,7 @@ class RunningDeadman:
         self.link.close()
 
 
-async def launch(path: Path, shared: Sequence[int]) -> RunningDeadman:
+async def launch(path: Path, shared: Sequence[int], within_s: float) -> RunningDeadman:
     """Start a deadman and wait until it is ready. Raises OSError if that fails.
 
     `path` is the socket of hamgr-deadman.socket. If it is unusable, a child process is started
@@ -87,7 +89,7 @@ async def launch(path: Path, shared: Sequence[int]) -> RunningDeadman:
     """
     if path.is_socket():  # noqa: ASYNC240 - one stat in /run
         try:
-            return await _from_unit(path, shared)
+            return await _from_unit(path, shared, within_s)
         except OSError as error:
             logger.warning(
                 "cannot start the deadman through %s (%s); it will run in the agent's control "
@@ -95,25 +97,25 @@ async def launch(path: Path, shared: Sequence[int]) -> RunningDeadman:
                 path,
                 error,
             )
-    return await _as_child(shared)
+    return await _as_child(shared, within_s)
 
 
-async def _from_unit(path: Path, shared: Sequence[int]) -> RunningDeadman:
+async def _from_unit(path: Path, shared: Sequence[int], within_s: float) -> RunningDeadman:
     """Connect to the socket unit, which makes systemd start one deadman per connection."""
     link = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         link.setblocking(False)
         await asyncio.get_running_loop().sock_connect(link, str(path))
-        return await _handshake(link, shared, "own unit", None)
+        return await _handshake(link, shared, "own unit", None, within_s)
     except OSError:
         link.close()
         raise
 
 
-async def _as_child(shared: Sequence[int]) -> RunningDeadman:
+async def _as_child(shared: Sequence[int], within_s: float) -> RunningDeadman:
     link, child = _spawn()
     try:
-        return await _handshake(link, shared, "child", child)
+        return await _handshake(link, shared, "child", child, within_s)
     except OSError:
         link.close()
         child.kill()
@@ -122,13 +124,20 @@ async def _as_child(shared: Sequence[int]) -> RunningDeadman:
 
 
 async def _handshake(
-    link: socket.socket, shared: Sequence[int], home: str, child: subprocess.Popen[bytes] | None
+    link: socket.socket,
+    shared: Sequence[int],
+    home: str,
+    child: subprocess.Popen[bytes] | None,
+    within_s: float,
 ) -> RunningDeadman:
     with suppress(PermissionError):
         link.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _SEND_BUFFER_SIZE)
     socket.send_fds(link, [deadman.HELLO], list(shared))
-    async with asyncio.timeout(READY_WITHIN_S):
-        answer = await asyncio.get_running_loop().sock_recv(link, _REPORT_SIZE)
+    try:
+        async with asyncio.timeout(within_s):
+            answer = await asyncio.get_running_loop().sock_recv(link, _REPORT_SIZE)
+    except TimeoutError:
+        raise OSError(f"the process was not ready within {within_s:g} s") from None
     if not answer:
         raise OSError("the process exited before it was ready; see its log for the reason")
     _, process, namespace, scheduling, memory = answer.decode().split("\t")
@@ -270,7 +279,7 @@ class DeadmanProcess:
         Does nothing if it has already been started. Raises OSError if it cannot start.
         """
         if self._supervisor is None:
-            await self._begin()
+            await self._begin(FIRST_READY_WITHIN_S)
             self._supervisor = asyncio.create_task(self._supervise(), name="deadman supervisor")
             self.checking.start()
 
@@ -382,7 +391,7 @@ class DeadmanProcess:
             await self._died.wait()
             try:
                 await self._reap()
-                await self._begin()
+                await self._begin(READY_WITHIN_S)
             except OSError as error:
                 logger.error("cannot start the deadman, retrying: %s", error)
                 await asyncio.sleep(RETRY_S)
@@ -402,9 +411,9 @@ class DeadmanProcess:
         self._unconfirmed.setdefault(serial, time.monotonic())
         self._send(deadman.CONFIRM + str(serial).encode())
 
-    async def _begin(self) -> None:
+    async def _begin(self, within_s: float) -> None:
         """Start a deadman and send it the current state. Raises OSError."""
-        running = await launch(self._run_dir / SOCKET_NAME, self._shared)
+        running = await launch(self._run_dir / SOCKET_NAME, self._shared, within_s)
         self._running = running
         self._died.clear()
         asyncio.get_running_loop().add_reader(running.link, self._receive, running)

@@ -113,6 +113,8 @@ def follow_readme(work: Path, box: str) -> None:
 
     vagrant("halt", "--force", first)
     wait_for("the failover", lambda: holder(survivor, "degraded") not in ("", first))
+    nodes = json.loads(ssh(survivor, "hamgr status --json").stdout)["nodes"]
+    assert [node["state"] for node in nodes if node["name"] == first] == ["down"], nodes
 
     vagrant("up", first)
     wait_for("the node to rejoin", lambda: holder(survivor, "healthy"))
