@@ -62,7 +62,8 @@ class Recoverer:
             )
         if command.check_only:
             return "the recovery is permitted"
-        recovery = Recovery(node=engine.node, by=command.by, since=wall_clock(), down=command.down)
+        node, _ = inspect.node_and_spec(engine)
+        recovery = Recovery(node=node, by=command.by, since=wall_clock(), down=command.down)
         try:
             await self._records.save(
                 inspect.recovery_records(engine, recovery, self._store.maintenance())

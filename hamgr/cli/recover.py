@@ -32,7 +32,7 @@ down_option = click.option(
 )
 
 
-@click.group()
+@click.group(epilog=EXIT_HELP)
 def recover() -> None:
     """Run the last surviving node alone after ZooKeeper has lost its quorum too.
 
@@ -46,7 +46,7 @@ def recover() -> None:
 @json_option
 @run_dir_option
 def start(down: tuple[str, ...], run_dir: Path, as_json: bool, yes: bool) -> None:
-    """Start the groups on this node, without ZooKeeper and the other nodes.
+    """Start the groups on this node alone.
 
     The command is refused if this node has received a heartbeat or reached ZooKeeper in the last
     10 seconds, if another host answers for a VIP, or unless --down names every other node. The

@@ -25,7 +25,7 @@ LIMITS = 'max_restarts = 1\nrestart_window = "10s"\nstart_timeout = "2s"\npromot
 DOWN_LIMITS = 'demote_timeout = "2s"\nstop_timeout = "2s"\n'
 MONITOR = 'monitor = { command = "{hook}", interval = "300ms" }\n'
 START = 'start = "{hook}"\nstop = "{hook}"\n'
-PROMOTE = 'promotable = true\npromote = "{hook}"\ndemote = "{hook}"\n'
+PROMOTE = 'promotable = true\nrestart_primary = true\npromote = "{hook}"\ndemote = "{hook}"\n'
 
 
 def group_toml(name: str, nodes: str, extra: str = "") -> str:

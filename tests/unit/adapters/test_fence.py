@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import threading
 from pathlib import Path
 
 import pytest
@@ -202,6 +203,24 @@ def test_a_secret_that_could_not_be_read_is_tried_again_when_it_is_needed(tmp_pa
         assert (await devices.ask()).ok
 
     run_scenario(then, device)
+
+
+def test_action_fails_at_its_timeout_if_reading_a_secret_hangs() -> None:
+    hangs, release = threading.Event(), threading.Event()
+
+    def read() -> str:
+        if hangs.is_set():
+            release.wait()
+        raise OSError("no such file")
+
+    async def then(devices: Asked) -> None:
+        hangs.set()
+        try:
+            assert not (await devices.ask(within=SECOND // 10)).ok
+        finally:
+            release.set()
+
+    run_scenario(then, scripted("exit 0", secrets={"password": read}))
 
 
 # Timeouts and delays

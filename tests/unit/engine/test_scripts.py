@@ -356,6 +356,7 @@ def _spec(
     mode: str = "active-passive",
     on_failure: str = "move",
     max_restarts: str = "3",
+    restart_primary: str = "yes",
     clone: str = "",
     devices: str = "",
     standby_after_fencing: str = "",
@@ -421,6 +422,7 @@ def _spec(
                         monitor_interval=duration(monitor),
                         on_failure=OnFailure(on_failure),
                         max_restarts=int(max_restarts),
+                        restart_primary=restart_primary == "yes",
                     )
                     for service in services.split(",")
                     if service and f"{group}:{service.partition(':')[0]}" not in omit.split(",")
