@@ -39,6 +39,9 @@ class Transport(Protocol):
     async def start(self) -> None:
         """Open one socket per heartbeat network. Raises OSError if an address cannot be bound."""
 
+    def has_address(self) -> bool:
+        """Return whether this machine has the node's address on at least one ring."""
+
     def send(self, to: NodeName, heartbeat: Heartbeat) -> None:
         """Send a heartbeat without blocking. Send errors are counted, not raised."""
 

@@ -179,6 +179,15 @@ class UdpTransport:
                 with contextlib.suppress(OSError):
                     sock.sendto(datagram, end)
 
+    def has_address(self) -> bool:
+        """Return whether this machine has the node's address on at least one ring."""
+        return any(_is_local(family, end) for family, end in self._own)
+
+    def source_addresses(self) -> tuple[str, ...]:
+        """Return the local addresses from which this machine would reach its peers."""
+        sources = (_source(*end) for ends in self._peers.values() for end in ends)
+        return tuple(dict.fromkeys(filter(None, sources)))
+
     def use(self, wire: HeartbeatCodec) -> None:
         """Use a codec with different keys for all further datagrams."""
         self._wire = wire
@@ -363,6 +372,33 @@ def _endpoint(address: str, port: int) -> tuple[socket.AddressFamily, tuple[str,
     family, _, _, _, end = found[0]
     # The extra IPv6 fields are passed through unchanged.
     return family, end  # type: ignore[return-value]
+
+
+def _source(family: socket.AddressFamily, end: tuple[str, int]) -> str:
+    """Return the source address of the route to an endpoint, or "". No packet is sent."""
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect(end)
+            return str(probe.getsockname()[0])
+    except OSError:
+        return ""
+
+
+def _is_local(family: socket.AddressFamily, end: tuple[str, int]) -> bool:
+    """Return whether an address is assigned to this machine.
+
+    bind() cannot tell, because it accepts any address if ip_nonlocal_bind is set.
+    """
+    if family == socket.AF_INET6:
+        return _source(family, end).partition("%")[0] == end[0].partition("%")[0]
+    # The route to a secondary IPv4 address has the primary one as its source. IP_MULTICAST_IF
+    # accepts exactly the local addresses (ip(7)).
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(end[0]))
+    except OSError:
+        return False
+    return True
 
 
 def _set_options(sock: socket.socket, family: socket.AddressFamily) -> None:

@@ -38,16 +38,20 @@ from hamgr.engine.cleanup import max_service_time, may_be_in_place
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import Explanation, explain_group, live_peers, snapshot
 from hamgr.model.effects import BeginNewIncarnation, Effect, Exit
-from hamgr.model.events import Event, StateDiskChanged, StopRequested
+from hamgr.model.events import Event, NodeAddressFound, StateDiskChanged, StopRequested
 from hamgr.model.types import SECOND, Duration, Epoch, GroupName, Instant, NodeName
 from hamgr.ports import NodeConfig, Ports, ReloadCode, ReloadNote
 
 EXIT_FORCED = 1
 """Exit status after a second stop signal. Services may still be running."""
+EXIT_DUPLICATE = 78
+"""Exit status if another machine runs as this node (EX_CONFIG, which systemd does not retry)."""
 EXIT_BUG = 70
 """Exit status after an internal error (EX_SOFTWARE in sysexits.h)."""
 RETRY_S = 1.0
 """Delay before a failed startup step is retried."""
+ADDRESS_POLL_S = 0.25
+"""Time between checks whether one of the node's addresses has appeared."""
 CLOSE_S = 1.0
 """Longest wait at shutdown for ZooKeeper, and again for the disk."""
 GRACE: Duration = 90 * SECOND
@@ -155,6 +159,7 @@ class Agent:
         self._stopping = asyncio.Event()
         self._was_signalled = False
         self._startup_error = ""
+        self._has_address = False
 
     @property
     def post(self) -> Callable[[Event], None]:
@@ -191,7 +196,7 @@ class Agent:
             logger.warning("rejoining the cluster with a new incarnation: %s", cause.reason)
             cause = await self._run_incarnation(above=cause.incarnation_above)
         if isinstance(cause, Exit):
-            return 0
+            return EXIT_DUPLICATE if cause.is_duplicate else 0
         if isinstance(cause, ForcedExit):
             return EXIT_FORCED
         await self._clean_up_after_bug(cause)
@@ -233,6 +238,11 @@ class Agent:
         self._config.start()
         self._runtime.notify("READY=1")
         self._runtime.disable_automatic_gc()
+        while not self._has_address and not self._ended.done():
+            await asyncio.wait((self._ended,), timeout=ADDRESS_POLL_S)
+            self._has_address = self._ports.transport.has_address()
+            if self._has_address:
+                self.post(NodeAddressFound())
         return await self._ended
 
     async def _run_steps(self, *steps: tuple[str, Step]) -> EndCause | None:
@@ -340,6 +350,7 @@ class Agent:
         cluster_id, revision = store.revision()
         in_place = await self._restore_maintenance()
         config = self._config.current
+        self._has_address = self._ports.transport.has_address()
         self._engine = Engine(
             config.spec,
             self._info.node,
@@ -351,6 +362,9 @@ class Agent:
             config_digest=config.record.digest,
             version=self._info.version,
             fresh_cluster_id=secrets.token_hex(8),
+            boot=self._info.boot,
+            machine=self._info.machine,
+            has_address=self._has_address,
         )
 
     async def _restore_maintenance(self) -> dict[GroupName, Epoch]:

@@ -27,6 +27,10 @@ class AgentInfo:
     config_file: Path
     run_dir: Path
     state_dir: Path
+    boot: str = ""
+    """Identifies the current boot of this machine (rule 26.1)."""
+    machine: str = ""
+    """Describes this machine to an operator who has to find it."""
 
 
 class StatusReporter:

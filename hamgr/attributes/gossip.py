@@ -148,7 +148,6 @@ class AttributeGossip:
     def _on_heartbeat(self, heartbeat: Heartbeat) -> None:
         sender, echo = heartbeat.sender, heartbeat.echo
         self._attributes.observe_time(heartbeat.time)
-        self._attributes.observe_boot(sender, heartbeat.boot, heartbeat.incarnation)
         # a restarted peer may have lost updates
         if heartbeat.incarnation > self._peers[sender].incarnation:
             self._peers[sender] = _Peer(heartbeat.incarnation)
@@ -160,6 +159,8 @@ class AttributeGossip:
             or self._now - echo.sent > ECHO_AGE_MAX
         ):
             return
+        if heartbeat.generation:  # A machine that has not joined may be a clone (rule 26.6).
+            self._attributes.observe_boot(sender, heartbeat.boot, heartbeat.incarnation)
         peer.without_zk = not heartbeat.zk_usable
         sent_updates = peer.sent_updates.pop(echo.sent, None)
         # The peer applied those updates only if they passed the same check on its side.

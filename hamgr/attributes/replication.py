@@ -52,6 +52,7 @@ class SharedAttributes:
     ) -> None:
         """`boot` is the local boot ID, which must not change when only the agent restarts."""
         self._node, self._configured, self.boot = node, configured, boot
+        self._is_admitted = True
         self._file = file
         self._listeners: list[Listener] = []
         self.publish: Callable[[str], None] = lambda record: None
@@ -302,8 +303,16 @@ class SharedAttributes:
             or (same_boot and not self._is_obsolete(name, key[0], entry))
         }
 
+    def set_admitted(self, is_admitted: bool) -> None:
+        """Allow or forbid writes. A machine that may be a clone must not write (rule 26.2)."""
+        was_admitted, self._is_admitted = self._is_admitted, is_admitted
+        for name in self.names() if is_admitted and not was_admitted else ():
+            self.publish(name)
+
     def merged(self, name: str, data: bytes | None) -> bytes | None:
         """Return the record to write, given its current content, or None to leave it unchanged."""
+        if not self._is_admitted:
+            return None
         try:
             stored = decode_record(data) if data else EMPTY
         except msgspec.MsgspecError:

@@ -72,7 +72,7 @@ def agent(
 
     Exit status: 0 clean shutdown or cleanup; 1 temporary failure to start, forced stop, or
     incomplete cleanup; 70 internal error, after exclusive services were stopped; 78 unusable
-    configuration.
+    configuration, or another machine runs as this node.
 
     Environment: `NOTIFY_SOCKET`, `WATCHDOG_USEC`, `WATCHDOG_PID`, `JOURNAL_STREAM` and
     `CREDENTIALS_DIRECTORY`, as set by systemd.

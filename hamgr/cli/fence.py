@@ -45,7 +45,8 @@ def fence(node: str, confirm: bool, test: bool, cycle: bool, **options: Any) -> 
 
     Use --confirm if groups are waiting for NODE to be fenced and no device can do it. Verify first
     that NODE is powered off: a false confirmation can corrupt data. The confirmation is refused
-    while any node receives heartbeats from NODE.
+    while any node receives heartbeats from NODE. If NODE has rejoined after a reboot, it applies
+    only to the earlier boot.
 
     Exit status: 0 done or test passed; 1 refused, cancelled or test failed; 3 result unknown.
     """

@@ -14,7 +14,7 @@ from msgspec import Struct, structs
 
 from hamgr.config.local_files import check_commands, check_service_secrets
 from hamgr.config.schema import Config, Constraint, Vip
-from hamgr.config.specs import device_spec, group_spec, server_nodes
+from hamgr.config.specs import complete_group_spec, device_spec, server_nodes
 from hamgr.config.validate import check, check_files, check_secrets
 from hamgr.drivers.settings import PlaceholderSettings
 from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, NodeSpec
@@ -285,10 +285,7 @@ def cluster_spec(config: Config) -> ClusterSpec:
             )
             for name, node in config.node.items()
         ),
-        groups=tuple(
-            group_spec(name, group, config.stop_within(name))
-            for name, group in config.group.items()
-        ),
+        groups=tuple(complete_group_spec(name, config) for name in config.group),
         devices=tuple(device_spec(name, fence) for name, fence in config.fence.items()),
         fences_per_hour=config.fencing.max_per_hour,
         priority_delay=int(config.fencing.priority_delay),

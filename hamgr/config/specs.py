@@ -2,10 +2,12 @@
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from hamgr.config.schema import Config, Fence, Group, Service
 from hamgr.drivers.settings import DriversConfig, Monitor, ServiceConfig
 from hamgr.model.spec import Constraint, DeviceSpec, GroupSpec, ServiceSpec
-from hamgr.model.types import DeviceName, Duration, GroupName, NodeName, OnFailure
+from hamgr.model.types import DeviceName, GroupName, NodeName, OnFailure
 from hamgr.options.issues import KeyPath
 
 
@@ -17,15 +19,36 @@ def server_nodes(config: Config) -> tuple[NodeName, ...]:
     return tuple(owners.get(server.host.lower(), "") for server in config.cluster.zookeeper)
 
 
-def group_spec(name: GroupName, group: Group, stop_within: Duration = 0) -> GroupSpec:
-    """Return the engine's specification of a group. Placement needs no `stop_within`."""
+def complete_group_spec(name: GroupName, config: Config) -> GroupSpec:
+    """Return the engine's specification of a group, including what depends on other tables."""
+    group = config.group[name]
+    return replace(
+        group_spec(name, group),
+        stop_within=config.stop_within(name),
+        rings=_vip_rings(group, config),
+    )
+
+
+def _vip_rings(group: Group, config: Config) -> tuple[int, ...]:
+    """Return the rings on which a node of the group has an address in the subnet of a VIP."""
+    rings = {
+        ring
+        for name in group.nodes
+        if name in config.node and len(config.node[name].addresses) > 1
+        for ring, address in enumerate(config.node[name].addresses)
+        if any(address in vip.address.network for vip in group.vips)
+    }
+    return tuple(sorted(rings))
+
+
+def group_spec(name: GroupName, group: Group) -> GroupSpec:
+    """Return the part of a group's specification that its own table determines."""
     return GroupSpec(
         name=name,
         nodes=group.nodes,
         services=tuple(_service_spec(service) for service in group.service),
         clone=group.mode == "clone",
         has_addresses=bool(group.vips),
-        stop_within=stop_within,
         fencing_required=group.fencing == "required",
         node_attributes=dict(group.node_attributes),
         prefer=dict(group.prefer),

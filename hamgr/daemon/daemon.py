@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import socket
 import sys
 from contextlib import closing
 from dataclasses import replace
@@ -99,19 +100,21 @@ async def _run_agent(startup: StartupConfig, lock: RunLock, realtime: RealTime) 
     def post(event: Event) -> None:
         agent.post(event)
 
-    info = AgentInfo(
-        node=startup.node,
-        version=hamgr.__version__,
-        config_file=startup.config_file,
-        run_dir=startup.run_dir,
-        state_dir=startup.state_dir,
-    )
     record = ConfigRecord(
         revision=startup.revision, document=startup.text, digest=digest(startup.config)
     )
     config = loaded_config(record, startup.config, startup.merged, has_former=bool(startup.former))
     with closing(PreciseTimer()) as alarm:
         adapters = Adapters(startup, lock, post)
+        info = AgentInfo(
+            node=startup.node,
+            version=hamgr.__version__,
+            config_file=startup.config_file,
+            run_dir=startup.run_dir,
+            state_dir=startup.state_dir,
+            boot=adapters.boot,
+            machine=", ".join((socket.gethostname(), *adapters.transport.source_addresses())),
+        )
         agent = Agent(info, config, adapters.ports(alarm, realtime), adapters.drivers.attributes)
         adapters.connect_engine(agent.current_engine)
         return await agent.run()

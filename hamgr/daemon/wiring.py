@@ -46,7 +46,8 @@ from hamgr.engine.cleanup import kill_delay
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import cluster_topology, may_be_in_maintenance
 from hamgr.model.codec import HeartbeatCodec
-from hamgr.model.records import ConfigRecord, Plan
+from hamgr.model.events import Event, RecordRead
+from hamgr.model.records import ConfigRecord, MemberRecord, Plan, member_path
 from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import SECOND, Duration, GroupName, Instant, NodeName
 from hamgr.options.issues import ConfigIssue
@@ -81,7 +82,9 @@ class Adapters:
         self.certificates = CertificateExpiry(config.zookeeper)
         self.notifier = Notifier()
         self.garbage = ManualCollector()
-        attributes = create_attributes(startup)
+        attributes = self._attributes = create_attributes(startup)
+        self.boot = attributes.boot
+        self._post, self._duplicate = post, ""
         gossip = AttributeGossip(startup.node, attributes)
         self.transport = UdpTransport(
             startup.node, rings(config), config.heartbeat.port, self._codec, gossip.intercept(post)
@@ -97,7 +100,7 @@ class Adapters:
             tuple(config.node),
             config.cluster.name,
             [str(server) for server in config.cluster.zookeeper],
-            post,
+            self._on_zookeeper_event,
             codec=RecordCodec(config.cluster.name, keys, lambda: self.store.revision()[0]),
             session_timeout_s=config.zookeeper.session_timeout / SECOND,
             deadline_s=deadline_for(config.timing),
@@ -106,6 +109,7 @@ class Adapters:
             attributes=attributes,
             fence_tests=self.fence_tests,
         )
+        attributes.set_admitted(False)
         attributes.publish = self.coordinator.attributes_changed
         self.fence_tests.publish = self.coordinator.fence_tests_changed
         self.deadman = DeadmanProcess(
@@ -259,6 +263,17 @@ class Adapters:
             None if device is None else Settings(device=device, timeout=int(timeout)),
             {name: self._merged.stop_within(name) for name in self._merged.group},
         )
+
+    def _on_zookeeper_event(self, event: Event) -> None:
+        """Post an event, and keep a duplicate machine from damaging this node's other records."""
+        if isinstance(event, RecordRead) and event.path == member_path(self._node):
+            member = event.record if isinstance(event.record, MemberRecord) else None
+            is_own = member is None or member.boot == self.boot
+            self._attributes.set_admitted(is_own)
+            if member is not None and is_own and member.duplicate != self._duplicate:
+                self._duplicate = member.duplicate
+                self.coordinator.announce_again()  # The duplicate replaced the session record.
+        self._post(event)
 
     def _is_managed(self, group: GroupName) -> bool:
         """Return whether a group is known not to be in maintenance, here or on another node."""

@@ -17,6 +17,7 @@ from hamgr.engine.dependencies import (
     must_stop_nonexclusive,
     start_wait_reason,
 )
+from hamgr.engine.eligibility import STEP_DOWN_WINDOW
 from hamgr.engine.fence_intents import UncleanGrants, request_as_voter, request_for_stop_failures
 from hamgr.engine.fencing import FenceIntents, Fencing
 from hamgr.engine.grants import is_successor_ready, own_eviction, own_grants, stop_reason
@@ -24,6 +25,7 @@ from hamgr.engine.group import LocalGroup, Mode
 from hamgr.engine.lease import LeaseManager
 from hamgr.engine.maintenance import is_end_requested
 from hamgr.engine.managed_group import ManagedGroup
+from hamgr.engine.rings import RingMonitor
 from hamgr.engine.view import ClusterView, is_stop_failed
 from hamgr.model import events as ev
 from hamgr.model.effects import Effect, Log, NotifyReplicas
@@ -68,6 +70,9 @@ class GroupController:
         self._next_id = next_id
         self.groups: dict[GroupName, ManagedGroup] = {}
         self.fencing = Fencing(view, next_id)
+        self._rings = RingMonitor(view)
+        self.is_admitted = False
+        """Whether this machine may join as its node. Until then, it ignores the plan (rule 26)."""
         self._intents: FenceIntents = {}
         """The nodes to fence. Each call of `act` collects them from scratch."""
         self._changed = False
@@ -109,6 +114,21 @@ class GroupController:
             group.local.is_active for group in self.groups.values()
         )
 
+    def awaits_start(self, now: Instant) -> bool:
+        """Return whether this node has a grant that it will use once a wait is over (rule 19.2)."""
+        view, lease = self._view, self._lease_manager
+        for name, group in self.groups.items():
+            plan = self._plan(name)
+            if plan is None or not group.eligibility.is_eligible(now):
+                continue
+            # During a generation bump, the plan already names the next generation.
+            is_bumped = plan.holder in own_grants(view, plan) and (
+                plan.holder is not None and plan.holder.generation > lease.generation
+            )
+            if is_bumped or group.grants.find_activation(plan, view, lease, now) is not None:
+                return True
+        return False
+
     def may_acquire_zk_lease(self) -> bool:
         """Return whether this node may go back to renewing its current lease through ZooKeeper.
 
@@ -131,13 +151,14 @@ class GroupController:
             group.local.is_steady
             and not group.maintenance.is_changing
             and not group.eligibility.condition_failure
+            and not group.eligibility.ring_failure
             and not group.local.failure_reason
             for group in self.groups.values()
         )
 
     def wake(self) -> Instant:
         """Return when `act` must be called even if no event arrives, or NEVER."""
-        wake = self.fencing.wake
+        wake = min(self.fencing.wake, self._rings.wake)
         for group in self.groups.values():
             wake = min(wake, group.unclean.wake, group.backoff.until or NEVER)
             if not group.maintenance.is_on and not group.local.mode.is_frozen:
@@ -151,7 +172,8 @@ class GroupController:
         checked.
         """
         plan = self._view.plan
-        return plan.groups.get(name, UNPLANNED) if plan and self.is_config_checked else None
+        is_usable = self.is_config_checked and self.is_admitted
+        return plan.groups.get(name, UNPLANNED) if plan and is_usable else None
 
     # Configuration and events
 
@@ -280,6 +302,31 @@ class GroupController:
         self._changed = True
         return [self._log(group, Code.INELIGIBLE(cause=reason) if reason else Code.ELIGIBLE())]
 
+    def give_up_start(self, name: GroupName, detail: str, now: Instant) -> list[Effect]:
+        """Stop a group whose VIPs were not added in time, and let it move (rule 27.3)."""
+        group, reason = self.groups[name], Code.VIPS_LATE(detail=detail)
+        if not group.local.is_active or group.maintenance.is_on:
+            return []
+        group.backoff.start(reason, now, is_constrained=False)
+        group.backoff.extend(now + STEP_DOWN_WINDOW)
+        return self._stop(group, self._plan(name), reason, now, planned=False)
+
+    def _update_rings(self, now: Instant) -> list[Effect]:
+        """Make this node ineligible for the groups whose VIPs are on a ring that it has lost."""
+        self._rings.update(now)
+        effects: list[Effect] = []
+        for group in self.groups.values():
+            reason = self._rings.failure(group.local.spec) if group.local.spec.rings else None
+            if reason != group.eligibility.ring_failure:
+                group.eligibility.ring_failure = reason
+                change = Code.INELIGIBLE(cause=reason) if reason else Code.ELIGIBLE()
+                effects += (
+                    [self._log(group, change)]
+                    if reason or not group.eligibility.node_failure
+                    else []
+                )
+        return effects
+
     # Decisions
 
     def act(self, now: Instant, shutting_down: bool) -> list[Effect]:
@@ -295,7 +342,7 @@ class GroupController:
         if self._started_after:
             # Dependents go first, so that a whole chain of groups can stop within this call.
             groups.sort(key=lambda group: group.dependency_depth)
-        effects: list[Effect] = []
+        effects = self._update_rings(now)
         for group in groups:
             plan = self._plan(group.name)
             effects += self._act_on_group(group, plan, now, shutting_down)
@@ -327,7 +374,9 @@ class GroupController:
             effects += local.tick(now)
         effects += group.maintenance.advance(plan, view, lease, now)
         if plan is not None:
-            condition_failed = group.eligibility.condition_failure is not None
+            condition_failed = bool(
+                group.eligibility.condition_failure or group.eligibility.ring_failure
+            )
             group.grants.abandon_unusable(plan, view, lease, condition_failed=condition_failed)
         if local.is_active:
             effects += self._keep_or_stop(group, plan, now, shutting_down)

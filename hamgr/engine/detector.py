@@ -6,12 +6,15 @@ at nearly the same time.
 
 A voter then suspects the peer's highest known lease ID. A suspicion is a promise never to ack that
 lease ID again, and it lasts as long as the voter's incarnation.
+
+The first heartbeat of an incarnation counts only if it is provably recent (rule 3.5), and if its
+machine has joined the cluster or is the one that last did (rule 26.6).
 """
 
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from hamgr.model.heartbeat import Echo, Heartbeat, Reassembler, Suspicion
+from hamgr.model.heartbeat import Echo, Handshake, Heartbeat, Reassembler, Suspicion
 from hamgr.model.timing import Timing, min_failure_timeout
 from hamgr.model.types import NO_LEASE_ID, Duration, Instant, LeaseId, NodeName, majority
 
@@ -57,13 +60,28 @@ def _evicts(voters: tuple[NodeName, ...], node: NodeName, suspecters: Collection
     return sum(voter in suspecters and voter != node for voter in voters) >= needed
 
 
+class JoinedBoot(NamedTuple):
+    """The boot of a machine in which a node last joined the cluster."""
+
+    boot: str
+    incarnation: int
+    """The last incarnation known to have joined in this boot."""
+    unconfirmed: int
+    """The incarnations after this one, up to `incarnation`, ran in this boot or left cleanly."""
+
+
 class Peer:
     """The failure detector's state for one other node. Only `FailureDetector` changes it."""
 
     __slots__ = (
         "echo",
         "first_seen_at",
+        "foreign",
+        "handshake",
+        "handshake_at",
         "heartbeat",
+        "is_ackable",
+        "joined",
         "known",
         "last_seen_at",
         "missed_at",
@@ -73,6 +91,7 @@ class Peer:
         "suspect_at",
         "suspected",
         "suspicions",
+        "unjoined_at",
     )
 
     def __init__(self, node: NodeName, suspect_at: Instant) -> None:
@@ -86,6 +105,17 @@ class Peer:
         """When the newest regular heartbeat arrived."""
         self.first_seen_at: Instant = 0
         """When this node, as a voter, first received the peer's current incarnation."""
+        self.is_ackable = False
+        """The wait of rule 2.3 was over before `failure_timeout` was last changed."""
+        self.joined: JoinedBoot | None = None
+        self.handshake: Handshake | None = None
+        """Identifies the last heartbeat that this node did not accept."""
+        self.handshake_at: Instant = 0
+        """The earliest time for another immediate answer to such a heartbeat."""
+        self.unjoined_at: Instant | None = None
+        """When a recent heartbeat last arrived from a boot that has not joined (rule 26.6)."""
+        self.foreign = 0
+        """The number of heartbeats that were dropped because of their cluster ID (rule 3.6)."""
         self.missed_at: Instant | None = None
         """When the last gap in the peer's sequence numbers was detected."""
         self.rings: dict[int, Instant] = {}
@@ -112,6 +142,30 @@ class Peer:
         if last is None:
             return True
         return (heartbeat.incarnation, heartbeat.sequence) > (last.incarnation, last.sequence)
+
+    def continues(self, heartbeat: Heartbeat, cluster_id: str) -> bool:
+        """Return whether a heartbeat comes from the same agent run as the last accepted one."""
+        last = self.heartbeat
+        return (
+            last is not None
+            and heartbeat.incarnation == last.incarnation
+            and heartbeat.boot == last.boot
+            and (heartbeat.cluster == last.cluster or heartbeat.cluster == cluster_id != "")
+        )
+
+    def has_restarted_after(self, incarnation: int) -> bool:
+        """Return whether a later agent sends heartbeats in the same boot as `incarnation`."""
+        heartbeat, joined = self.heartbeat, self.joined
+        return (
+            heartbeat is not None
+            and joined is not None
+            and heartbeat.incarnation > incarnation
+            and joined.unconfirmed < incarnation <= joined.incarnation
+        )
+
+    def is_unjoined(self, since: Instant) -> bool:
+        """Return whether a boot that has not joined has sent heartbeats since the given time."""
+        return self.unjoined_at is not None and self.unjoined_at >= since
 
     def echo_for(self, incarnation: int) -> Echo | None:
         """Return the peer's latest receipt (echo) for a heartbeat from this node, or None.
@@ -141,6 +195,8 @@ class FailureDetector:
         """Current and former peers. Suspicions must survive a peer's removal (rule 8.5)."""
         self._suspecting: list[Peer] = []
         """The peers whose newest heartbeat contains a suspicion."""
+        self._earlier_timeout = (0, timing.failure_timeout)
+        """When `failure_timeout` last changed, and its value before that."""
         self.set_peers(peers, started)
 
     def set_peers(self, names: Iterable[NodeName], now: Instant) -> None:
@@ -155,8 +211,84 @@ class FailureDetector:
     def _update_suspecting(self) -> None:
         self._suspecting = [peer for peer in self.peers.values() if peer.suspicions]
 
+    def is_recent(self, heartbeat: Heartbeat, now: Instant) -> bool:
+        """Return whether a heartbeat refers to one that this node sent within `failure_timeout`."""
+        return any(
+            receipt is not None
+            and receipt.incarnation == self.incarnation
+            and 0 <= now - receipt.sent <= self.timing.failure_timeout
+            for receipt in (heartbeat.echo, heartbeat.handshake)
+        )
+
+    def admit(self, peer: Peer, heartbeat: Heartbeat, is_foreign: bool, now: Instant) -> bool:
+        """Return whether to accept a heartbeat that does not continue the peer's earlier ones.
+
+        `is_foreign` means that it names another cluster. See rules 3.5, 3.6 and 26.6.
+        """
+        last, joined = peer.heartbeat, peer.joined
+        peer.foreign += is_foreign
+        if (
+            last is not None
+            and last.boot == heartbeat.boot
+            and last.incarnation == heartbeat.incarnation
+            and last.sequence >= heartbeat.sequence
+        ):
+            return False
+        peer.handshake = Handshake(heartbeat.incarnation, heartbeat.sent)
+        if is_foreign or not self.is_recent(heartbeat, now):
+            return False
+        if joined is not None and joined.boot != heartbeat.boot and not heartbeat.generation:
+            peer.unjoined_at = now
+            return False
+        if heartbeat.incarnation < peer.known.incarnation:
+            return False
+        peer.handshake = peer.unjoined_at = None
+        if last is not None and last.boot != heartbeat.boot:
+            self._forget_heartbeats(peer)
+        return True
+
+    def take_handshake(self, peer: Peer, heartbeat: Heartbeat, now: Instant) -> bool:
+        """Return whether to answer a heartbeat at once, so that its sender can prove its recency.
+
+        An answer is not answered in turn, and replayed heartbeats cause two per interval at most.
+        """
+        is_answer = heartbeat.handshake is not None and (
+            heartbeat.handshake.incarnation == self.incarnation
+        )
+        if peer.handshake is None or is_answer or now < peer.handshake_at:
+            return False
+        peer.handshake_at = now + self.timing.interval // 2
+        return True
+
+    def learn_boot(self, node: NodeName, joined: JoinedBoot) -> None:
+        """Record in which boot a peer last joined, and forget heartbeats from any other boot."""
+        peer = self.peers.get(node)
+        if peer is None or (peer.joined and peer.joined.incarnation > joined.incarnation):
+            return
+        peer.joined = joined
+        if peer.heartbeat is not None and peer.heartbeat.boot != joined.boot:
+            self._forget_heartbeats(peer)
+
+    def _learn_boot_from(self, peer: Peer, heartbeat: Heartbeat) -> None:
+        """Learn the boot of a peer that has a generation, and so has written its member record."""
+        before, incarnation = peer.joined, heartbeat.incarnation
+        if before is not None and before.incarnation >= incarnation:
+            return
+        unconfirmed = incarnation - 1
+        if before is not None and (before.boot, before.incarnation) == (
+            heartbeat.boot,
+            unconfirmed,
+        ):
+            unconfirmed = before.unconfirmed
+        peer.joined = JoinedBoot(heartbeat.boot, incarnation, unconfirmed)
+
+    def _forget_heartbeats(self, peer: Peer) -> None:
+        peer.heartbeat = peer.echo = peer.last_seen_at = None
+        peer.reassembler, peer.suspicions = Reassembler(), {}
+        self._update_suspecting()
+
     def receive(self, heartbeat: Heartbeat, ring: int, now: Instant) -> bool:
-        """Process a heartbeat. Return False if it is a duplicate, outdated or from a non-peer."""
+        """Process an admitted heartbeat. Return False if it is a duplicate or outdated."""
         peer = self.peers.get(heartbeat.sender)
         if peer is None:
             return False
@@ -165,14 +297,18 @@ class FailureDetector:
         peer.rings[ring] = now
         last = peer.heartbeat
         if last is None or last.incarnation != heartbeat.incarnation:
-            peer.first_seen_at = now
+            peer.first_seen_at, peer.is_ackable = now, False
         elif heartbeat.sequence > last.sequence + 1:
             peer.missed_at = now
         peer.heartbeat = peer.reassembler.add_fragment(heartbeat)
         if heartbeat.suspicions or peer.suspicions:
             peer.suspicions = {entry.node: entry.lease_id for entry in heartbeat.suspicions}
             self._update_suspecting()
-        self.learn(peer.node, heartbeat.lease_id, now)
+        if heartbeat.generation:
+            self._learn_boot_from(peer, heartbeat)
+        if peer.joined is not None:
+            # Until then, the sender may be a clone whose incarnation would hide the original's.
+            self.learn(peer.node, heartbeat.lease_id, now)
         if not heartbeat.is_reply:
             self._restart_timeout(peer, heartbeat, now)
         return True
@@ -221,8 +357,15 @@ class FailureDetector:
         """Return `failure_timeout`, raised if needed to outlast the sender's lease (rule 24.2)."""
         return max(self.timing.failure_timeout, min_failure_timeout(heartbeat.lease))
 
-    def set_timing(self, timing: Timing) -> None:
-        """Use new timing. A longer `failure_timeout` also extends running timeouts (rule 24.2)."""
+    def set_timing(self, timing: Timing, now: Instant) -> None:
+        """Use new timing. A longer `failure_timeout` also extends running timeouts (rule 24.2).
+
+        It neither repeats a completed wait for acks nor makes old suspicions fresh (rule 24.8).
+        """
+        for peer in self.peers.values():
+            peer.is_ackable = self.may_ack(peer, now)
+        if timing.failure_timeout != self.timing.failure_timeout:
+            self._earlier_timeout = now, self.timing.failure_timeout
         increase = timing.failure_timeout - self.timing.failure_timeout
         self.timing = timing
         self.extend_timeouts(max(0, increase))
@@ -245,7 +388,7 @@ class FailureDetector:
         (protocol rules 2.3, 8.2).
         """
         for peer in self.peers.values():
-            peer.first_seen_at = now
+            peer.first_seen_at, peer.is_ackable = now, False
             peer.suspect_at = max(peer.suspect_at, now + self.timing.failure_timeout)
 
     def extend_timeouts(self, delay: Duration) -> None:
@@ -302,7 +445,7 @@ class FailureDetector:
         """
         heartbeat = peer.heartbeat
         return heartbeat is not None and (
-            now - peer.first_seen_at >= self._timeout_for(heartbeat) * 22 // 10
+            peer.is_ackable or now - peer.first_seen_at >= self._timeout_for(heartbeat) * 22 // 10
         )
 
     def is_reachable(self, node: NodeName, now: Instant) -> bool:
@@ -368,4 +511,28 @@ class FailureDetector:
         The heartbeat must have been sent within the last `failure_timeout` (protocol rule 9.2).
         """
         echo = peer.echo_for(self.incarnation)
-        return echo is not None and 0 <= now - echo.sent <= self.timing.failure_timeout
+        if echo is None:
+            return False
+        changed_at, earlier = self._earlier_timeout
+        timeout = self.timing.failure_timeout
+        return (
+            0 <= now - echo.sent <= (min(timeout, earlier) if echo.sent < changed_at else timeout)
+        )
+
+    def heard_rings(self, peer: Peer, now: Instant) -> int:
+        """Return the rings on which a peer was received within `failure_timeout`, as a bit mask."""
+        since = now - self.timing.failure_timeout
+        return sum([1 << ring for ring, at in peer.rings.items() if at > since])
+
+    def working_rings(self, rings: int, now: Instant, without: NodeName = "") -> int:
+        """Return those of `rings` on which this node and a peer receive each other, as a bit mask.
+
+        The peer `without` does not count.
+        """
+        working = 0
+        for peer in self.peers.values():
+            if working == rings:
+                break
+            if peer.heartbeat is not None and peer.node != without:
+                working |= rings & peer.heartbeat.heard_rings & self.heard_rings(peer, now)
+        return working

@@ -123,6 +123,8 @@ class Eligibility:
         self._backoff = backoff
         self.condition_failure: Reason | None = None
         """The local precondition that is not met, such as carrier on the interface of a VIP."""
+        self.ring_failure: Reason | None = None
+        """Set while this node is cut off from a ring that carries a VIP (rule 12.15)."""
         self.attribute_failure: Reason | None = None
         """The attribute rule or health attribute that excludes this node."""
         self.health = 0
@@ -142,7 +144,7 @@ class Eligibility:
     @property
     def node_failure(self) -> Reason | None:
         """The precondition or attribute rule that excludes this node, or None."""
-        return self.condition_failure or self.attribute_failure
+        return self.condition_failure or self.ring_failure or self.attribute_failure
 
     @property
     def promotion_score(self) -> int:

@@ -10,7 +10,10 @@ deadman enforces the lease deadline from outside.
 
 from collections.abc import Mapping
 
+from hamgr.engine.admission import Admission
 from hamgr.engine.controller import GroupController
+from hamgr.engine.deadlines import ActionDeadlines
+from hamgr.engine.detector import Peer
 from hamgr.engine.leader.leader import Leadership
 from hamgr.engine.lease import SHUTDOWN_TIMEOUT, LeaseManager
 from hamgr.engine.recovery import describe, is_recovering, superseding_revision
@@ -65,6 +68,9 @@ class Engine:
         config_digest: str = "",
         version: str = "",
         fresh_cluster_id: str = "",
+        boot: str = "",
+        machine: str = "",
+        has_address: bool = True,
     ) -> None:
         """Create the engine. `incarnation` numbers this agent run, and must exceed all earlier
         ones.
@@ -72,14 +78,19 @@ class Engine:
         `known_cluster` and `known_revision` are the values of the last `SaveClusterState`.
         `in_place` gives the fencing token of each group that still runs here in maintenance
         (protocol rule 22.6). `fresh_cluster_id` is used if this node initializes the cluster.
+
+        `boot` identifies the current boot of this machine, and `machine` describes it to operators.
+        `has_address` says whether the machine has one of the node's addresses (protocol rule 26).
         """
         assert incarnation > 0
         self.node, self.incarnation = node, incarnation
         self.view = ClusterView(
-            spec, node, incarnation, now, known_cluster, known_revision, config_digest
+            spec, node, incarnation, now, known_cluster, known_revision, config_digest, boot
         )
         self._numbers = 0
         self.lease_manager = LeaseManager(self.view, self._number)
+        self.admission = Admission(self.view, self._number, machine, has_address)
+        self._deadlines = ActionDeadlines()
         fresh = fresh_cluster_id or f"{spec.name}-{node}-{incarnation}-{now}"
         self.leadership = Leadership(self.view, self._number, fresh)
         self.priority_delay = PriorityDelay(self.view)
@@ -125,11 +136,15 @@ class Engine:
                 return effects
         elif not isinstance(event, ev.Tick):
             self._changed = True
+            self._deadlines.note_result(event)
             self._dispatch(event, now, effects)
+        if now >= self._deadlines.wake:
+            self._fail_overdue_actions(now, effects)
         must_evaluate = due or not steady or self._changed or self._send_now
         if must_evaluate:
             self.heartbeats.invalidate()
             self._decide(now, effects)
+            effects = self._deadlines.track(effects, now)
             self._steady = self._is_steady()
             self._evaluate_by = now + self.view.detector.evaluation_interval()
         if not self._ended:
@@ -144,7 +159,7 @@ class Engine:
         """Return when the engine next needs a timer event, or NEVER once it has finished."""
         if self._ended:
             return NEVER
-        return min(self._timer.next, self._next_extra, self._wake_at)
+        return min(self._timer.next, self._next_extra, self._wake_at, self._deadlines.wake)
 
     def _wake(self) -> Instant:
         """Return the earliest future timer of any component."""
@@ -154,6 +169,7 @@ class Engine:
             lease,
             *timeouts,
             self.lease_manager.wake(),
+            self.admission.wake,
             self.leadership.wake(),
             self.controller.wake(),
             self._stop_by,
@@ -185,6 +201,16 @@ class Engine:
             reason = Code.NO_ACKS() if lease_manager.generation else Code.NO_LEASE()
             self._end_generation(Code.SELF_FENCED() if fenced else reason, effects)
 
+    def _fail_overdue_actions(self, now: Instant, effects: list[fx.Effect]) -> None:
+        """Treat the actions that were not answered in time as failed (protocol rule 27)."""
+        for action, failure in self._deadlines.take_overdue(now, effects):
+            self._changed = True
+            if isinstance(action, fx.AddAddresses):
+                # An ordinary failure would mean that no VIP is present, which is not known.
+                effects += self.controller.give_up_start(action.group, failure.reason, now)
+            else:
+                self._dispatch(failure, now, effects)
+
     def _end_generation(self, reason: Reason, effects: list[fx.Effect]) -> None:
         self.lease_manager.expire()
         self._send_now = True
@@ -202,10 +228,8 @@ class Engine:
                 self._loop_delayed(lateness, effects)
             case ev.ZooKeeperChanged(connected=connected):
                 self._zookeeper_changed(connected, effects)
-            case ev.StateDiskChanged(ok=ok):
-                self.view.disk_failed = not ok
-            case ev.ProtectionChanged(ok=ok):
-                self.view.protection_failed = not ok
+            case ev.StateDiskChanged() | ev.ProtectionChanged() | ev.NodeAddressFound():
+                self._machine_changed(event)
             case ev.DeviceAnswered():
                 self.controller.fencing.answered(event)
             case ev.DeadlineSet(serial=serial):
@@ -221,12 +245,34 @@ class Engine:
             case _:
                 effects += self.controller.handle(event, now)
 
+    def _machine_changed(
+        self, event: ev.StateDiskChanged | ev.ProtectionChanged | ev.NodeAddressFound
+    ) -> None:
+        match event:
+            case ev.StateDiskChanged(ok=ok):
+                self.view.disk_failed = not ok
+            case ev.ProtectionChanged(ok=ok):
+                self.view.protection_failed = not ok
+            case ev.NodeAddressFound():
+                self.admission.has_address = True
+
     def _decide(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Make all due decisions: on failed peers, local groups, the lease and group placement."""
         view, lease_manager = self.view, self.lease_manager
         if view.is_voter:
             self._suspect_unreachable(now, effects)
         view.update_plan_lag(now)
+        view.update_replacements(now)
+        has_joined = lease_manager.generation > 0
+        effects += self.admission.act(
+            now, has_joined=has_joined, is_writing=lease_manager.pending is not None
+        )
+        if self.admission.refusal:
+            self._ended = True
+            effects += [self._report(self.admission.refusal), fx.Exit(is_duplicate=True)]
+            return
+        is_admitted = has_joined or self.admission.may_join(now)
+        self.controller.is_admitted |= is_admitted
         effects += self.controller.act(now, bool(self.stopping))
         effects += self.controller.take_replica_notifications()
         if self.controller.take_changed():
@@ -242,7 +288,9 @@ class Engine:
             self._end_generation_if_stale(now, effects)
         resign = self.leadership.resign_op() if self.stopping else None
         effects += self.priority_delay.update(lease_manager.state is LeaseState.JOINING, now)
-        may_acquire = not self.controller.has_exclusive_groups() and not self.priority_delay.peer
+        may_acquire = is_admitted and not (
+            self.controller.has_exclusive_groups() or self.priority_delay.peer
+        )
         effects += self.lease_manager.act(
             now,
             may_acquire=may_acquire,
@@ -298,6 +346,7 @@ class Engine:
         before, was_complete = peer.heartbeat, peer.reassembler.is_complete
         was_stale = view.detector.is_stale(peer, now)
         if not view.receive(heartbeat, ring, now):
+            self._answer_handshake(peer, heartbeat, now, effects)
             return False
         assert peer.heartbeat is not None
         heartbeat = peer.heartbeat
@@ -306,6 +355,9 @@ class Engine:
                 Code.PEER_REACHABLE(peer=peer.node, incarnation=heartbeat.incarnation)
             )
             effects.append(entry)
+            if heartbeat.handshake is not None:
+                # The peer accepts nothing from this node until it gets an echo.
+                effects += self.heartbeats.build([peer.node], now)
         self._changed |= (
             was_stale
             or before is None
@@ -340,6 +392,15 @@ class Engine:
         if not heartbeat.is_reply and peer.reassembler.is_complete and view.is_voter:
             self._reply(heartbeat, now, effects)
         return True
+
+    def _answer_handshake(
+        self, peer: Peer, heartbeat: Heartbeat, now: Instant, effects: list[fx.Effect]
+    ) -> None:
+        """Let the sender of an ignored heartbeat prove that it is running now (rule 3.5)."""
+        if not peer.continues(heartbeat, self.view.records.cluster_id) and (
+            self.view.detector.take_handshake(peer, heartbeat, now)
+        ):
+            effects += self.heartbeats.build([peer.node], now)
 
     def _yield_to_recovery(
         self, peer: NodeName, revision: int, now: Instant, effects: list[fx.Effect]
@@ -435,6 +496,8 @@ class Engine:
         self, event: ev.WriteAnswered, now: Instant, effects: list[fx.Effect]
     ) -> None:
         before = self.lease_manager.state
+        if self.admission.answered(event.write, event.outcome, event.versions, now):
+            return
         if self.lease_manager.answered(event.write, event.outcome, event.versions, now):
             self._report_lease_state(before, effects)
             return
@@ -456,6 +519,7 @@ class Engine:
         # The extra millisecond lets the agent read queued heartbeats before any suspicion (rule
         # 8.4).
         self.view.detector.extend_timeouts(lateness + MILLISECOND)
+        self._deadlines.extend(lateness + MILLISECOND)
         self.heartbeats.lateness = lateness
         if lateness >= self.view.timing.interval:
             effects.append(self._report(Code.LOOP_LATE(late_ms=lateness // MILLISECOND)))
@@ -497,6 +561,9 @@ class Engine:
         ZooKeeper (protocol rule 18.13).
         """
         suspecters = self.heartbeats.stale_suspicions(now)
+        # A node that is about to start a group would lose it, so the leader bumps its generation.
+        if suspecters and self.controller.awaits_start(now):
+            suspecters = ()
         if self._rejoin.may_refute(suspecters, now):
             effects.append(self._report(Code.REFUTING(voters=", ".join(suspecters))))
             self._end_generation(Code.STALE_SUSPICION(), effects)
@@ -537,7 +604,8 @@ class Engine:
             self._plan(now, effects)
             return
         if lease_manager.state is not LeaseState.LEFT:
-            lease_manager.leave(self.stopping)
+            owns_record = lease_manager.generation > 0 or self.admission.is_recorded_boot()
+            lease_manager.leave(self.stopping, owns_record=owns_record)
             self._send_now = True
         if self.controller.has_nonexclusive_services():
             return

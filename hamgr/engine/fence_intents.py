@@ -24,7 +24,6 @@ from hamgr.model.types import (
     GroupName,
     Instant,
     Maintenance,
-    MemberState,
     NodeName,
     RequestKind,
     RequestState,
@@ -72,7 +71,8 @@ class UncleanGrants:
                 wait = wait or Code.STILL_STOPPING(node=grant.node)
             elif spec.fencing_required or stop_failed:
                 reason = Code.MAY_STILL_RUN(group=spec.name)
-                _add_intent(intents, grant, reason, view.timing.interval, view, now)
+                if grant.node != view.node:  # The voters fence this node's earlier boot (26.5).
+                    _add_intent(intents, grant, reason, view.timing.interval, view, now)
                 message = Code.WAITING_FOR_FENCING(peer=grant.node)
                 wait = Code.UNFENCED(node=grant.node)
             elif now < since + spec.stop_within:
@@ -90,14 +90,8 @@ def _wait_start(grant: Grant, view: ClusterView, now: Instant) -> Instant:
 
     This is when that node was first seen to be declared dead, or else `now` (protocol rule 14.5).
     """
-    member = view.members.get(grant.node)
-    if (
-        member is not None
-        and member.record.state is MemberState.DEAD
-        and member.record.lease_id >= grant.lease_id
-    ):
-        return member.since
-    return now
+    death = view.deaths.get(grant.node)
+    return death[1] if death is not None and death[0] >= grant.lease_id else now
 
 
 def _is_still_stopping(grant: Grant, group: GroupName, view: ClusterView, now: Instant) -> bool:
@@ -111,6 +105,7 @@ def _is_still_stopping(grant: Grant, group: GroupName, view: ClusterView, now: I
         view.detector.is_reachable(grant.node, now)
         and report is not None
         and report.epoch == grant.epoch
+        and not view.is_replaced(grant)
     )
 
 
@@ -270,7 +265,7 @@ def _keeps_group_down(
     """Return whether the group cannot run elsewhere until `grant.node` has been fenced."""
     if is_stop_confirmed(grant, spec.name, view):
         return False
-    if not view.detector.is_reachable(grant.node, now):
+    if not view.detector.is_reachable(grant.node, now) or view.is_replaced(grant):
         has_ended = grant in plan.unclean or _may_be_losing_power(grant, fencing, view, now)
         return has_ended and (spec.fencing_required or is_stop_failed(grant, spec.name, view))
     report = view.report(grant, spec.name)

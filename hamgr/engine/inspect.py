@@ -94,6 +94,10 @@ class PeerView(Struct, frozen=True, kw_only=True):
     reports: tuple[GroupReport, ...] = ()
     """The group reports in the peer's newest heartbeat."""
     has_orphans: bool = False
+    unjoined: bool = False
+    """Heartbeats arrive from a boot or machine that has not joined the cluster (rule 26.6)."""
+    foreign: int = 0
+    """The number of heartbeats that were dropped because they named another cluster ID."""
     disk_failed: bool = False
     protection_failed: bool = False
 
@@ -174,6 +178,8 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     """The voters that suspect this node's current generation."""
     has_orphans: bool = False
     """Services that were removed from the configuration have not stopped yet."""
+    join_wait: Reason | None = None
+    """Why this machine may not join as its node yet, or None (rule 26)."""
 
 
 def snapshot(engine: Engine, now: Instant) -> Snapshot:
@@ -204,6 +210,7 @@ def snapshot(engine: Engine, now: Instant) -> Snapshot:
         stopping=bool(engine.stopping),
         suspected_by=view.detector.suspecters(view.node, lease_manager.lease_id, now),
         has_orphans=has_orphans(engine.controller.groups),
+        join_wait=engine.admission.wait_reason,
     )
 
 
@@ -242,6 +249,8 @@ def _peer(
         acked=heartbeats.acks_heartbeat(peer, now),
         acks_us=peer.node in lease_manager.lease.ackers(now),
         suspected=peer.is_suspected,
+        unjoined=peer.is_unjoined(now - view.timing.failure_timeout),
+        foreign=peer.foreign,
         suspected_by=view.detector.suspecters(peer.node, peer.known, now),
         evicted=bool(view.evicted_by(peer.node, peer.known, now)),
     )

@@ -176,6 +176,8 @@ class LeaseManager:
         self._unconfirmed_serial = 0
         """The serial of a lowered deadline that the deadman has not confirmed yet, or 0."""
         self._leave_reason = ""
+        self._unconfirmed = view.incarnation - 1
+        """The value for `MemberRecord.unconfirmed`."""
 
     @property
     def lease_id(self) -> LeaseId:
@@ -222,11 +224,13 @@ class LeaseManager:
         assert self.state is LeaseState.EXPIRED
         self.state = LeaseState.JOINING
 
-    def leave(self, reason: str) -> None:
+    def leave(self, reason: str, *, owns_record: bool = True) -> None:
         """Give up the lease for a clean shutdown (protocol rule 21.5).
 
-        The next call of `act` records the departure in ZooKeeper.
+        The next call of `act` records the departure in ZooKeeper, unless the member record may
+        belong to another machine (`owns_record` is false).
         """
+        self.has_left = not owns_record
         self.state = LeaseState.LEFT
         self.lease.reset()
         self._leave_reason = reason
@@ -270,7 +274,7 @@ class LeaseManager:
         # After a disk loss, an incarnation number can repeat. A record with this number belongs to
         # an earlier agent unless this incarnation may have written it (rule 21.4).
         may_be_ours = self._has_written or self.pending is not None
-        if record.incarnation == incarnation and may_be_ours:
+        if record.incarnation == incarnation and may_be_ours and record.boot == self._view.boot:
             self._on_own_record(record)
         elif record.incarnation >= incarnation:
             self._end(Code.NEWER_INCARNATION(incarnation=record.incarnation), record.incarnation)
@@ -498,13 +502,21 @@ class LeaseManager:
         extra_op: Op | None = None,
         reason: str = "",
     ) -> list[Effect]:
-        view = self._view
+        view, before = self._view, self.record
+        is_same_boot = before is not None and before.boot == view.boot
+        if before is not None and kind is not WriteKind.RESTORE:
+            is_clean = is_same_boot or before.state is MemberState.LEFT
+            self._unconfirmed = before.unconfirmed if is_clean else before.incarnation
         record = MemberRecord(
             incarnation=view.incarnation,
             generation=generation,
             state=state,
             by=view.node,
             reason=reason,
+            boot=view.boot,
+            unconfirmed=min(self._unconfirmed, view.incarnation - 1),
+            # A write by the recorded machine refuses a claim (rule 26.4).
+            duplicate=(before.claim or before.duplicate) if before and is_same_boot else "",
         )
         ops = [self._op(record)] if extra_op is None else [self._op(record), extra_op]
         if kind is WriteKind.REACQUIRE:

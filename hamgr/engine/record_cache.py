@@ -83,6 +83,18 @@ class RecordCache:
         """Adopt a peer's cluster ID. Call this only while the ID is unknown (rule 25.1)."""
         self.cluster_id = cluster_id
 
+    def is_other_cluster(self, cluster_id: str) -> bool:
+        """Return whether a peer's cluster ID is known not to be this cluster's (rule 3.6).
+
+        Without a usable root record, an unknown ID may be the result of a rebuild.
+        """
+        return (
+            cluster_id not in ("", self.cluster_id)
+            and self.root is not None
+            and cluster_id not in self.root.follows
+            and not self.zk_problem()
+        )
+
     def zk_problem(self) -> Reason | None:
         """Return why ZooKeeper is not usable, or None if it is (rule 25.2)."""
         if self.superseded_by:

@@ -50,16 +50,22 @@ class GroupTracker:
         }
         self.add_groups(plan.groups)
 
-    def add_report(self, node: NodeName, incarnation: int, report: GroupReport) -> None:
-        """Store a node's report on a group."""
+    def add_report(
+        self, node: NodeName, incarnation: int, report: GroupReport, unconfirmed: int = 0
+    ) -> None:
+        """Store a node's report on a group.
+
+        The node's incarnations up to `unconfirmed` may have run on another machine, so the report
+        does not clear their stop failures (rule 26.5).
+        """
         group = report.group
         if group not in self._known:
             return
         reports = self.reports.setdefault(group, {})
-        _, previous = reports.get(node, (0, None))
+        reporter, previous = reports.get(node, (0, None))
         if report.stop_failed:
             self._cleared_stop_failures.get(group, set()).discard(report.epoch)
-        elif previous is not None and previous.stop_failed:
+        elif previous is not None and previous.stop_failed and reporter > unconfirmed:
             self._cleared_stop_failures.setdefault(group, set()).add(previous.epoch)
         reports[node] = (incarnation, report)
         self.observe_epoch(group, report.epoch)
@@ -75,7 +81,7 @@ class GroupTracker:
 
         `incarnation` identifies the run of the node's agent that did so.
         """
-        if group in self._known:
+        if epoch and group in self._known:
             key = (node, group)
             self._released[key] = max(self._released.get(key, (0, 0)), (incarnation, epoch))
 

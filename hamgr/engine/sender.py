@@ -227,10 +227,13 @@ class HeartbeatBuilder:
             self._for_voters = self._voter_fragmenter.split(own)
             self._for_nonvoters = self._nonvoter_fragmenter.split(replace(own, epochs=()))
         effects = []
+        vip_rings = self._view.spec.vip_rings
         for node in to:
             peer = detector.peers[node]
             self._sequences[node] = sequence = self._sequences.get(node, 0) + 1
             echo, misses = peer.echo, detector.misses(peer, now)
+            heard_rings = detector.heard_rings(peer, now) if vip_rings else 0
+            other_rings = detector.working_rings(vip_rings, now, node) if vip_rings else 0
             if echo is not None:
                 echo = Echo(
                     echo.incarnation, echo.generation, echo.sent, self.acks_heartbeat(peer, now)
@@ -248,6 +251,9 @@ class HeartbeatBuilder:
                             echo=echo,
                             is_reply=is_reply,
                             misses=misses,
+                            handshake=peer.handshake,
+                            heard_rings=heard_rings,
+                            other_rings=other_rings,
                         ),
                     )
                 )
@@ -283,6 +289,7 @@ class HeartbeatBuilder:
             epochs=self._epochs(),
             config=view.digest,
             version=self._version,
+            boot=view.boot,
             stale_suspicions=self.stale_suspicions(now),
             zk_usable=not view.zk_problem(),
             shutting_down=self.shutting_down,

@@ -14,7 +14,7 @@ components and answers questions that involve several of them. It makes no decis
 
 from collections.abc import Mapping
 
-from hamgr.engine.detector import FailureDetector, Peer, Quorum
+from hamgr.engine.detector import FailureDetector, JoinedBoot, Peer, Quorum
 from hamgr.engine.record_cache import KnownMember, RecordCache
 from hamgr.engine.reports import FenceTracker, GroupTracker
 from hamgr.model import records as rec
@@ -81,8 +81,10 @@ class ClusterView:
         cluster_id: str,
         revision: int,
         digest: str = "",
+        boot: str = "",
     ) -> None:
         self.node = node
+        self.boot = boot
         self.incarnation = incarnation
         self.started = now
 
@@ -107,6 +109,10 @@ class ClusterView:
         self.groups = GroupTracker(group.name for group in spec.groups)
         self.fenced = FenceTracker()
         self.plan_lag = PlanLag()
+        self.deaths: dict[NodeName, tuple[LeaseId, Instant]] = {}
+        """Each node's last lease ID that was recorded as dead, and when that was first read."""
+        self._acks_known_since: Instant = now
+        """Since when no replaced machine can have received a majority of acks (rule 26.7)."""
 
     # Inputs
 
@@ -120,24 +126,46 @@ class ClusterView:
         self, path: str, record: rec.Record | None, version: int, now: Instant
     ) -> bool:
         """Process a record that was read or written. Return whether the view changed."""
+        node = path.partition("/")[2]
+        before = self.members.get(node)
         changed, accepted = self.records.apply(path, record, version, now)
         if isinstance(accepted, Plan):
             self._apply_plan(accepted, now)
         elif isinstance(accepted, rec.MemberRecord):
-            self.detector.learn(path.partition("/")[2], accepted.lease_id, now)
+            self._learn_member(node, accepted, now)
+            if accepted.state is MemberState.DEAD:
+                self.deaths[node] = accepted.lease_id, now
+            if before is None or (
+                before.record.boot != accepted.boot and before.record.state is not MemberState.DEAD
+            ):
+                self._acks_known_since = max(self._acks_known_since, now)
         elif isinstance(accepted, rec.Leader) and accepted.node:
             self.detector.learn(accepted.node, LeaseId(accepted.incarnation, 0), now)
         return changed
 
+    def _learn_member(self, node: NodeName, record: rec.MemberRecord, now: Instant) -> None:
+        joined = JoinedBoot(record.boot, record.incarnation, record.unconfirmed)
+        self.detector.learn_boot(node, joined)
+        self.detector.learn(node, record.lease_id, now)
+
     def receive(self, heartbeat: Heartbeat, ring: int, now: Instant) -> bool:
-        """Process a heartbeat. Return False if it is a duplicate or outdated (rule 3.2)."""
-        if not self.detector.receive(heartbeat, ring, now):
+        """Process a peer's heartbeat. Return False if it is ignored (rules 3, 26.6)."""
+        records, detector = self.records, self.detector
+        peer = detector.peers.get(heartbeat.sender)
+        if peer is None:
+            return False
+        if not records.cluster_id and detector.is_recent(heartbeat, now):
+            records.learn_cluster_id(heartbeat.cluster)
+        if not peer.continues(heartbeat, records.cluster_id) and not detector.admit(
+            peer, heartbeat, records.is_other_cluster(heartbeat.cluster), now
+        ):
+            return False
+        if not detector.receive(heartbeat, ring, now):
             return False
         sender, incarnation, groups = heartbeat.sender, heartbeat.incarnation, self.groups
-        if not self.records.cluster_id:
-            self.records.learn_cluster_id(heartbeat.cluster)
+        unconfirmed = peer.joined.unconfirmed if peer.joined is not None else incarnation - 1
         for report in heartbeat.groups:
-            groups.add_report(sender, incarnation, report)
+            groups.add_report(sender, incarnation, report, unconfirmed)
         for group, epoch in heartbeat.epochs:
             groups.observe_epoch(group, epoch)
         if heartbeat.fences or self.fenced.operations:
@@ -156,6 +184,36 @@ class ClusterView:
         )
         self.plan_lag.update(missed, missed and self._is_any_group_down(now), self.timing, now)
 
+    def update_replacements(self, now: Instant) -> None:
+        """Check whether voters that cannot read member records could sustain a replaced machine.
+
+        They would still acknowledge its heartbeats, and it counts itself (rule 26.7).
+        """
+        if not any([member.record.unconfirmed for member in self.members.values()]):
+            return
+        unaware = sum(
+            not heartbeat.zk_usable and heartbeat.sender in self.voters.voting
+            for heartbeat in self.detector.reachable_heartbeats(now)
+        )
+        if unaware and unaware + 1 >= self.quorum.majority:
+            self._acks_known_since = NEVER
+        elif self._acks_known_since == NEVER:
+            self._acks_known_since = now
+
+    def replaced_lease_end(self, grant: Grant) -> Instant:
+        """Return until when a grant's lease may be valid although another boot has its node's name.
+
+        The result is 0 if the grant's machine has not been replaced (rule 26.7).
+        """
+        if not self.is_replaced(grant):
+            return 0
+        return min(NEVER, self._acks_known_since + self.timing.failure_timeout)
+
+    def is_replaced(self, grant: Grant) -> bool:
+        """Return whether a grant's node has rejoined from another boot without leaving first."""
+        member = self.records.members.get(grant.node)
+        return member is not None and grant.incarnation <= member.record.unconfirmed
+
     def _apply_plan(self, plan: Plan, now: Instant) -> None:
         self.groups.apply_plan(plan)
         was_voter = self.is_voter
@@ -164,7 +222,7 @@ class ClusterView:
             self.quorum = Quorum(plan.voters.names, plan.voters.outgoing)
             if plan.times != self.timing:
                 self.timing = plan.times
-                self.detector.set_timing(plan.times)
+                self.detector.set_timing(plan.times, now)
         grants = [grant for group in plan.groups.values() for grant in group.grants]
         required = {*self.voters.voting, *(grant.node for grant in grants)}
         if not required <= {self.node, *self.detector.peers}:
@@ -183,7 +241,7 @@ class ClusterView:
         )
         self.detector.set_peers(dict.fromkeys(name for name in names if name != self.node), now)
         for name, member in self.members.items():
-            self.detector.learn(name, member.record.lease_id, now)
+            self._learn_member(name, member.record, now)
 
     def _is_any_group_down(self, now: Instant) -> bool:
         """Return whether a configured group outside maintenance is active on no reachable peer."""
@@ -306,13 +364,14 @@ class ClusterView:
     def has_released(self, grant: Grant, group: GroupName, explicit: bool = False) -> bool:
         """Return whether heartbeats show that a node has given back its permission to run a group.
 
-        The group is then stopped there (protocol rule 17.1). A heartbeat from a restarted agent
-        also counts, because an agent cleans up before its first heartbeat (protocol rule 21.1). So
-        does a report of an expired lease with the group stopped, unless `explicit` is true.
+        The group is then stopped there (protocol rule 17.1). A heartbeat from a later agent in the
+        same boot also counts, because an agent cleans up before its first heartbeat (protocol rule
+        21.1). So does a report of an expired lease with the group stopped, unless `explicit` is
+        true.
         """
         peer = self.detector.peers.get(grant.node)
         if peer is not None and peer.heartbeat is not None:
-            if peer.heartbeat.incarnation > grant.incarnation:
+            if peer.has_restarted_after(grant.incarnation):
                 return True
             if not explicit and _is_expired_and_inactive(peer, grant, group):
                 return True
@@ -324,14 +383,13 @@ class ClusterView:
 
         It does if the node's membership record shows a newer lease, an agent restart or a clean
         shutdown. The node records these only after its groups have stopped (protocol rules 5.2,
-        21.1).
+        21.1). An agent in another boot may run on another machine, and proves nothing (rule 26.5).
         """
         member = self.records.members.get(grant.node)
-        return member is not None and (
-            member.record.lease_id > grant.lease_id
-            or (
-                member.record.lease_id == grant.lease_id and member.record.state is MemberState.LEFT
-            )
+        if member is None or self.is_replaced(grant):
+            return False
+        return member.record.lease_id > grant.lease_id or (
+            member.record.lease_id == grant.lease_id and member.record.state is MemberState.LEFT
         )
 
 

@@ -214,7 +214,10 @@ class BeginNewIncarnation(Struct, frozen=True, kw_only=True):
 
 
 class Exit(Struct, frozen=True, kw_only=True):
-    """Exit the agent. The clean shutdown is complete."""
+    """Exit the agent. The clean shutdown is complete, or the agent must not join."""
+
+    is_duplicate: bool = False
+    """Another machine runs as this node, so a restart of the agent is pointless (rule 26.4)."""
 
 
 Effect = (

@@ -191,6 +191,10 @@ class DeviceAnswered(Struct, frozen=True, kw_only=True):
     """`CancelDevice` took effect, and the action never ran."""
 
 
+class NodeAddressFound(Struct, frozen=True, kw_only=True):
+    """The machine now has one of its node's addresses. It had none at the start (rule 26.2)."""
+
+
 class StopRequested(Struct, frozen=True, kw_only=True):
     """The agent was asked to stop. The engine begins a clean shutdown (rule 21.5)."""
 
@@ -216,6 +220,7 @@ ChangeEvent = (
     | StateDiskChanged
     | ProtectionChanged
     | ConfigurationApplied
+    | NodeAddressFound
     | StopRequested
 )
 Event = Tick | HeartbeatReceived | ChangeEvent

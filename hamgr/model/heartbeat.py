@@ -41,6 +41,16 @@ class Echo(NamedTuple):
     acked: bool
 
 
+class Handshake(NamedTuple):
+    """Identifies a heartbeat of the receiver that the sender got but has not accepted (rule 3.5).
+
+    It proves that the heartbeat that contains it is recent. Unlike an echo, it confirms nothing.
+    """
+
+    incarnation: Number
+    sent: Number
+
+
 class GroupReport(Struct, frozen=True, array_like=True, gc=False):
     """The sender's state for one group.
 
@@ -198,12 +208,17 @@ class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
     fences: tuple[FenceReport, ...] = ()
     attribute_updates: tuple[AttributeUpdate, ...] = ()
     boot: str = ""
-    """Identifies the current boot of the sender's machine."""
+    """Identifies the current boot of the sender's machine (rule 26.1)."""
     time: Number = 0
     """The sender's value of the cluster-wide clock that orders attribute updates, in nanoseconds.
     """
     has_orphans: bool = False
     """Services that were removed from the sender's configuration have not stopped yet."""
+    handshake: Handshake | None = None
+    heard_rings: Number = 0
+    """The rings on which the sender receives the receiver, as a bit mask (rule 12.15)."""
+    other_rings: Number = 0
+    """The rings with VIPs on which the sender and a third node receive each other."""
     disk_failed: bool = False
     """Writes to the sender's state directory fail or hang."""
     protection_failed: bool = False
@@ -237,6 +252,8 @@ class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
             self.zk_usable,
             self.shutting_down,
             self.fences,
+            self.heard_rings,
+            self.other_rings,
         )
 
     def report(self, group: GroupName) -> GroupReport | None:
@@ -310,9 +327,10 @@ _LARGEST = 2**63 - 1
 _NUMBER = 2**31
 """An upper bound for incarnations, generations and revisions."""
 _ENCODER = msgspec.msgpack.Encoder()
-RECIPIENT_BYTES = len(_ENCODER.encode(Echo(_NUMBER, _NUMBER, _LARGEST, True))) + 4 * 5 + 3 * 4 + 8
-"""The maximum size of the fields that are filled in after fragmentation: echo, sequence number,
-send time, three fragment fields and three list lengths.
+_RECEIPTS = (Echo(_NUMBER, _NUMBER, _LARGEST, True), Handshake(_NUMBER, _LARGEST))
+RECIPIENT_BYTES = len(_ENCODER.encode(_RECEIPTS)) + 4 * 5 + 3 * 4 + 8
+"""The maximum size of the fields that are filled in after fragmentation: echo, handshake, sequence
+number, send time, three fragment fields and three list lengths.
 """
 
 

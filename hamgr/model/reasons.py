@@ -153,6 +153,26 @@ class Code(Enum):
     LEASE_EXPIRED = "lease ended (generation {generation}): {cause}", WARNING
     NEW_INCARNATION = "rejoining the cluster without an agent restart: {cause}", WARNING
     LEFT = "left the cluster: {detail}"
+    CLAIMING = (
+        "the member record of {node} is from another boot or machine; joining in {wait_ms} ms "
+        "unless that machine is still running"
+    )
+    NO_NODE_ADDRESS = (
+        "not joining, because this machine has none of the addresses of {node}; configure one, or"
+        " check --node",
+        WARNING,
+    )
+    DUPLICATE_SELF = (
+        "another machine is already running as {node}; exiting. If this machine is a clone or a "
+        "restored backup, disable hamgr on it. Otherwise check --node, or stop the other machine "
+        "first",
+        ERROR,
+    )
+    DUPLICATE_NODE = (
+        "a second machine tried to join as {peer} and was refused: {machine}. Disable hamgr on it"
+        " or correct its node name, then run `hamgr clear`",
+        ERROR,
+    )
     PEER_REACHABLE = "{peer} is reachable (incarnation {incarnation})"
     SUSPECTED = (
         "suspecting {peer}: no heartbeat for {silence_ms} ms "
@@ -302,6 +322,7 @@ class Code(Enum):
     CONDITION = "a local precondition of the group is not met"
     ATTRIBUTE = "node attribute {attribute} is {value}, but the group requires {required}"
     ATTRIBUTE_UNSET = "node attribute {attribute} is not set, but the group requires {required}"
+    RING_CUT = "no heartbeats pass on ring {ring}, which carries a VIP and works for other nodes"
     UNHEALTHY = "health attribute {attribute} is red"
     SCORE = "service {service} reports a promotion score of {score}: {detail}"
     UNMONITORED = "service {service} is not monitored during maintenance"
@@ -334,6 +355,9 @@ class Code(Enum):
     STRAY_NO_STOP = "service {service} must not run on the node but failed to stop: {detail}"
     SLOW = "service {service} has been {state} for more than {seconds} s"
     SLOW_VIPS = "{action} the VIPs has taken more than {seconds} s"
+    NOT_ANSWERED = "no result after {seconds} s; the action may still be running"
+    EARLIER_ACTION_RUNNING = "an earlier action of the service has timed out but not ended"
+    VIPS_LATE = "adding the VIPs failed: {detail}"
     IN_TRANSITION = "the group is starting or stopping"
     BOTH = "{first}; {second}"
 
@@ -407,6 +431,9 @@ class Code(Enum):
     STILL_HOLDER = "{node} remains the holder"
     EVICTED = "evicted by voters {voters}"
     CONFIRMED_BY_OPERATOR = "an operator confirmed that {node} is down"
+    EARLIER_BOOT_CONFIRMED = (
+        "an operator confirmed that the earlier boot of {node} is over: {cause}"
+    )
     CONFIRMED_BY = "{operator} confirmed that {node} is down"
 
     # Changes to the plan as a whole.
@@ -510,7 +537,10 @@ class Code(Enum):
         "is powered off, then run `hamgr maintenance off --holder-is-down`"
     )
     AWAIT_MAJORITY = "waiting for a majority of the voters to be reachable"
-    AWAIT_ZOOKEEPER = "waiting for {node} to be able to use ZooKeeper"
+    AWAIT_ZOOKEEPER = (
+        "{node} cannot use ZooKeeper and does not receive orders. Restore its access, or run "
+        "`systemctl stop hamgr` on {node}, which hands its groups to their successors"
+    )
     AWAIT_REACHABLE = "waiting for {node} to be reachable from the leader {leader}"
     AWAIT_STOP = "waiting for {node} to stop {groups} or be fenced; see `hamgr status`"
     AWAIT_STOP_CONFIRMED = (
@@ -518,6 +548,10 @@ class Code(Enum):
         "that it is powered off and run `hamgr fence --confirm`"
     )
     AWAIT_ACTIVE = "waiting for the group to become active on {node}: {detail}"
+    AWAIT_EARLIER_BOOT = (
+        "{node} has rebooted or was replaced while it ran {group}. Verify that no other machine "
+        "still runs the group, then repeat the command with --holder-is-down"
+    )
     AWAIT_PLAN_READ = "waiting for {node} to read the plan"
     AWAIT_TAKEOVER = "waiting for {node} to become the successor and take over"
     AWAIT_MOVE = "waiting for {groups} to move"

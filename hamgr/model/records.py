@@ -74,6 +74,15 @@ class MemberRecord(BaseRecord, frozen=True, kw_only=True):
     by: NodeName
     """The writer: the node itself, or a leader that marked it dead or bumped its generation."""
     reason: str = ""
+    boot: str = ""
+    """The boot of the machine on which the incarnation runs (rule 26.1)."""
+    unconfirmed: int = 0
+    """Incarnations up to this one ran in another boot, so this record does not confirm that their
+    groups have stopped (rule 26.5)."""
+    claim: str = ""
+    """Describes another machine that asks to join as this node (rule 26.3)."""
+    duplicate: str = ""
+    """The last refused claim, until an operator runs `hamgr clear` (rule 26.4)."""
 
     @cached_property
     def lease_id(self) -> LeaseId:

@@ -123,6 +123,8 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
     clone: bool = False
     """The group runs on all its nodes, without grants and without VIPs."""
     has_addresses: bool = True
+    rings: tuple[int, ...] = ()
+    """The rings, from 0, that share a subnet with a VIP. Empty if there is only one ring."""
     stop_within: Duration = 0
     """The time after lease expiry by which the group is certainly down (rule 14.1)."""
     fencing_required: bool = False
@@ -173,6 +175,11 @@ class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
     def is_sparse(self) -> bool:
         """Whether the cluster is too large for heartbeats between all non-voters (rule 1.3)."""
         return len(self.nodes) > 7
+
+    @cached_property
+    def vip_rings(self) -> int:
+        """The rings of all groups as a bit mask, in which bit 0 is the first ring."""
+        return sum({1 << ring for group in self.groups for ring in group.rings})
 
     def group(self, name: GroupName) -> GroupSpec | None:
         """Return the group with this name, or None."""

@@ -187,7 +187,7 @@ class SimulatedAgent:
         engine = self.engine
         if isinstance(event, RecordRead):
             self._config_follower.read(event)
-        observer, node = self._world.observer, self.host.name
+        observer, node = self.host.observer, self.host.name
         observer.on_event(node, event)
         for effect in engine.handle(event, now):
             kind = type(effect)
@@ -247,7 +247,7 @@ class SimulatedAgent:
             world.scheduler, self._rng, host.kernel, self.post, self.in_process
         )
         now = host.clock.now()
-        world.observer.on_incarnation(host.name)
+        host.observer.on_incarnation(host.name)
         self.engine = world.make_engine(
             spec,
             host.name,
@@ -258,10 +258,11 @@ class SimulatedAgent:
             in_place=dict(disk.maintenance),
             config_digest=disk.document.digest if disk.document is not None else "",
             version=str(self.version),
+            boot=host.boot_id,
         )
         self._session = SimulatedSession(
             world.scheduler,
-            world.rng(f"session/{host.name}/{world.now}"),
+            world.rng(f"session/{host.machine}/{world.now}"),
             world.ensemble,
             host.name,
             names,
@@ -329,14 +330,14 @@ class SimulatedAgent:
         }
 
     def _send(self, effect: fx.SendHeartbeat) -> None:
-        self._world.observer.on_heartbeat(self.host.name, effect.heartbeat)
+        self.host.observer.on_heartbeat(self.host.name, effect.heartbeat)
         encodes = self._world.encodes
         datagram = self._wire.encode(effect.heartbeat, effect.to) if encodes else effect.heartbeat
-        self._world.network.send(self.host.name, effect.to, datagram)
+        self._world.network.send(self.host.machine, effect.to, datagram)
 
     def _write(self, effect: fx.Write) -> None:
         assert self._session is not None
-        self._world.observer.on_write(self.host.name, effect)
+        self.host.observer.on_write(self.host.name, effect)
         self._session.write(as_newer(effect) if self.version >= NEWER else effect)
 
     def _read(self, effect: fx.Read) -> None:
@@ -392,12 +393,12 @@ class SimulatedAgent:
         assert self._addresses is not None
         assert effect.group in self._armed, f"VIPs of {effect.group} added with no deadman armed"
         self._addresses.add(effect.group, effect.epoch, effect.probe)
-        self._world.observer.on_start(self.host.name, effect.group, effect.epoch)
+        self.host.observer.on_start(self.host.name, effect.group, effect.epoch)
 
     def _remove_addresses(self, effect: fx.RemoveAddresses) -> None:
         assert self._addresses is not None
         self._addresses.remove(effect.group, effect.epoch)
-        self._world.observer.on_group_change(self.host.name, effect.group)
+        self.host.observer.on_group_change(self.host.name, effect.group)
 
     def _pin(self, effect: fx.PinAddresses) -> None:
         assert self._addresses is not None
@@ -410,7 +411,7 @@ class SimulatedAgent:
     def _run_service(self, effect: fx.RunService) -> None:
         self.host.services.run(effect, self._service_answered)
         if effect.action in UPWARD and effect.epoch:
-            self._world.observer.on_start(self.host.name, effect.group, effect.epoch)
+            self.host.observer.on_start(self.host.name, effect.group, effect.epoch)
 
     def _service_answered(
         self, run: fx.RunService, ok: bool, reason: str, found: ObservedState
@@ -433,7 +434,7 @@ class SimulatedAgent:
 
     def _run_device(self, effect: fx.RunDevice) -> None:
         if effect.action == "off":
-            self._world.observer.on_fence_request(self.host.name, effect)
+            self.host.observer.on_fence_request(self.host.name, effect)
         self._world.fence_devices[effect.node].run(
             self, effect, lambda answered: self.in_process(self.post, answered)
         )
@@ -442,27 +443,28 @@ class SimulatedAgent:
         """Tell the invariant checker that a fence device starts to power off `target` for this
         agent.
         """
-        self._world.observer.on_fence_start(self.host.name, target)
+        self.host.observer.on_fence_start(self.host.name, target)
 
     def _cancel_device(self, effect: fx.CancelDevice) -> None:
         for device in self._world.fence_devices.values():
             device.cancel(self, effect.run)
 
     def _report(self, effect: fx.Log) -> None:
-        self._world.report(self.host.name, effect)
+        self._world.report(self.host.machine, effect)
 
     def _new_incarnation(self, effect: fx.BeginNewIncarnation) -> None:
         if self._stopping:
             return self._exit(fx.Exit())
         self._incarnation_floor = effect.incarnation_above
         self._world.note(
-            self.host.name, f"NEW INCARNATION above {self._incarnation_floor}: {effect.reason}"
+            self.host.machine, f"NEW INCARNATION above {self._incarnation_floor}: {effect.reason}"
         )
         self._end_incarnation(flush=True)
         return self._clean_later()
 
-    def _exit(self, _: fx.Exit) -> None:
-        self._world.note(self.host.name, "EXIT")
+    def _exit(self, effect: fx.Exit) -> None:
+        self._world.note(self.host.machine, "EXIT")
+        self.host.was_refused = effect.is_duplicate
         self.die(flush=True)
         self.host.end_deadman(act=False)
         self.host.agent_gone()

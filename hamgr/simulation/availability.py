@@ -56,6 +56,7 @@ HARMLESS = (
     "fence_false_success",
     "fence_false_failure",
     "duplicated",
+    "duplicate",
 )
 """Faults that cannot cause a failover by themselves. Devices affect only fenced groups."""
 
@@ -107,6 +108,10 @@ class AvailabilityChecker:
         world = self._world
         world.scheduler.after(POLL_INTERVAL, self.poll)
         self._check_eligibility()
+        for name, host in world.hosts.items():
+            engine = host.agent.engine if host.agent is not None else None
+            if host.was_refused or (engine is not None and engine.admission.wait_reason):
+                self._mark_affected((name,))  # A rebooted node has yet to join (rule 26.3).
         healthy = self._healthy_nodes(0)
         if not self._is_majority(healthy) or world.ensemble.leader is None:
             self._healthy_since = NEVER
@@ -131,6 +136,16 @@ class AvailabilityChecker:
     def fenced(self, node: NodeName) -> None:
         """Record that a fence device has powered off a node."""
         self._mark_affected((node,))
+
+    def replaced(self) -> None:
+        """Record that a duplicate joins. It may become leader or holder before it loses power."""
+        self._mark_affected(tuple(self._world.hosts))
+
+    def is_calm(self) -> bool:
+        """Return whether no fault has affected any node for a long time."""
+        return len(self._healthy_nodes(HEALTHY_AFTER)) == len(self._world.hosts) and (
+            self._world.now - self._requested_at > HEALTHY_AFTER
+        )
 
     def stopped(self, group: GroupName) -> None:
         """Record that a group has stopped on a node."""
@@ -185,6 +200,7 @@ class AvailabilityChecker:
             or spec is None
             or spec.fencing_required
             or spec.clone
+            or world.awaiting_confirmation(name)
             or (may_be_moved(world.spec, spec) or spec.start_after or may_block(spec))
         ):
             return False

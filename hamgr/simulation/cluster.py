@@ -1,8 +1,8 @@
 """The simulated hosts and their shared environment, as seen by faults and invariant checks."""
 
-from hamgr.model.records import PLAN, Plan, Request
+from hamgr.model.records import PLAN, UNPLANNED, MemberRecord, Plan, Request, member_path
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.types import NodeName
+from hamgr.model.types import GroupName, NodeName
 from hamgr.simulation.environment import Environment, MakeEngine
 from hamgr.simulation.host import Host
 from hamgr.simulation.network import Datagram
@@ -21,6 +21,8 @@ class SimulatedCluster(Environment):
     ) -> None:
         super().__init__(scenario, spec, servers, make_engine)
         self.hosts = {node.name: Host(self, node.name) for node in spec.nodes}
+        self.duplicates: dict[str, Host] = {}
+        """The machines that run under the name of another host's node, by machine name."""
         self.fence_devices.update((name, host.device) for name, host in self.hosts.items())
 
     def plan(self) -> Plan | None:
@@ -29,6 +31,19 @@ class SimulatedCluster(Environment):
         """
         stored = self.ensemble.tree.get(PLAN)
         return stored.record if stored and isinstance(stored.record, Plan) else None
+
+    def awaiting_confirmation(self, name: GroupName) -> list[NodeName]:
+        """Return the rebooted nodes whose earlier boot keeps a group down until it is fenced."""
+        plan, spec = self.plan(), self.spec.group(name)
+        group = plan.groups.get(name, UNPLANNED) if plan is not None else UNPLANNED
+        return [
+            grant.node
+            for grant in group.unclean
+            if (grant.epoch in group.stop_failed or (spec is not None and spec.fencing_required))
+            and (stored := self.ensemble.tree.get(member_path(grant.node))) is not None
+            and isinstance(stored.record, MemberRecord)
+            and grant.incarnation <= stored.record.unconfirmed
+        ]
 
     def has_request(self, kind: str, node: NodeName) -> bool:
         """Return whether ZooKeeper holds a request of this kind for the node, in any state."""
@@ -53,7 +68,9 @@ class SimulatedCluster(Environment):
 
     def deliver(self, receiver: NodeName, datagram: Datagram, ring: int) -> None:
         """Pass a heartbeat datagram to its destination host."""
-        self.hosts[receiver].receive(datagram, ring)
+        host = self.hosts.get(receiver) or self.duplicates.get(receiver)
+        if host is not None:
+            host.receive(datagram, ring)
 
     def power_changed(self, node: NodeName) -> None:
         """Start or stop the host's ZooKeeper server to match its power, and recheck invariants."""

@@ -33,7 +33,7 @@ ENCODED = 4
 """One seed in this many encodes its heartbeats, which adds about 10% to the run time."""
 
 
-class Observer(Protocol):
+class HostObserver(Protocol):
     """Receives notice of everything that happens on a host, in order to check invariants."""
 
     def on_incarnation(self, node: NodeName) -> None:
@@ -70,6 +70,22 @@ class Observer(Protocol):
 
     def on_fence_start(self, node: NodeName, target: NodeName) -> None:
         """Check that fencing is still needed when its delay has passed and the power-off begins."""
+
+
+class Observer(HostObserver, Protocol):
+    """Checks all hosts of the cluster, and the effects of duplicates on them."""
+
+    def has_valid_lease(self, node: NodeName) -> bool:
+        """Return whether the node's original machine may have a lease."""
+
+    def on_claim_unanswered(self, node: NodeName) -> None:
+        """Check that a fault explains why a duplicate's claim has not been refused."""
+
+    def on_replaced(self, node: NodeName, is_live: bool) -> None:
+        """Check a duplicate's attempt to overwrite the node's member record, which may be live."""
+
+    def on_duplicate_start(self, node: NodeName, group: GroupName) -> None:
+        """Check that a group that starts on a duplicate of the node runs nowhere else."""
 
 
 class Environment(ABC):
@@ -163,6 +179,9 @@ class AgentHost(Protocol):
 
     world: Environment
     name: NodeName
+    machine: str
+    was_refused: bool
+    boot_id: str
     clock: Clock
     disk: Disk
     kernel: Kernel
@@ -171,6 +190,10 @@ class AgentHost(Protocol):
     installed: ClusterSpec
     version: int
     newer_wire: NewerWire
+
+    @property
+    def observer(self) -> HostObserver:
+        """The checker that is told what happens on this host."""
 
     def in_place(self, group: GroupName) -> bool:
         """Return whether a group in maintenance may still have VIPs or services on this host."""

@@ -3,6 +3,7 @@
 from hamgr.model.events import ServiceChanged
 from hamgr.model.types import MILLISECOND, SECOND, NodeName, ObservedState
 from hamgr.simulation.disk import Disk
+from hamgr.simulation.duplicates import start_duplicate
 from hamgr.simulation.fault_context import FaultContext, Inject, Undo
 from hamgr.simulation.host import Host
 from hamgr.simulation.network import LinkProfile
@@ -182,6 +183,13 @@ def _ring_down(context: FaultContext, fault: Fault, target: NodeName, peer: Node
     names = list(context.world.hosts)
     ring = int(fault.amount) % context.world.scenario.rings
     return _cut_links(context, [(a, b) for a in names for b in names if a != b], ring)
+
+
+def _ring_cut(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    """Cut the target node off from the first ring, which carries the VIPs."""
+    others = [name for name in context.world.hosts if name != target]
+    links = [link for name in others for link in ((name, target), (target, name))]
+    return _cut_links(context, links, 0)
 
 
 def _apply_profile(context: FaultContext, profile: LinkProfile) -> Undo:
@@ -369,6 +377,7 @@ def _address_removed(context: FaultContext, fault: Fault, target: NodeName, peer
 KINDS: dict[str, Inject] = {
     "bind_roles": _bind_roles,
     "crash": _crash,
+    "duplicate": start_duplicate,
     "kill_agent": _kill_agent,
     "restart_agent": _restart_agent,
     "stop_agent": _stop_agent,
@@ -386,6 +395,7 @@ KINDS: dict[str, Inject] = {
     "drop_outbound": _isolate(inbound=False, outbound=True),
     "partition": _partition,
     "ring_down": _ring_down,
+    "ring_cut": _ring_cut,
     "loss": _loss,
     "late": _late,
     "reordered": _reordered,

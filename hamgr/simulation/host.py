@@ -13,7 +13,7 @@ from hamgr.simulation.clock import Action, Clock
 from hamgr.simulation.deadman import SimulatedDeadman
 from hamgr.simulation.devices import FenceDevice
 from hamgr.simulation.disk import Disk
-from hamgr.simulation.environment import Environment
+from hamgr.simulation.environment import Environment, HostObserver
 from hamgr.simulation.kernel import Kernel
 from hamgr.simulation.network import Datagram
 from hamgr.simulation.services import Services
@@ -30,13 +30,21 @@ LOCK_RETRY: Duration = 20 * MILLISECOND
 class Host:
     """One machine of the cluster."""
 
-    def __init__(self, world: Environment, name: NodeName) -> None:
+    def __init__(self, world: Environment, name: NodeName, machine: str = "") -> None:
         self.world = world
         self.name = name
+        self.machine = machine or name
+        """The host's name on the network. It differs from the node's name for a duplicate."""
+        self.own_observer: HostObserver | None = None
+        """Replaces the world's observer for a duplicate."""
+        self.was_refused = False
+        """The last agent exited because another machine ran as this node."""
         self.powered = True
         self.paused = False
         self.stays_down = False
         self.disk = Disk()
+        self.boot_id = f"{name[-3:]}.0"
+        self._boots = 0
         self.installed = world.spec
         """The local configuration file, used until the agent has stored an applied configuration.
         """
@@ -67,6 +75,11 @@ class Host:
         self.deadman: SimulatedDeadman | None = None
         self.agent: SimulatedAgent | None = None
         self._asleep: list[tuple[Action, tuple[Any, ...]]] = []
+
+    @property
+    def observer(self) -> HostObserver:
+        """The checker that is told what happens on this host."""
+        return self.own_observer or self.world.observer
 
     def _group(self, name: GroupName) -> GroupSpec | None:
         """Return a group's definition, even if it has been removed from the configuration."""
@@ -108,6 +121,8 @@ class Host:
     def reaches(self, server: Server, to_server: bool) -> bool:
         """Return whether messages to (or from) a ZooKeeper server are delivered."""
         world = self.world
+        if self.own_observer is not None:
+            return server.up and self.powered
         if not (server.up and self.powered) or world.is_zookeeper_cut(self.name, server, to_server):
             return False
         if not server.host or server.host == self.name:
@@ -127,6 +142,7 @@ class Host:
         elif self.powered and not self.paused and self.agent is None:
             if self.unguarded:
                 self.guarded_since = self.world.now
+            self.was_refused = False
             self.agent = SimulatedAgent(self, self.world.rng(f"agent/{self.name}/{self.world.now}"))
             self.agent.start()
 
@@ -144,7 +160,7 @@ class Host:
         self.agent = None
         if self.deadman is not None:
             self.deadman.fed = False
-        self.world.observer.on_host_change(self.name)
+        self.observer.on_host_change(self.name)
 
     def kill_agent(self) -> None:
         """Kill the agent, as SIGKILL does."""
@@ -180,7 +196,7 @@ class Host:
                 self.deadman.act()
             self.deadman.end()
             self.deadman = None
-            self.world.observer.on_host_change(self.name)
+            self.observer.on_host_change(self.name)
 
     def deadman_fired(self, group: GroupName) -> None:
         """Remove a group's VIPs now and kill its services later, as the deadman process does when
@@ -223,16 +239,19 @@ class Host:
             self.deadman.end()
             self.deadman = None
         self._asleep.clear()
-        self.world.observer.on_resources_lost(self.name)
+        self.observer.on_resources_lost(self.name)
         self.kernel.power_off()
         self.services.power_off()
-        self.world.power_changed(self.name)
+        if self.own_observer is None:
+            self.world.power_changed(self.name)
 
     def boot(self) -> None:
         """Power the host on and start the agent after a short delay."""
         if self.powered or self.stays_down:
             return
         self.powered = True
+        self._boots += 1
+        self.boot_id = f"{self.name[-3:]}.{self._boots}"
         self.clock.restart(int((0.5 + self.rng.random()) * SECOND))
         self.world.power_changed(self.name)
         self.world.scheduler.after(
@@ -267,7 +286,7 @@ class Host:
     def stall(self, agent: bool = True, deadman: bool = True) -> None:
         """Freeze the agent, the deadman or both. The kernel and the clock keep running."""
         self._freeze(agent, deadman)
-        self.world.observer.on_host_change(self.name)
+        self.observer.on_host_change(self.name)
 
     def thaw(self) -> None:
         """Resume frozen processes, unless the whole host is paused."""
@@ -279,7 +298,7 @@ class Host:
             self.deadman.thaw()
         if self.agent is not None and self.agent.frozen:
             self.agent.thaw()
-        self.world.observer.on_host_change(self.name)
+        self.observer.on_host_change(self.name)
 
     def receive(self, datagram: Datagram, ring: int) -> None:
         """Pass a datagram to the agent, or queue it while the host is paused."""
@@ -305,4 +324,4 @@ class Host:
             self.deadman.freeze()
 
     def _changed(self, group: GroupName) -> None:
-        self.world.observer.on_group_change(self.name, group)
+        self.observer.on_group_change(self.name, group)

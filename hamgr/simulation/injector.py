@@ -15,6 +15,7 @@ from hamgr.simulation.service_safety import may_block
 from hamgr.simulation.zookeeper import Commit
 
 ELECTION_OVER = 5 * SECOND
+CONFIRM_INTERVAL = 3 * SECOND
 
 
 class FaultInjector(FaultContext):
@@ -128,6 +129,7 @@ class FaultInjector(FaultContext):
                 self.world.scheduler.after(ELECTION_OVER, self._confirm_down, name)
         for group in self.world.spec.groups:
             self.world.scheduler.after(ELECTION_OVER, self._end_maintenance, group.name)
+            self.world.scheduler.after(ELECTION_OVER, self._confirm_reboots, group.name)
             if may_block(group):
                 self.world.scheduler.after(ELECTION_OVER, self._clear, group.name)
 
@@ -143,6 +145,14 @@ class FaultInjector(FaultContext):
     def _confirm_down(self, node: NodeName) -> None:
         if not self.submit(Request(id="", kind=RequestKind.CONFIRM_DOWN, node=node)):
             self.world.scheduler.after(ELECTION_OVER, self._confirm_down, node)
+
+    def _confirm_reboots(self, group: GroupName) -> None:
+        """Confirm, as `hamgr status` advises, that running nodes have merely rebooted."""
+        for node in self.world.awaiting_confirmation(group):
+            agent = self.world.hosts[node].agent
+            if agent and agent.engine is not None and agent.engine.lease_manager.is_online():
+                self.submit(Request(id="", kind=RequestKind.CONFIRM_DOWN, node=node))
+        self.world.scheduler.after(CONFIRM_INTERVAL, self._confirm_reboots, group)
 
     def _clear(self, group: GroupName) -> None:
         if not self.submit(Request(id="", kind=RequestKind.CLEAR, group=group)):

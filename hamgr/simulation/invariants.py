@@ -137,6 +137,28 @@ class InvariantChecker:
         """Record that a fault has removed the node's VIPs or services."""
         self.safety.on_resources_lost(self.world.hosts[node])
 
+    def has_valid_lease(self, node: NodeName) -> bool:
+        """Return whether the node's original machine may have a lease."""
+        host = self.world.hosts[node]
+        return host.powered and self._has_lease(host, 0)
+
+    def on_claim_unanswered(self, node: NodeName) -> None:
+        """Check that a fault explains why a duplicate's claim has not been refused."""
+        if self.availability.is_calm():
+            self.violate("displaced", f"no node refuses the claim of a duplicate of {node}")
+
+    def on_replaced(self, node: NodeName, is_live: bool) -> None:
+        """Check a duplicate's attempt to overwrite the node's member record, which may be live."""
+        if is_live and self.has_valid_lease(node):
+            self.violate("displaced", f"a duplicate joins as {node}, which has a lease")
+        self.availability.replaced()
+
+    def on_duplicate_start(self, node: NodeName, group: GroupName) -> None:
+        """Check that a group that starts on a duplicate of the node runs nowhere else."""
+        for host in self._active[group]:
+            if not self._is_tolerated(host, group):
+                self.violate("two active", f"{host.name} and a duplicate of {node} run {group}")
+
     def _note_higher_epoch(self, host: Host, heartbeat: Heartbeat) -> None:
         """Note when a host hears that another node runs one of its groups with a newer fencing
         token.

@@ -40,6 +40,8 @@ class Network:
     ) -> None:
         self.rings = rings
         self.sent = 0
+        self.duplicates: dict[NodeName, str] = {}
+        """The second machine that also receives a node's datagrams, by node."""
         self._scheduler = scheduler
         self._rng = rng
         self._deliver = deliver
@@ -84,6 +86,8 @@ class Network:
 
     def send(self, sender: NodeName, receiver: NodeName, datagram: Datagram) -> None:
         """Send one datagram over every heartbeat network."""
+        if receiver in self.duplicates:
+            self.send(sender, self.duplicates[receiver], datagram)
         for ring in range(self.rings):
             if self._cuts and (ring, sender, receiver) in self._cuts:
                 continue

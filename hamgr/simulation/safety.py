@@ -159,6 +159,7 @@ class SafetyChecker:
             not lease_left
             or _has_failed_stop(target)
             or self._world.has_request("fence", fence.node)
+            or _awaits_fencing(host, fence.node)
         ):
             return
         for name, planned in self._plan.groups.items() if self._plan is not None else ():
@@ -329,6 +330,17 @@ def _has_failed_stop(host: Host) -> bool:
     engine = host.agent.engine if host.agent is not None else None
     return engine is not None and any(
         managed.local.stop_failure for managed in engine.controller.groups.values()
+    )
+
+
+def _awaits_fencing(fencer: Host, node: NodeName) -> bool:
+    """Return whether the fencer knows of an unclean grant from an earlier boot of the node."""
+    assert fencer.agent is not None
+    view = fencer.agent.engine.view
+    return any(
+        grant.node == node and view.is_replaced(grant)
+        for group in view.planned.values()
+        for grant in group.unclean
     )
 
 

@@ -99,6 +99,8 @@ def cluster_spec(scenario: Scenario) -> ClusterSpec:
         group_of_kind(f"g{number}", kind, _rotated(names[:first_witness], number - 1))
         for number, kind in enumerate(scenario.groups, 1)
     )
+    if scenario.rings > 1:
+        groups = tuple(replace(group, rings=(0,) * group.has_addresses) for group in groups)
     fenced = scenario.devices or "fenced" in scenario.groups
     return ClusterSpec(
         name="simulated",

@@ -20,6 +20,7 @@ from hamgr.ports import Protection
 from hamgr.status import peers
 from hamgr.status.formatting import format_duration, plural
 from hamgr.status.group_problems import group_notes, group_problems
+from hamgr.status.identity import identity_notes, identity_problems
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import GroupRow, NodeRow, Problem, ProblemCode, degraded, failed, unknown
 from hamgr.status.rejected_records import rejected_record_problems
@@ -68,6 +69,7 @@ def find_problems(
     if agent is None or not peers.is_isolated(agent):
         yield from _node_problems(agent, nodes)
     yield from _peer_agent_problems(inputs, nodes)
+    yield from identity_problems(inputs)
     if agent is not None and snapshot is not None:
         yield from _orphan_problems(agent, snapshot)
         yield from _ring_problems(agent)
@@ -97,6 +99,7 @@ def find_notes(
         for group in groups:
             yield from group_notes(inputs, group)
         yield from _drop_notes(agent)
+        yield from identity_notes(agent.snapshot)
     yield from _overdue_fence_tests(inputs, nodes, required=False)
 
 

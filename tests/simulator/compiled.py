@@ -20,7 +20,9 @@ ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / "compiled"
 LIBRARIES = {
     "decisions": (
+        "engine.admission",
         "engine.controller",
+        "engine.deadlines",
         "engine.dependencies",
         "engine.detector",
         "engine.eligibility",
@@ -31,6 +33,7 @@ LIBRARIES = {
         "engine.record_cache",
         "engine.rejoin",
         "engine.reports",
+        "engine.rings",
         "engine.sender",
         "engine.view",
         "engine.leader.election",

@@ -39,6 +39,7 @@ TAKES_PROBABILITY = (
     "services_false_success",
 )
 TAKES_INDEX = (
+    "duplicate",
     "partition",
     "ring_down",
     "switchover",
@@ -60,6 +61,8 @@ SWARM_KINDS: dict[str, float] = {
     **dict.fromkeys(
         (
             "crash",
+            "duplicate",
+            "ring_cut",
             "kill_agent",
             "stop_agent",
             "stall",
@@ -137,6 +140,7 @@ SWARM_KINDS: dict[str, float] = {
 """For each fault kind, the probability that a swarm run uses it."""
 BURSTS: tuple[str, ...] = (
     "crash",
+    "duplicate",
     "kill_agent",
     "stall",
     "stall_agent",

@@ -691,6 +691,26 @@ INCIDENTS: dict[str, Incident] = {
         groups=("service", "units"),
         constraint="start_after",
     ),
+    # Copies of the holder, the successor and the leader start next to their originals.
+    "nodes-are-cloned": Incident(
+        (
+            BIND_ROLES,
+            Step(5, "duplicate", HOLDER, "", 3000),
+            Step(300, "duplicate", SUCCESSOR, "", 3000, 1),
+            Step(600, "duplicate", "@leader", "", 3000, 2),
+        )
+    ),
+    # The holder is partitioned and stops slowly, and a replacement machine takes its name.
+    "partitioned-holder-is-replaced": Incident(
+        (
+            BIND_ROLES,
+            Step(5, "services_hang", HOLDER, "", 1500, 1),
+            Step(10, "isolate", HOLDER, "", 2500, 1),
+            Step(60, "duplicate", HOLDER, "", 2000),
+        ),
+        groups=("service",),
+        inside=False,
+    ),
     # The links of one node fail one after another and recover in a different order.
     "links-fail-in-turn": Incident(
         (

@@ -86,6 +86,12 @@ SAFETY = (
     Mutant(mutants_lease.ack_delay_counted_from_startup, ("holder-resumes-as-voter-restarts",)),
     Mutant(mutants_lease.lease_dated_from_ack_arrival),
     Mutant(mutants_lease.epoch_reused, seeds=5),
+    Mutant(
+        mutants_lease.duplicate_joins_at_once, ("nodes-are-cloned",), detected_by=("displaced",)
+    ),
+    Mutant(mutants_lease.claims_not_refused, ("nodes-are-cloned",), detected_by=("displaced",)),
+    Mutant(mutants_lease.other_boot_confirms_stop, ("partitioned-holder-is-replaced",)),
+    Mutant(mutants_lease.other_boot_releases, ("partitioned-holder-is-replaced",)),
     Mutant(mutants_plan.failed_stop_ignored, ("stop-fails-in-a-handover",)),
     Mutant(mutants_plan.stop_within_not_awaited, ("holder-stalls-with-service",)),
     Mutant(mutants_plan.fence_not_awaited, ("holder-stalls-until-fenced",)),

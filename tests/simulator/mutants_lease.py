@@ -7,6 +7,7 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from hamgr.engine import detector, grants, lease, record_cache, sender
+from hamgr.engine.admission import Admission
 from hamgr.engine.detector import FailureDetector
 from hamgr.engine.engine import Engine
 from hamgr.engine.leader import election, inputs, planner, reconfigure
@@ -358,3 +359,28 @@ def epoch_reused(stack: ExitStack) -> None:
         )
 
     patch_attribute(stack, planner, "_new_grant", new_grant)
+
+
+def duplicate_joins_at_once(stack: ExitStack) -> None:
+    """A machine overwrites the live member record of another boot without a claim (rule 26)."""
+    patch_attribute(stack, Admission, "may_join", lambda self, now: True)
+    patch_attribute(stack, Admission, "_advance_claim", lambda self, member, now: [])
+
+
+def claims_not_refused(stack: ExitStack) -> None:
+    """No node refuses a claim on the name of a running node (rule 26)."""
+    patch_attribute(stack, Admission, "_has_run_since_claim", lambda self, node, member: False)
+
+
+def other_boot_confirms_stop(stack: ExitStack) -> None:
+    """A member record from another boot counts as proof that groups have stopped (rule 26)."""
+    patch_attribute(stack, ClusterView, "is_replaced", lambda self, grant: False)
+
+
+def other_boot_releases(stack: ExitStack) -> None:
+    """The heartbeats of any later incarnation release a node's grants (rule 26)."""
+
+    def has_restarted_after(self: detector.Peer, incarnation: int) -> bool:
+        return self.heartbeat is not None and self.heartbeat.incarnation > incarnation
+
+    patch_attribute(stack, detector.Peer, "has_restarted_after", has_restarted_after)

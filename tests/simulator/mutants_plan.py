@@ -297,7 +297,10 @@ def timing_changes_at_once(stack: ExitStack) -> None:
         stack, FailureDetector, "_timeout_for", lambda self, heartbeat: self.timing.failure_timeout
     )
     patch_attribute(
-        stack, FailureDetector, "set_timing", lambda self, timing: setattr(self, "timing", timing)
+        stack,
+        FailureDetector,
+        "set_timing",
+        lambda self, timing, now: setattr(self, "timing", timing),
     )
 
 

@@ -209,15 +209,18 @@ class Draft:
             return False
         if maintenance is Maintenance.ENDING:
             # Only a release by the node counts, but a later incarnation may report it (rule 22).
+            if view.is_replaced(grant):
+                return view.is_fenced(grant.node, grant.lease_id)
             if grant.node == self.own.sender:
                 return self._is_released_locally(grant, group)
             incarnation, epoch = view.groups.released(grant.node, group)
             return incarnation >= grant.incarnation and epoch >= grant.epoch
-        return (
-            self.is_released(grant, group)
-            or is_ended_by_member_record(grant, view)
-            or self.declare_dead(grant.node)
-        )
+        if self.is_released(grant, group):
+            return True
+        if self.now < (lease_end := view.replaced_lease_end(grant)):
+            self.wake_at(lease_end)
+            return False
+        return is_ended_by_member_record(grant, view) or self.declare_dead(grant.node)
 
     def is_released(self, grant: Grant, group: GroupName) -> bool:
         """Return whether the node permitted to run the group has stopped it and given that up.

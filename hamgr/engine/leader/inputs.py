@@ -106,6 +106,19 @@ def nodes_being_fenced(heartbeats: Iterable[Heartbeat]) -> set[NodeName]:
     return fenced
 
 
+def _rejoined_before_fencing(view: ClusterView) -> set[NodeName]:
+    """Return the nodes that run again, but will be fenced for an earlier boot (rule 26.5)."""
+    return {
+        grant.node
+        for name, group in view.planned.items()
+        for grant in group.unclean
+        if view.is_replaced(grant)
+        and (spec := view.spec.group(name)) is not None
+        and (spec.fencing_required or grant.epoch in group.stop_failed)
+        and not is_stop_confirmed(grant, name, view)
+    }
+
+
 def reported_problem(report: GroupReport | None) -> str:
     """Return the problem that a node reports for a group that it runs and may keep, or ""."""
     return text(report.reason) if report is not None and report.up and report.eligible else ""
@@ -239,7 +252,7 @@ def has_ended(grant: Grant, view: ClusterView, now: Instant) -> bool:
     it has no valid lease through ZooKeeper (protocol rule 17).
     """
     if is_ended_by_member_record(grant, view):
-        return True
+        return now >= view.replaced_lease_end(grant)
     member = view.members.get(grant.node)
     has_zk_lease = member is not None and now < zk_lease_expiry(member, view)
     return not has_zk_lease and bool(evicting_voters(view, grant.node, grant.lease_id, now))
@@ -315,7 +328,7 @@ class Placer:
             heartbeat
             for node in view.spec.nodes
             if (heartbeat := heartbeat_of(node.name)) is not None
-        )
+        ) | _rejoined_before_fencing(view)
 
     def assignment(self, group: GroupName) -> Assignment:
         """Return the nodes selected for the group; none if the group is not configured."""

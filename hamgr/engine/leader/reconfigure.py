@@ -371,9 +371,11 @@ def rebuild_refusal(view: ClusterView, down: tuple[NodeName, ...], now: Instant)
         if node not in peers:
             return Code.NO_SUCH_NODE(node=node)
     for node, peer in peers.items():
-        if view.detector.is_reachable(node, now) and peer.heartbeat is not None:
-            if peer.heartbeat.revision > view.plan.revision:
-                return Code.REBUILD_NEWER_PLAN(node=node)
+        heartbeat = view.detector.last_heartbeat(node, now)
+        if heartbeat is not None and heartbeat.revision > view.plan.revision:
+            return Code.REBUILD_NEWER_PLAN(node=node)
+        # A node that has rebooted cannot join before the rebuild, and has no plan.
+        if heartbeat is not None or peer.is_unjoined(now - view.timing.failure_timeout):
             reachable.append(node)
         elif node not in down:
             return Code.REBUILD_UNREACHABLE(node=node)

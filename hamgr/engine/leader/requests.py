@@ -237,7 +237,7 @@ def maintenance_off(draft: Draft, request: Request, changes: RequestedChanges) -
             )
             waits.append(_maintenance_exit_wait(draft, name, group))
         elif group.maintenance is Maintenance.ENDING:
-            down = _holder_confirmed_down(draft, group, request)
+            down = _holder_confirmed_down(draft, name, group, request)
             if down:
                 draft.set_group(
                     name,
@@ -287,18 +287,34 @@ def _maintenance_exit_wait(draft: Draft, name: GroupName, group: GroupPlan) -> R
     if group.holder is None:
         return Code.AWAIT_CLUSTER()
     node = group.holder.node
+    if _is_holder_replaced(draft, name, group):
+        return Code.AWAIT_EARLIER_BOOT(node=node, group=name)
     code = (
         Code.AWAIT_REARM if draft.heartbeat_of(node) is not None else Code.AWAIT_REARM_UNREACHABLE
     )
     return code(node=node, group=name)
 
 
-def _holder_confirmed_down(draft: Draft, group: GroupPlan, request: Request) -> NodeName:
+def _is_holder_replaced(draft: Draft, name: GroupName, group: GroupPlan) -> bool:
+    """Return whether the holder's node now runs in another boot, without the group (rule 26.5)."""
+    holder = group.holder
+    if holder is None or not draft.view.is_replaced(holder):
+        return False
+    heartbeat = draft.heartbeat_of(holder.node)
+    report = heartbeat.report(name) if heartbeat is not None else None
+    return heartbeat is not None and (report is None or not report.epoch)
+
+
+def _holder_confirmed_down(
+    draft: Draft, name: GroupName, group: GroupPlan, request: Request
+) -> NodeName:
     """Return the group's node if the operator's request declares it down, or else "".
 
     Also return "" if the leader or another voter may still be receiving its heartbeats.
     """
     node = group.holder.node if group.holder is not None and request.confirmed else ""
+    if _is_holder_replaced(draft, name, group):
+        return node
     return (
         "" if draft.heartbeat_of(node) is not None or voters_not_suspecting(draft, node) else node
     )
@@ -366,6 +382,8 @@ def end_maintenance(draft: Draft) -> None:
 
 REQUEST_TIMEOUT: Duration = 30 * SECOND
 """A request that takes longer is refused, unless it can no longer be cancelled."""
+ZOOKEEPER_WAIT_MAX: Duration = 10 * SECOND
+"""How long a switchover waits for the holder to reconnect to ZooKeeper."""
 
 
 def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChanges:
@@ -580,7 +598,8 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
         None
         if group.handover
         else unfenced_grantee_reason(draft, spec.name)
-        or (_move_refusal(draft, spec, group.holder, target))
+        or _move_refusal(draft, spec, group.holder, target)
+        or _zookeeper_refusal(draft, group.holder.node, changes.since.get(request.id, draft.now))
     )
     if reason:
         if not is_reported_active(draft, group.holder, spec.name, up=True):
@@ -591,6 +610,22 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
     changes.moves[spec.name] = target
     changes.waits[request.id] = _handover_wait(draft, spec.name, group.holder.node, target)
     return None
+
+
+def _lacks_zookeeper(draft: Draft, node: NodeName) -> bool:
+    """Return whether a node is reachable but cannot read the leader's orders (rule 12.2)."""
+    heartbeat = draft.heartbeat_of(node)
+    return heartbeat is not None and not heartbeat.zk_usable
+
+
+def _zookeeper_refusal(draft: Draft, holder: NodeName, since: Instant) -> Reason | None:
+    """Return advice for a switchover that has waited too long for its holder to reconnect."""
+    if not _lacks_zookeeper(draft, holder):
+        return None
+    if draft.now < since + ZOOKEEPER_WAIT_MAX:
+        draft.wake_at(since + ZOOKEEPER_WAIT_MAX)
+        return None
+    return Code.AWAIT_ZOOKEEPER(node=holder)
 
 
 def _stopped_dependents(draft: Draft, spec: GroupSpec) -> Iterator[str]:
@@ -605,6 +640,8 @@ def _stopped_dependents(draft: Draft, spec: GroupSpec) -> Iterator[str]:
 def _handover_wait(draft: Draft, name: GroupName, holder: NodeName, target: NodeName) -> Reason:
     """Return the condition that delays the move of a group from node `holder` to node `target`."""
     group = draft.plan.groups[name]
+    if _lacks_zookeeper(draft, holder):
+        return Code.AWAIT_ZOOKEEPER(node=holder)
     if not draft.has_read(holder):
         return Code.AWAIT_PLAN_READ(node=holder)
     if group.holder is not None and group.holder.epoch in group.stop_failed:
@@ -792,6 +829,8 @@ def _down(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     if draft.view.spec.node(node) is None and not grants and not has_unclean:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=node))
     if draft.heartbeat_of(node) is not None:
+        if _confirm_earlier_boots(draft, request):
+            return None
         if node == draft.own.sender:
             return draft.answer(request, RequestState.REFUSED, Code.NOT_DOWN_LEADER(node=node))
         return draft.answer(
@@ -815,6 +854,32 @@ def _down(draft: Draft, request: Request, changes: RequestedChanges) -> None:
         RequestState.DONE,
         standby_after_fencing(draft, node, confirmation(request, node)),
     )
+
+
+def _confirm_earlier_boots(draft: Draft, request: Request) -> bool:
+    """Apply a confirmation to the unclean grants of a running node's earlier boots (rule 26.5).
+
+    Return False, and leave the request unanswered, if there are none.
+    """
+    confirmed: list[LeaseId] = []
+    reason = Code.EARLIER_BOOT_CONFIRMED(node=request.node, cause=request.by)
+    for name, group in tuple(draft.plan.groups.items()):
+        grants = [
+            grant
+            for grant in group.unclean
+            if grant.node == request.node
+            and grant.incarnation <= request.incarnation
+            and draft.view.is_replaced(grant)
+        ]
+        if grants:
+            confirmed += [grant.lease_id for grant in grants]
+            remaining = tuple(grant for grant in group.unclean if grant not in grants)
+            draft.set_group(name, replace(group, unclean=remaining), reason)
+    if confirmed:
+        incarnation, generation = max(confirmed)
+        narrowed = replace(request, incarnation=incarnation, generation=generation)
+        draft.answer(narrowed, RequestState.DONE, reason)
+    return bool(confirmed)
 
 
 def _confirm_down_without_quorum(draft: Draft, request: Request) -> Reason | None:

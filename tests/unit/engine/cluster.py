@@ -97,9 +97,18 @@ class Cluster:
         self.tree: dict[str, tuple[Record, int]] = {}
         self.engines: dict[str, Engine] = {}
         self.incarnations: dict[str, int] = {}
+        self.boots: dict[str, int] = {}
+        """The number of times that each node has lost power."""
         self.saved_maintenance: dict[str, dict[str, int]] = {node.name: {} for node in spec.nodes}
         self.saved_state: dict[str, tuple[str, int]] = {}
         self.cuts: set[tuple[str, str]] = set()
+        self.ring_cuts: set[tuple[str, str]] = set()
+        """Links that are cut on the first ring only. A second ring exists if a group has rings."""
+        self.duplicates: dict[str, str] = {}
+        """For each additional machine, the node under whose name it runs."""
+        self.without_address: set[str] = set()
+        self.hanging: dict[tuple[str, str], list[Callable[[], None]]] = {}
+        """By (node, effect class): the actions that a hanging adapter has not begun."""
         self.offline: set[str] = set()
         """Nodes that cannot reach ZooKeeper."""
         self.stalled: dict[str, Instant] = {}
@@ -149,7 +158,7 @@ class Cluster:
         cluster_id, revision = self.saved_state.get(node, ("", 0))
         self.engines[node] = Engine(
             self.spec,
-            node,
+            self.duplicates.get(node, node),
             self.incarnations[node],
             self.now,
             known_cluster=cluster_id,
@@ -157,10 +166,21 @@ class Cluster:
             in_place=dict(self.saved_maintenance[node]),
             fresh_cluster_id="c1",
             config_digest=self._digest,
+            boot=f"{node}.{self.boots[node]}" if node in self.boots else "",
+            has_address=node not in self.without_address,
         )
         self.deliver(node, Tick())
         if node not in self.offline:
             self.connect(node)
+
+    def duplicate(self, node: str, machine: str, incarnation: int) -> None:
+        """Start a second machine as `node`, with this last incarnation on its disk."""
+        self.duplicates[machine], self.boots[machine] = node, 0
+        self.incarnations[machine] = incarnation
+        self.saved_maintenance[machine], self.armed[machine] = {}, set()
+        if incarnation:
+            self.saved_state[machine] = self.saved_state[node]
+        self.boot(machine)
 
     def _clean_up(self, node: str) -> None:
         """Stop the services that a new incarnation must not find running (rule 21)."""
@@ -188,6 +208,7 @@ class Cluster:
     def crash(self, node: str) -> None:
         """Power a node off, which also ends its services and VIPs."""
         self.engines.pop(node, None)
+        self.boots[node] = self.boots.get(node, 0) + 1
         self.armed[node].clear()
         self.roles = {key: role for key, role in self.roles.items() if key[0] != node}
 
@@ -257,12 +278,8 @@ class Cluster:
             self.after(delay, lambda: self._deliver_to(engine, node, event), node)
 
         match effect:
-            case fx.SendHeartbeat(to=to, heartbeat=heartbeat):
-                if (node, to) not in self.cuts:
-                    decoded = WIRE.decode(WIRE.encode(heartbeat, to), to)
-                    assert decoded == heartbeat, f"{node} sent {heartbeat}, {to} decoded {decoded}"
-                    event = HeartbeatReceived(heartbeat=heartbeat)
-                    self.after(HEARTBEAT_LATENCY, lambda: self.deliver(to, event), node)
+            case fx.SendHeartbeat():
+                self._send(node, effect)
             case fx.Write():
                 assert all(op.version >= 0 for op in effect.ops if op.kind != OpKind.CREATE), effect
                 self.after(self.write_latency, lambda: self._write(node, engine, effect), node)
@@ -282,8 +299,23 @@ class Cluster:
                 self.boot(node)
             case fx.Exit():
                 self.engines.pop(node, None)  # services that it has not stopped keep running
+            case _ if (node, type(effect).__name__) in self.hanging:
+                self.hanging[node, type(effect).__name__].append(
+                    partial(self._act, node, effect, later)
+                )
             case _:
                 self._act(node, effect, later)
+
+    def _send(self, node: str, effect: fx.SendHeartbeat) -> None:
+        heartbeat, to = effect.heartbeat, effect.to
+        decoded = WIRE.decode(WIRE.encode(heartbeat, to), to)
+        assert decoded == heartbeat, f"{node} sent {heartbeat}, {to} decoded {decoded}"
+        for machine in (to, *(name for name, of in self.duplicates.items() if of == to)):
+            if (node, machine) in self.cuts or self.without_address & {node, machine}:
+                continue
+            for ring in range((node, machine) in self.ring_cuts, 2 if self.spec.vip_rings else 1):
+                event = HeartbeatReceived(heartbeat=heartbeat, ring=ring)
+                self.after(HEARTBEAT_LATENCY, partial(self.deliver, machine, event), node)
 
     def _act(self, node: str, effect: fx.Effect, later: Callable[[Duration, Event], None]) -> None:
         """Execute an effect on VIPs, services, the disk, the deadman or a fence device."""

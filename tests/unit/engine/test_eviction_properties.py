@@ -184,7 +184,7 @@ def test_rule_8_suspicion_is_never_early_and_never_withdrawn(
         elif kind == "learn":
             detector.learn("n2", lease_id, now)
         elif kind == "times":
-            detector.set_timing(Timing(failure_timeout=TIMING.failure_timeout + amount))
+            detector.set_timing(Timing(failure_timeout=TIMING.failure_timeout + amount), now)
         else:
             heartbeat = Heartbeat(
                 cluster="c1",

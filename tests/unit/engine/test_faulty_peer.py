@@ -1,9 +1,11 @@
 """Implausible reports from a faulty peer that has the cluster key do no harm (rule 3.4)."""
 
+from msgspec.structs import replace
+
 from hamgr.engine.detector import FailureDetector
 from hamgr.engine.inspect import snapshot
 from hamgr.model.events import HeartbeatReceived
-from hamgr.model.heartbeat import GroupReport, Heartbeat, Relay
+from hamgr.model.heartbeat import GroupReport, Handshake, Heartbeat, Relay
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, SECOND, LeaseId
 from tests.unit.engine.cluster import SPEC, Cluster, settled
@@ -29,6 +31,13 @@ def heartbeat(**changes: object) -> Heartbeat:
     return Heartbeat(**(fields | changes))
 
 
+def receive(cluster: Cluster, node: str, message: Heartbeat) -> None:
+    """Deliver a heartbeat with the proof of recency that makes the node accept it."""
+    engine = cluster.engines[node]
+    recent = replace(message, handshake=Handshake(engine.incarnation, cluster.now))
+    engine.handle(HeartbeatReceived(heartbeat=recent), cluster.now)
+
+
 def test_reports_on_unknown_groups_and_nodes_are_not_forwarded() -> None:
     cluster = settled(Cluster(SPEC))
     bogus = heartbeat(
@@ -36,7 +45,7 @@ def test_reports_on_unknown_groups_and_nodes_are_not_forwarded() -> None:
         epochs=(("x" * 1000, 1),),
         relays=(Relay("n9", 1, "crm", 1), Relay("n1", 1, "erp", 1)),
     )
-    cluster.engines["n1"].handle(HeartbeatReceived(heartbeat=bogus), cluster.now)
+    receive(cluster, "n1", bogus)
     cluster.advance(SECOND)
     current = cluster.engines["n1"].heartbeats.own(cluster.now)
     assert current.epochs == ()
@@ -47,7 +56,7 @@ def test_reports_on_unknown_groups_and_nodes_are_not_forwarded() -> None:
 def test_implausibly_high_epoch_does_not_stop_the_holder() -> None:
     cluster = settled(Cluster(SPEC))
     bogus = heartbeat(groups=(GroupReport("crm", 2**61, 0, True, True),), epochs=(("crm", 2**61),))
-    cluster.engines["n1"].handle(HeartbeatReceived(heartbeat=bogus), cluster.now)
+    receive(cluster, "n1", bogus)
     cluster.advance(SECOND)
     view = snapshot(cluster.engines["n1"], cluster.now).groups[0]
     assert (view.phase, view.epoch) == ("active", 1)
@@ -79,7 +88,7 @@ def test_incomplete_payloads_do_not_accumulate() -> None:
             payload_id=number,
             groups=(GroupReport(f"g{number}", 0, 0, True, True),),
         )
-        cluster.engines["n1"].handle(HeartbeatReceived(heartbeat=fragment), cluster.now)
+        receive(cluster, "n1", fragment)
     current = cluster.engines["n1"].view.detector.peers["n3"].heartbeat
     assert current is not None and len(current.groups) == 1
 
@@ -91,7 +100,7 @@ def test_implausible_epoch_received_before_the_first_plan_is_discarded() -> None
     cluster.offline.add("n2")
     cluster.boot("n2")
     bogus = heartbeat(groups=(GroupReport("crm", 2**61, 0, True, True),))
-    cluster.engines["n2"].handle(HeartbeatReceived(heartbeat=bogus), cluster.now)
+    receive(cluster, "n2", bogus)
     cluster.connect("n2")
     cluster.advance(5 * SECOND)
     assert cluster.engines["n2"].view.groups.epochs["crm"] < 2**20

@@ -22,7 +22,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.engine.inspect import explain_group, snapshot
-from hamgr.model.events import AttributeChanged, ServiceChanged, ServiceScored
+from hamgr.model.events import AttributeChanged, NodeAddressFound, ServiceChanged, ServiceScored
 from hamgr.model.records import LEADER, PLAN, MemberRecord, Plan, Record, Request
 from hamgr.model.spec import ClusterSpec, Constraint, DeviceSpec, GroupSpec, NodeSpec, ServiceSpec
 from hamgr.model.timing import timing_for_interval
@@ -92,6 +92,37 @@ class ScriptRunner:
     def do_boot(self, node: str) -> None:
         self._cluster.boot(node)
 
+    def do_duplicate(
+        self, node: str, machine: str, disk: str = "copy", address: str = "yes"
+    ) -> None:
+        """Start a second machine as `node`. Its disk is a `copy`, an older `backup` or `empty`."""
+        cluster, last = self._cluster, self._cluster.incarnations[node]
+        if address == "no":
+            cluster.without_address.add(machine)
+        cluster.duplicate(node, machine, {"copy": last, "backup": last - 1, "empty": 0}[disk])
+
+    def do_add_address(self, machine: str) -> None:
+        self._cluster.without_address.discard(machine)
+        self._cluster.deliver(machine, NodeAddressFound())
+
+    def do_hang(self, node: str, *effects: str) -> None:
+        """Let the node's adapters sit on effects of these classes, such as RunService."""
+        self._cluster.hanging |= {(node, name): [] for name in effects}
+
+    def do_unhang(self) -> None:
+        """Let all hanging adapters perform the effects that they have received."""
+        hanging, self._cluster.hanging = self._cluster.hanging, {}
+        for actions in hanging.values():
+            for action in actions:
+                action()
+
+    def do_cut_ring(self, *nodes: str, ways: str = "both") -> None:
+        """Cut nodes off from the first ring; with `ways=in` or `ways=out`, in one direction."""
+        for node in nodes:
+            for other in self._cluster.engines:
+                links = {"in": {(other, node)}, "out": {(node, other)}}
+                self._cluster.ring_cuts |= links.get(ways, links["in"] | links["out"])
+
     def do_wipe(self, node: str) -> None:
         """Erase the disk of a node that is powered off."""
         cluster = self._cluster
@@ -103,6 +134,10 @@ class ScriptRunner:
         """Power the nodes off."""
         for node in nodes:
             self._cluster.crash(node)
+
+    def do_kill_agent(self, node: str) -> None:
+        """End the node's agent without a reboot of the machine."""
+        del self._cluster.engines[node]
 
     def do_stop(self, node: str) -> None:
         """Shut the node's agent down cleanly."""
@@ -124,8 +159,9 @@ class ScriptRunner:
             self.do_cut(node, other.name)
 
     def do_heal(self) -> None:
-        """Undo all `cut` and `isolate` commands."""
+        """Undo all `cut`, `cut_ring` and `isolate` commands."""
         self._cluster.cuts.clear()
+        self._cluster.ring_cuts.clear()
 
     def do_zookeeper(self, state: str, *nodes: str) -> None:
         """Make ZooKeeper reachable (`up`) or unreachable (`down`) from these nodes, or from all."""
@@ -296,6 +332,7 @@ class ScriptRunner:
         )
         return [
             f"{path} {record.incarnation}.{record.generation} {record.state.value}"
+            + f", refused {record.duplicate}" * bool(record.duplicate)
             for path, record in members
         ]
 
@@ -366,6 +403,8 @@ def _spec(
     power_on: str = "yes",
     omit: str = "",
     servers: str = "",
+    rings: str = "1",
+    action_timeout: str = "30s",
     **per_group: str,
 ) -> ClusterSpec:
     """Build a cluster specification from the settings of a `cluster` or `configure` command.
@@ -413,6 +452,7 @@ def _spec(
                 name=group,
                 **{"nodes": tuple(running), **_group_settings(group, per_group)},
                 stop_within=duration(stop_within),
+                rings=() if rings == "1" else (0,),
                 fencing_required=fencing == "required",
                 clone=mode == "clone" or group == clone,
                 has_addresses=addresses == "yes" and mode != "clone" and group != clone,
@@ -420,6 +460,10 @@ def _spec(
                     _service(
                         service,
                         monitor_interval=duration(monitor),
+                        start_timeout=duration(action_timeout),
+                        stop_timeout=duration(action_timeout),
+                        promote_timeout=duration(action_timeout),
+                        demote_timeout=duration(action_timeout),
                         on_failure=OnFailure(on_failure),
                         max_restarts=int(max_restarts),
                         restart_primary=restart_primary == "yes",

@@ -27,6 +27,8 @@ QUICK = (
     "startup-cleanup-skipped",
     "no-margin-for-clock-drift",
     "epoch-reused",
+    "duplicate-joins-at-once",
+    "other-boot-confirms-stop",
     "failed-stop-ignored",
     "stop-within-not-awaited",
     "fence-not-awaited",
