@@ -27,7 +27,7 @@ def check_start(down: tuple[NodeName, ...], run_dir: Path, progress: Progress) -
     """Test everything that `start` tests, and change nothing. The state is done if all is well."""
     try:
         _send(run_dir, progress, down=down, check_only=True)
-        obstacle = _sign_of_life(agent.status(run_dir))
+        obstacle = _running_peer(agent.status(run_dir))
     except (AgentDown, AgentRefused) as error:
         return _failure(error)
     return OperationResult(state="refused" if obstacle else "done", reason=obstacle)
@@ -82,7 +82,7 @@ def _send(run_dir: Path, progress: Progress, **fields: object) -> str:
         time.sleep(POLL_S)
 
 
-def _sign_of_life(status: AgentStatus) -> str:
+def _running_peer(status: AgentStatus) -> str:
     """Return why another node may still be running, or ""."""
     for key in status.counters.get("dropped_last_minute", {}):
         if sender := key.partition(".")[2]:

@@ -16,7 +16,7 @@ from hamgr.engine.deadlines import ActionDeadlines
 from hamgr.engine.detector import Peer
 from hamgr.engine.leader.leader import Leadership
 from hamgr.engine.lease import SHUTDOWN_TIMEOUT, LeaseManager
-from hamgr.engine.recovery import describe, is_recovering, superseding_revision
+from hamgr.engine.recovery import is_recovering, superseding_revision
 from hamgr.engine.rejoin import PriorityDelay, RejoinPolicy
 from hamgr.engine.sender import (
     HeartbeatBuilder,
@@ -451,7 +451,7 @@ class Engine:
         else:
             changed = view.apply_record(event.path, event.record, event.version, now)
         if not was_recovering and view.plan is not None and view.plan.recovery is not None:
-            effects.append(fx.Log(reason=describe(view.plan.recovery)))
+            effects.append(fx.Log(reason=view.plan.recovery.describe()))
         if event.path == member_path(self.node):
             self.lease_manager.on_member_record(now)
         if view.records.take_reread():

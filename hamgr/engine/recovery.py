@@ -106,16 +106,9 @@ def initial_records(
         groups=groups,
         standby=tuple(node for node in (known.standby if known else ()) if node != view.node),
         recovery=recovery,
-        reason=str(describe(recovery)),
+        reason=str(recovery.describe()),
     )
     return {rec.ROOT: rec.Root(cluster_id=view.records.cluster_id), rec.PLAN: plan}
-
-
-def describe(recovery: rec.Recovery) -> Reason:
-    """Return the message about a recovery for the log and the history."""
-    return Code.RECOVERING(
-        node=recovery.node, by=recovery.by, since=recovery.since, down=", ".join(recovery.down)
-    )
 
 
 def finish_refusal(
@@ -172,7 +165,7 @@ def finish_transaction(
         f"{rec.HISTORY}/{plan.revision}": rec.History(
             revision=plan.revision,
             by=view.node,
-            lines=(str(describe(view.plan.recovery)), *history, reason),
+            lines=(str(view.plan.recovery.describe()), *history, reason),
         ),
     }
     if own := view.members.get(view.node):

@@ -11,6 +11,7 @@ from typing import Any
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from hamgr.model.reasons import Code, Reason
 from hamgr.model.timing import Timing
 from hamgr.model.types import (
     Epoch,
@@ -195,6 +196,12 @@ class Recovery(Struct, frozen=True, kw_only=True):
     """The wall clock time in ISO 8601 format."""
     down: tuple[NodeName, ...] = ()
     """The nodes that the operator confirmed to be powered off."""
+
+    def describe(self) -> Reason:
+        """Return the message for the log, the history and the status."""
+        return Code.RECOVERING(
+            node=self.node, by=self.by, since=self.since, down=", ".join(self.down)
+        )
 
 
 class Plan(BaseRecord, frozen=True, kw_only=True):

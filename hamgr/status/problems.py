@@ -9,7 +9,6 @@ from datetime import datetime
 
 from hamgr.control import AgentStatus
 from hamgr.engine.inspect import Snapshot
-from hamgr.engine.recovery import describe
 from hamgr.model.reasons import Code
 from hamgr.model.records import Plan
 from hamgr.model.spec import ClusterSpec
@@ -293,7 +292,7 @@ def _recovery_problems(snapshot: Snapshot) -> Iterator[Problem]:
     elif snapshot.plan is not None and snapshot.plan.recovery is not None:
         yield degraded(
             ProblemCode.RECOVERY,
-            f"{describe(snapshot.plan.recovery)}; no group can fail over. When ZooKeeper and the "
+            f"{snapshot.plan.recovery.describe()}; no group can fail over. When ZooKeeper and the "
             "other nodes are back, run `hamgr recover finish` on this node",
         )
 

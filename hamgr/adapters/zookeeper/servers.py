@@ -20,7 +20,7 @@ from kazoo.hosts import collect_hosts
 SLOW_LOOKUP_S = 2.0
 """A lookup that takes longer is reported as failing."""
 LOOKUP_RETRY_S = 2.0
-HEAD_START_S = 0.25
+ATTEMPT_DELAY_S = 0.25
 """How long the first address is tried alone (RFC 8305, section 5)."""
 _POLL_S = 0.05
 
@@ -132,7 +132,7 @@ class DialRound:
         """Yield the attempts as they finish. The caller owns each connection that it receives."""
         self._servers.refresh()
         started: set[Address] = set()
-        all_at = time.monotonic() + HEAD_START_S
+        all_at = time.monotonic() + ATTEMPT_DELAY_S
         while not self._closed:
             due = [address for address in self._servers.addresses() if address not in started]
             if time.monotonic() < all_at:
