@@ -282,14 +282,21 @@ class Deadman:
             pause = min(2 * pause, LONGEST_PAUSE) if due else FIRST_PAUSE
 
     def report(self, *fields: str) -> None:
-        """Send tab-separated fields to the agent, or to standard error if that fails."""
-        line = "\t".join(fields)
+        """Send tab-separated fields to the agent, or to standard error if that fails.
+
+        In its own unit, the deadman also logs its actions itself, because a frozen agent may be
+        killed before it reads them.
+        """
+        logs = fields[0] in ("acted", "killed") and os.getppid() == 1
         try:
-            self._link.send(line.encode())
+            self._link.send("\t".join(fields).encode())
         except OSError:
-            _, writable, _ = select.select([], [2], [], 0)
-            if writable:
+            logs = True
+        if logs and select.select([], [2], [], 0)[1]:
+            try:  # noqa: SIM105 - contextlib would enlarge the locked memory
                 os.write(2, f"hamgr deadman: {' '.join(fields)}\n".encode())
+            except OSError:  # The journal has gone, and the VIPs must still be guarded.
+                pass
 
     def _armed(self) -> list[int]:
         return [slot for slot in self._groups if self._page[ARMED + slot]]

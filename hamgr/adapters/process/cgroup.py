@@ -8,6 +8,7 @@ import socket
 import struct
 from pathlib import Path, PurePosixPath
 
+AGENT_UNIT = "hamgr.service"
 _CREDENTIALS = struct.Struct("3i")
 """The pid, uid and gid that SO_PEERCRED returns (unix(7))."""
 
@@ -48,16 +49,23 @@ def systemd_root(systemd: Path) -> str:
     from the process that listens on systemd's private socket, because a systemd in a container
     reports paths relative to its own cgroup namespace.
     """
-    with socket.socket(socket.AF_UNIX) as connection:
-        connection.setblocking(False)
-        connection.connect(str(systemd / "private"))
-        credentials = connection.getsockopt(
-            socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size
-        )
-    manager = PurePosixPath(_cgroup_of(str(_CREDENTIALS.unpack(credentials)[0])))
+    # systemd logs an error for each such connection, so the usual case avoids it.
+    process = 1 if PurePosixPath(current()).name == AGENT_UNIT else _listener(systemd / "private")
+    manager = PurePosixPath(_cgroup_of(str(process)))
     if manager.name != "init.scope":
         raise OSError(f"systemd runs in the control group /{manager}, not in an init.scope")
     return "/".join(manager.parent.parts)
+
+
+def _listener(path: Path) -> int:
+    """Return the id of the process that listens on a Unix socket."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.setblocking(False)
+        connection.connect(str(path))
+        credentials = connection.getsockopt(
+            socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size
+        )
+    return int(_CREDENTIALS.unpack(credentials)[0])
 
 
 def _cgroup_of(process: str) -> str:

@@ -109,4 +109,9 @@ def describe_tls_error(error: BaseException | None) -> str:
             f"does not accept this node's certificate ({alert}): cert_file must be valid, and "
             "signed by a CA that the server trusts"
         )
+    if isinstance(error, TimeoutError):
+        return (
+            "does not answer the TLS handshake, which is normal while it starts; if this "
+            "continues, check its load and its secureClientPort"
+        )
     return f"does not use TLS on this port ({error}); configure the server's secureClientPort"

@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from hamgr.adapters.process import cgroup
+from hamgr.adapters.process.cgroup import AGENT_UNIT
 from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
 from hamgr.drivers.settings import Diagnosis, ServiceConfig
 from hamgr.drivers.systemd import states
 from hamgr.drivers.systemd.diagnostics import diagnose_unit, query_unit
-from hamgr.drivers.systemd.dropin import AGENT_UNIT, DIRECTORY, FILE, DropIns
+from hamgr.drivers.systemd.dropin import DIRECTORY, FILE, DropIns
 from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
 from hamgr.drivers.systemd.watched import WatchedUnit
 from hamgr.model.effects import RunService

@@ -18,11 +18,12 @@ import logging
 from contextlib import suppress
 from pathlib import Path
 
+from hamgr.adapters.process.cgroup import AGENT_UNIT
+
 log = logging.getLogger(__name__)
 
 DIRECTORY = Path("/run/systemd/system")
 FILE = "50-hamgr.conf"
-AGENT_UNIT = "hamgr.service"
 
 
 class DropIns:

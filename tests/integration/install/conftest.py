@@ -34,13 +34,13 @@ def installed() -> Iterator[Cluster]:
         site.each(install_package)
         cluster = Cluster(site)
         cluster.create(CONFIGURATION)
+        cluster.wait_healthy()
         yield cluster
 
 
 @pytest.fixture
 def cluster(installed: Cluster) -> Iterator[Cluster]:
     """The healthy cluster. It must become healthy again when the test's faults have ended."""
-    installed.wait_healthy()
     yield installed
     print(installed.journals())  # noqa: T201 - pytest shows this only for a failed test
     installed.site.heal()

@@ -272,7 +272,7 @@ class Site:
         if site.directory.exists():
             raise LabError(f"the site {name} exists already; remove it or choose another name")
         package = images.build_package()
-        image = images.root_file_system([*images.dependencies(package), *packages])
+        image = images.root_file_system(images.dependencies(package), packages)
         site.directory.mkdir(parents=True)
         try:
             # The upper layer of an overlay cannot be on another overlay, and /run may be noexec.

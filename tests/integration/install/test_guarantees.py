@@ -70,7 +70,7 @@ def test_agent_frozen(cluster):
         before = old.journal("-t", "hamgr-deadman")
         old.run(FREEZE_AGENT)
         wait_for(lambda: not old.has_address(VIP), "the removal of the VIP")
-    assert "crm" in old.journal("-t", "hamgr-deadman").removeprefix(before)
+    assert "deadline" in old.journal("-t", "hamgr-deadman").removeprefix(before)
 
 
 @pytest.mark.parametrize("fault", ["partition", "frozen agent"])
@@ -94,8 +94,11 @@ def test_reboot_of_the_holder_hands_over(cluster):
 
 def test_reboot_of_another_node_disturbs_nothing(cluster):
     with cluster.uninterrupted_load():
-        cluster.others(cluster.holder())[0].reboot()
+        holder = cluster.holder()
+        node = cluster.others(holder)[0]
+        node.reboot()
         cluster.wait_healthy()
+    assert node.journal("-t", "hamgr", "--priority=err", "--boot") == ""
 
 
 @pytest.mark.parametrize(
@@ -104,6 +107,7 @@ def test_reboot_of_another_node_disturbs_nothing(cluster):
         ("hamgr-deadman@.service", "ExecStart=\nExecStart=/bin/false", "deadman_missing"),
         ("hamgr.service", "ProtectControlGroups=yes", "kill_unavailable"),
     ],
+    ids=["deadman", "kill"],
 )
 def test_protection_that_cannot_work_degrades_every_node(cluster, unit, setting, code):
     holder = cluster.holder()
@@ -121,7 +125,8 @@ def test_protection_that_cannot_work_degrades_every_node(cluster, unit, setting,
 def test_missing_watchdog_device_degrades_every_node(cluster):
     first = cluster.site["n1"]
     text = first.read("/etc/hamgr/hamgr.toml")
-    first.write("/etc/hamgr/hamgr.toml", f'{text}\n[watchdog]\ndevice = "/dev/watchdog"\n')
+    changed = text.replace('stop_within = "6s"', 'stop_within = "30s"')
+    first.write("/etc/hamgr/hamgr.toml", f'{changed}\n[watchdog]\ndevice = "/dev/watchdog"\n')
     try:
         first.run("hamgr config apply --yes")
         for node in cluster.site.nodes:

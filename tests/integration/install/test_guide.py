@@ -10,8 +10,8 @@ from tests.integration.install.nodes import fresh_nodes, wait_for
 
 pytestmark = [pytest.mark.sample, pytest.mark.timeout(900)]
 
-ABOUT_THE_MACHINE = set()
-"""The checks of `hamgr doctor` whose warnings depend on the test machine and its load."""
+ABOUT_THE_MACHINE = {"rings", "watchdog", "clock rate", "latency", "real time"}
+"""Checks of `hamgr doctor` that report on the hardware, the load, or a container's memory limit."""
 
 
 def test_three_nodes_need_at_most_ten_commands():

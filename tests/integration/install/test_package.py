@@ -29,8 +29,9 @@ STAND_IN_AGENT = '#!/bin/sh\n[ "$1" != monitor ] || exit 7\n'
 
 
 @pytest.fixture
-def node():
-    with fresh_nodes(1, packages=("man-db", "zsh", "fish")) as site:
+def node(request):
+    """A node with the package. The parameter, if any, lists further packages."""
+    with fresh_nodes(1, packages=getattr(request, "param", ())) as site:
         install_package(site["n1"])
         yield site["n1"]
 
@@ -54,7 +55,6 @@ def test_installation_sets_up_the_system_and_starts_nothing(node):
     assert node.run("systemctl list-units --state=active --no-legend 'hamgr*'") == ""
     assert node.run("sysctl -n net.ipv4.ip_nonlocal_bind").strip() == "1"
     node.run("getent group hamgr; systemd-analyze verify /lib/systemd/system/hamgr*")
-    assert "--to" in node.run("man hamgr-switchover")
     for library in ("click", "kazoo", "msgspec", "pyroute2"):
         assert library in node.read("/usr/share/doc/hamgr/copyright")
 
@@ -70,7 +70,9 @@ def test_modules_are_complete_and_byte_compiled(node):
     assert node.run("find /usr/lib/hamgr/current/ -name '*.pyc' -links 1") == ""
 
 
-def test_shells_complete_commands(node):
+@pytest.mark.parametrize("node", [("man-db", "zsh", "fish")], indirect=True, ids=["shells"])
+def test_manual_pages_and_completion_work(node):
+    assert "--to" in node.run("man hamgr-switchover")
     bash = (
         ". /usr/share/bash-completion/completions/hamgr; COMP_WORDS=(hamgr swi); COMP_CWORD=1; "
         '_hamgr_completion hamgr; echo "${COMPREPLY[@]}"'
