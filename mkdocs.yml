@@ -31,6 +31,7 @@ nav:
       - how-to/install-with-pip.md
       - how-to/operate.md
       - how-to/change-configuration.md
+      - how-to/health-checks.md
       - how-to/fencing.md
       - how-to/watchdog.md
       - how-to/secure-zookeeper.md

@@ -12,6 +12,7 @@ from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 from msgspec import NODEFAULT, Struct, structs
 
+from hamgr.checks.settings import Check
 from hamgr.config import schema
 from hamgr.drivers import registry
 from hamgr.options import values
@@ -47,6 +48,7 @@ SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Node", "[node.NAME]", schema.Node),
     ("Fencing", "[fencing]", schema.FencingSettings),
     ("Fence", "[fence.NAME]", schema.Fence),
+    ("Check", "[check.NAME]", Check),
     ("Group", "[group.NAME]", schema.Group),
     ("VIP", "vips = [{ ... }]", schema.Vip),
     ("Route", "routes = [{ ... }]", schema.Route),

@@ -14,6 +14,7 @@ from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import DeviceName, GroupName, Instant, NodeName
 from hamgr.ports import (
+    CheckStatus,
     FenceTestRecord,
     KernelAddress,
     Protection,
@@ -150,6 +151,7 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     """The agent's current time, in UTC and ISO 8601 format, for computing the age of a test."""
     service_details: dict[GroupName, dict[str, ServiceDetails]] = field(default_factory=dict)
     """The details that the drivers have reported, by group and service."""
+    checks: tuple[CheckStatus, ...] = ()
     peer_statuses: dict[NodeName, str] | None = None
     """The status of each peer that answered, as the JSON text of an AgentStatus without the data
     that all nodes share. None if the peers were not asked."""

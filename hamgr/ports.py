@@ -237,6 +237,27 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     """The problem gets the code `not_replicating` instead of `service_problem`."""
 
 
+class CheckStatus(Struct, frozen=True, kw_only=True):
+    """The state of a health check on one node. The statistics count from the agent's start."""
+
+    name: str
+    kind: str
+    group: GroupName = ""
+    service: str = ""
+    """The service for which the check runs; empty if groups track it."""
+    weight: int = 0
+    state: str
+    """The value of a `CheckState`, or "unknown" if hamgr could not take the latest sample."""
+    consecutive_failures: int = 0
+    last_error: str = ""
+    latency_ms: float | None = None
+    """The duration of the latest sample."""
+    latency_max_ms: float = 0.0
+    latency_sum_ms: float = 0.0
+    samples: int = 0
+    failed_samples: int = 0
+
+
 class Services(Protocol):
     """Runs service actions through their drivers."""
 
@@ -257,6 +278,9 @@ class Services(Protocol):
 
     def details(self) -> dict[GroupName, dict[str, ServiceDetails]]:
         """Return the details that the drivers have reported, by group and service."""
+
+    def check_statuses(self) -> tuple[CheckStatus, ...]:
+        """Return the state of the health checks that are being sampled on this node."""
 
     def repost_state(self) -> None:
         """Send the current promotion scores and node attributes as events again, so that a newly

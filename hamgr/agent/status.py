@@ -80,6 +80,7 @@ class StatusReporter:
             fence_test_interval_s=config.fence_test_interval / SECOND,
             wall_clock=wall_clock(),
             service_details=ports.services.details(),
+            checks=ports.services.check_statuses(),
         )
 
     def _process(

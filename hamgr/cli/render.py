@@ -29,6 +29,7 @@ GROUP_HEADER = (
     "GUARDED BY",
 )
 SERVICE_HEADER = ("GROUP", "SERVICE", "NODE", "ROLE", "STATE", "FAILURES", "DETAILS")
+CHECK_HEADER = ("CHECK", "KIND", "NODE", "SERVICE", "STATE", "LATENCY")
 COLOURS = {
     Health.HEALTHY: "green",
     Health.DEGRADED: "yellow",
@@ -60,6 +61,8 @@ def _sections(status: ClusterStatus, width: int | None) -> Iterator[Text]:
         yield styled_table(GROUP_HEADER, rows, width)
         yield _paragraph([_group_summary(group) for group in status.groups], width)
     yield from _service_sections(status, width)
+    if any(node.checks for node in status.nodes):
+        yield _check_table(status, width)
     if status.requests:
         yield _paragraph([f"pending requests: {'; '.join(status.requests)}"], width)
     if status.notes:
@@ -225,6 +228,27 @@ def _service_row(group: GroupRow, row: ServiceRow) -> Cells:
         UNKNOWN if row.failures is None else str(row.failures),
         " ".join(details) or "-",
     ]
+
+
+def _check_table(status: ClusterStatus, width: int | None) -> Text:
+    checks = [(check, node.name) for node in status.nodes for check in node.checks or ()]
+    rows: list[Cells] = []
+    for check, node in sorted(checks, key=lambda entry: entry[0].name):
+        colour = "yellow" if check.consecutive_failures or check.state != "passing" else "green"
+        failures = f" ({check.consecutive_failures} failed)" if check.consecutive_failures else ""
+        rows.append(
+            [
+                check.name,
+                check.kind,
+                node,
+                f"{check.group}/{check.service}" if check.service else "-",
+                Text(
+                    printable(check.state + failures), "red" if check.state == "failing" else colour
+                ),
+                "-" if check.latency_ms is None else f"{check.latency_ms:.1f} ms",
+            ]
+        )
+    return styled_table(CHECK_HEADER, rows, width)
 
 
 def _journal_row(entry: JournalEntry) -> Cells:

@@ -264,6 +264,10 @@ def _changed(
     yield from _services(name, old, new, here)
     if old.stop_within != new.stop_within:
         yield _effect("setting", f"{name}: the new stop_within takes effect immediately")
+    if (old.track_checks, old.track_gateway) != (new.track_checks, new.track_gateway):
+        yield _effect(
+            "setting", f"{name} tracks other checks; it moves only if its holder alone fails one"
+        )
     if old.fencing != new.fencing:
         waits = "waits" if new.fencing == "required" else "does not wait"
         yield _effect("setting", f"{name} {waits} for fencing in future failovers")
@@ -319,12 +323,16 @@ def _service(who: str, old: Service, new: Service) -> Iterator[Consequence]:
             yield _effect("services", f"{who}: {sentence}")
     if old.monitor != new.monitor:
         yield _effect("services", f"{who}: the changed monitor is used at once")
+    if old.monitor_checks != new.monitor_checks:
+        yield _effect("services", f"{who}: the changed monitor_checks are used at once")
     counted = (
         *(f"{action}_timeout" for action in ACTIONS),
         "max_restarts",
         "restart_primary",
         "restart_window",
         "on_failure",
+        "ready_checks",
+        "after_vips",
     )
     changed = [key for key in counted if getattr(old, key) != getattr(new, key)]
     if changed:
@@ -387,6 +395,9 @@ def _spans(times: Timing) -> str:
 def _other_settings(old: Config, new: Config) -> Iterator[Consequence]:
     if old.address != new.address:
         yield _effect("setting", "the new VIP lifetime takes effect at the next renewal")
+    for name, check in new.check.items():
+        if old.check.get(name, check) != check:
+            yield _effect("setting", f"check {name} uses the new settings immediately")
     for name in dict.fromkeys((*old.fence, *new.fence)):
         if name not in new.fence:
             yield _effect("setting", f"fence device {name} is removed")

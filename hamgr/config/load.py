@@ -16,6 +16,7 @@ from hamgr.config.local_files import check_commands, check_service_secrets
 from hamgr.config.schema import Config, Constraint, Vip
 from hamgr.config.specs import complete_group_spec, device_spec, server_nodes
 from hamgr.config.validate import check, check_files, check_secrets
+from hamgr.config.validate_checks import check_health_check_files
 from hamgr.drivers.settings import PlaceholderSettings
 from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, NodeSpec
 from hamgr.model.types import NodeName
@@ -261,6 +262,7 @@ def _parsed(text: str, files: bool, agent: bool, placeholders: bool) -> ParseRes
     if config is not None and files and not issues.errors:
         check_files(config, issues)
         check_secrets(config, issues)
+        check_health_check_files(config, issues)
         check_service_secrets(config, issues)
         check_commands(config, issues)
     return ParseResult(

@@ -4,10 +4,12 @@ docs/reference/configuration.md is generated from the docstrings in this module,
 written for operators. Run `make docs` after changing them.
 """
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from msgspec import Meta, Struct, field
 
+from hamgr.checks.settings import Check, gateway_check
 from hamgr.drivers import registry
 from hamgr.drivers.settings import Monitor, PlaceholderSettings
 from hamgr.model.spec import (
@@ -270,6 +272,15 @@ class Service(Struct, frozen=True, kw_only=True):
     """Secret values for the driver. Each names a file that only root can read, or a systemd
     credential as `"credential:NAME"`: `{ password = "/etc/hamgr/db.password" }`. A hook receives
     `HAMGR_SECRET_PASSWORD`, and a resource agent receives the parameter of the same name."""
+    monitor_checks: tuple[str, ...] = ()
+    """Names of [checks](#check) that monitor the service, in addition to `monitor`. A start waits
+    until they pass. For a promotable service, they apply only to the primary."""
+    ready_checks: tuple[str, ...] = ()
+    """Names of checks that must pass before the start or promotion is complete, within its timeout.
+    Later services and the VIPs wait for that."""
+    after_vips: bool = SERVICE_DEFAULTS.after_vips
+    """Start the service after the VIPs have been added, and stop it before they are removed. If the
+    lease expires, the VIPs are removed first. All later services must also set this key."""
     start_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.start_timeout)
     """Maximum duration of a start."""
     stop_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.stop_timeout)
@@ -421,6 +432,15 @@ class Group(Struct, frozen=True, kw_only=True):
     node_attributes: dict[str, str] = field(default_factory=dict)
     """Attribute values that a node must have to run the group: a string, `"!= string"`, or a
     numeric comparison such as `">= 100"`. If no node qualifies, an active group stays in place."""
+    dampen: TimeSpan = TimeSpan(GROUP_DEFAULTS.dampen)
+    """Time for which a change of a node attribute or health attribute must last before it can move
+    the group. It should exceed the interval at which the attribute is updated."""
+    track_checks: tuple[str, ...] = ()
+    """Names of [checks](#check) that a node must pass to run the group. They run on all of its
+    nodes. If every node fails a check, an active group stays in place."""
+    track_gateway: str = ""
+    """IP address that a node must be able to ping to run the group. It is sampled every second and
+    has failed after three lost replies. If it answers no node, the group still runs."""
     prefer: dict[NodeName, Preference] = field(default_factory=dict)
     """Score of each node, such as `{ n1 = 100, n2 = "never" }`. Other nodes score 0."""
     stickiness: int = GROUP_DEFAULTS.stickiness
@@ -438,6 +458,11 @@ class Group(Struct, frozen=True, kw_only=True):
     """Groups that must be active before this group starts. Their failure does not stop it."""
     service: tuple[Service, ...] = ()
     """Services of the group, in start order. See [Service](#service)."""
+
+    def tracked_checks(self, checks: Mapping[str, Check]) -> dict[str, Check]:
+        """Return those of `checks` that the group tracks, and the check of its gateway."""
+        tracked = {name: checks[name] for name in self.track_checks if name in checks}
+        return tracked | dict([gateway_check(self.track_gateway)] if self.track_gateway else [])
 
     @property
     def failback_after(self) -> TimeSpan | None:
@@ -457,6 +482,7 @@ class Config(Struct, frozen=True, kw_only=True):
     node: dict[NodeName, Node] = field(default_factory=dict)
     fencing: FencingSettings = FencingSettings()
     fence: dict[DeviceName, Fence] = field(default_factory=dict)
+    check: dict[str, Check] = field(default_factory=dict)
     group: dict[GroupName, Group] = field(default_factory=dict)
 
     def stop_within(self, name: GroupName) -> Duration:

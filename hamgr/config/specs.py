@@ -4,9 +4,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from hamgr.checks.settings import Check, ChecksConfig
 from hamgr.config.schema import Config, Fence, Group, Service
 from hamgr.drivers.settings import DriversConfig, Monitor, ServiceConfig
-from hamgr.model.spec import Constraint, DeviceSpec, GroupSpec, ServiceSpec
+from hamgr.model.spec import CheckSpec, Constraint, DeviceSpec, GroupSpec, ServiceSpec
 from hamgr.model.types import DeviceName, GroupName, NodeName, OnFailure
 from hamgr.options.issues import KeyPath
 
@@ -26,6 +27,7 @@ def complete_group_spec(name: GroupName, config: Config) -> GroupSpec:
         group_spec(name, group),
         stop_within=config.stop_within(name),
         rings=_vip_rings(group, config),
+        checks=_check_specs(config, group),
     )
 
 
@@ -51,6 +53,7 @@ def group_spec(name: GroupName, group: Group) -> GroupSpec:
         has_addresses=bool(group.vips),
         fencing_required=group.fencing == "required",
         node_attributes=dict(group.node_attributes),
+        dampen=int(group.dampen),
         prefer=dict(group.prefer),
         stickiness=group.stickiness,
         failback=None if group.failback_after is None else int(group.failback_after),
@@ -61,6 +64,32 @@ def group_spec(name: GroupName, group: Group) -> GroupSpec:
         ),
         start_after=group.start_after,
     )
+
+
+def _check_specs(config: Config, group: Group) -> tuple[CheckSpec, ...]:
+    """Return the engine's specifications of the checks that a group tracks."""
+    return tuple(
+        CheckSpec(
+            name=name,
+            # Two nodes begin their samples at most one period apart. The rest covers scheduling.
+            skew=check.period * 3 // 2,
+            rise_time=check.rise * check.period,
+            weight=check.weight,
+            tests_network=check.kind in ("ping", "arp"),
+        )
+        for name, check in group.tracked_checks(config.check).items()
+    )
+
+
+def _checks_config(config: Config) -> ChecksConfig:
+    checks: dict[str, Check] = dict(config.check)
+    tracked: dict[NodeName, dict[str, Check]] = {}
+    for group in config.group.values():
+        own = group.tracked_checks(config.check)
+        checks |= own
+        for node in group.nodes:
+            tracked.setdefault(node, {}).update(own)
+    return ChecksConfig(checks=checks, tracked={node: tuple(own) for node, own in tracked.items()})
 
 
 def device_spec(name: DeviceName, fence: Fence) -> DeviceSpec:
@@ -84,6 +113,7 @@ def drivers_config(config: Config) -> DriversConfig:
         cluster=config.cluster.name,
         services=service_configs(config),
         node_attributes={name: node.attributes for name, node in config.node.items()},
+        checks=_checks_config(config),
     )
 
 
@@ -111,6 +141,9 @@ def service_config(
         monitor=service.monitor,
         timeouts={action: int(getattr(service, f"{action}_timeout")) for action in service.actions},
         secrets=service.secrets,
+        after_vips=service.after_vips,
+        monitor_checks=service.monitor_checks,
+        ready_checks=service.ready_checks,
         path=path,
     )
 
@@ -134,4 +167,5 @@ def _service_spec(service: Service) -> ServiceSpec:
         restart_primary=service.restart_primary or not service.promotable,
         restart_window=int(service.restart_window),
         on_failure=OnFailure(service.on_failure),
+        after_vips=service.after_vips,
     )

@@ -14,6 +14,7 @@ import msgspec
 
 from hamgr.config.schema import Config, Fence, Group, Service, WatchdogSettings
 from hamgr.config.specs import group_spec, service_config
+from hamgr.config.validate_checks import check_health_checks
 from hamgr.config.validate_network import check_networks
 from hamgr.drivers import registry
 from hamgr.drivers.settings import ACTIONS as SERVICE_ACTIONS
@@ -777,6 +778,7 @@ def check(config: Config, issues: Issues) -> None:
     _rings(config, issues)
     _voters(config, issues)
     check_groups(config, issues)
+    check_health_checks(config, issues)
     check_fencing(config, issues)
     check_access(config, issues)
     check_stop_within(config, issues)
@@ -806,6 +808,7 @@ def _names(config: Config, issues: Issues) -> None:
     _node_names(config, issues)
     named: list[tuple[KeyPath, str]] = [(("cluster", "name"), config.cluster.name)]
     named += [(("fence", name), name) for name in config.fence]
+    named += [(("check", name), name) for name in config.check]
     for name, group in config.group.items():
         named.append((("group", name), name))
         named += [

@@ -44,7 +44,7 @@ from hamgr.daemon.startup import StartupConfig
 from hamgr.drivers.manager import DriverManager
 from hamgr.engine.cleanup import kill_delay
 from hamgr.engine.engine import Engine
-from hamgr.engine.inspect import cluster_topology, may_be_in_maintenance
+from hamgr.engine.inspect import cluster_topology, is_service_up, may_be_in_maintenance
 from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.events import Event, RecordRead
 from hamgr.model.records import ConfigRecord, MemberRecord, Plan, member_path
@@ -161,7 +161,12 @@ class Adapters:
                 return single_node_topology(self._node)
             return cluster_topology(engine, time.monotonic_ns())
 
+        def is_up(group: GroupName, service: str) -> bool:
+            engine = current_engine()
+            return engine is not None and is_service_up(engine, group, service)
+
         self.drivers.set_topology_source(topology)
+        self.drivers.checks.is_service_up = is_up
         self._current_engine = current_engine
 
     def check(self, record: ConfigRecord, plan: Plan | None) -> LoadedConfig:

@@ -16,16 +16,18 @@ from hamgr.adapters.process import capabilities, cgroup
 from hamgr.adapters.process.client import STARTING_ACTIONS, CommandRunner
 from hamgr.attributes.replication import SharedAttributes
 from hamgr.attributes.store import SCORE_PREFIX, Attributes, Lifetime
+from hamgr.checks.manager import CheckManager
 from hamgr.control import Attribute, AttributesCommand
 from hamgr.drivers import registry
 from hamgr.drivers.base import ActionResult, Driver, DriverContext, answer, internal_error
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import ACTIONS, DriversConfig, ServiceConfig
+from hamgr.drivers.steps import ActionSteps, check_uses
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeChanged, Event, ServiceAnswered
 from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import GroupName, NodeName, ObservedState
-from hamgr.ports import Post, ServiceDetails
+from hamgr.ports import CheckStatus, Post, ServiceDetails
 
 log = logging.getLogger(__name__)
 
@@ -82,6 +84,8 @@ class DriverManager:
         self._started_at: dict[int, float] = {}
         """The monotonic start time in seconds of each state-changing action in progress."""
         self._secrets = ServiceSecrets()
+        self.checks = CheckManager(config.cluster, node, post)
+        self._steps = ActionSteps(self.checks, run_dir, self._run_driver, self._on_event)
         self._unusable = self._configure_drivers(config)
         """The error of each driver that cannot run actions, by name."""
         forward_attribute_changes(node, attributes, post)
@@ -120,6 +124,8 @@ class DriverManager:
             self.configure(self._config)
         if errors := await self._start_drivers():
             raise next(iter(errors.values()))
+        self.checks.start()
+        self._steps.prepare(self._local_services())
 
     async def start_usable(self) -> None:
         """Start the drivers that work. All actions of the others will fail with their error."""
@@ -139,13 +145,18 @@ class DriverManager:
         ):
             self._fail(effect, ActionResult(False, ObservedState.ABSENT, missing))
             return
+        if not self._steps.begin(self._services[effect.group, effect.service], effect):
+            self._run_driver(effect)
+
+    def _run_driver(self, effect: RunService) -> None:
         try:
-            self._drivers[name].run(effect)
+            self._drivers[self._running[effect.run]].run(effect)
         except Exception as error:
             self._fail(effect, internal_error(effect, error))
 
     def cancel(self, run: int) -> None:
         """Abort an action if it is still in progress."""
+        self._steps.cancel(run)
         name = self._running.get(run, "")
         if name in self._drivers:
             with _log_exception(name, "cancel an action"):
@@ -169,12 +180,17 @@ class DriverManager:
                     result.setdefault(group, {})[service] = replace(valid, problem=problem)
         return result
 
+    def check_statuses(self) -> tuple[CheckStatus, ...]:
+        """Return the state of the health checks that are being sampled on this node."""
+        return self.checks.statuses()
+
     def repost_state(self) -> None:
-        """Report all promotion scores and node attributes again, after this node has rejoined."""
+        """Report all scores, attributes and checks again, after this node has rejoined."""
         for name, driver in self._drivers.items():
             with _log_exception(name, "report its scores"):
                 driver.replay_scores()
         replay_attributes(self._node, self._attributes, self._post)
+        self.checks.repost_state()
 
     def attributes(self, request: AttributesCommand) -> tuple[Attribute, ...]:
         """Set the attribute that the request names, if any, and return all attributes of the node.
@@ -230,6 +246,7 @@ class DriverManager:
                 await self._drivers[name].close()
 
         self._secrets.close()
+        await asyncio.gather(self._steps.close(), self.checks.close())
         await asyncio.gather(*map(close_driver, self._drivers))
         await self._attributes.close()
 
@@ -238,6 +255,12 @@ class DriverManager:
         self._config = config
         self._services = {service.key: service for service in config.services}
         self._driver_of = {service.key: service.driver for service in config.services}
+        local = self._local_services()
+        self.checks.configure(
+            config.checks,
+            [use for service in local for use in check_uses(service, service.monitor_checks)],
+            [use for service in local for use in check_uses(service, service.ready_checks)],
+        )
         services = registry.by_driver(config.services)
         errors: dict[str, OSError] = {}
         # A driver without services is kept, because it may still have actions in progress.
@@ -248,6 +271,9 @@ class DriverManager:
                     self._drivers[name] = registry.resolve(name)(context)
                 self._drivers[name].configure(services.get(name, ()))
         return errors
+
+    def _local_services(self) -> list[ServiceConfig[Any]]:
+        return [service for service in self._config.services if self._node in service.nodes]
 
     async def _start_drivers(self) -> dict[str, OSError]:
         """Start the configured drivers. Return the errors of those in use, by name."""
@@ -312,6 +338,8 @@ class DriverManager:
 
     def _on_event(self, event: Event) -> None:
         if isinstance(event, ServiceAnswered):
+            if self._steps.take_answer(event):
+                return
             self._running.pop(event.run, None)
             event = replace(event, reason=self._secrets.mask(event.reason))
             if (started_at := self._started_at.pop(event.run, None)) is not None:

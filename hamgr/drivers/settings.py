@@ -9,6 +9,7 @@ from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 
 from msgspec import Meta, Struct
 
+from hamgr.checks.settings import ChecksConfig
 from hamgr.model.spec import SERVICE_DEFAULTS
 from hamgr.model.types import SECOND, Duration, GroupName, NodeName, ServiceName
 from hamgr.options.issues import KeyPath
@@ -67,6 +68,10 @@ class ServiceConfig(Generic[SettingsT]):
     """Timeout in nanoseconds for each action that the service supports."""
     secrets: Mapping[str, str] = field(default_factory=dict)
     """The file or credential of each secret, by name. `DriverContext.secrets` has the values."""
+    after_vips: bool = False
+    monitor_checks: tuple[str, ...] = ()
+    ready_checks: tuple[str, ...] = ()
+    """The names of the service's health checks. hamgr runs them, whatever the driver."""
     path: KeyPath = ()
     """Location of the service's table in the configuration file. Set only during validation."""
 
@@ -84,6 +89,7 @@ class DriversConfig:
     services: tuple[ServiceConfig[Any], ...]
     node_attributes: Mapping[NodeName, Mapping[str, str]]
     """The statically configured attributes of every node."""
+    checks: ChecksConfig = field(default_factory=ChecksConfig)
 
 
 class Diagnosis(NamedTuple):

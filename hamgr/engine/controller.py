@@ -10,8 +10,10 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
+from hamgr.engine.dampening import Samples, assess
 from hamgr.engine.dependencies import (
     colocation_step_down_reason,
+    is_serving,
     is_up,
     may_step_down,
     must_stop_nonexclusive,
@@ -20,7 +22,13 @@ from hamgr.engine.dependencies import (
 from hamgr.engine.eligibility import STEP_DOWN_WINDOW
 from hamgr.engine.fence_intents import UncleanGrants, request_as_voter, request_for_stop_failures
 from hamgr.engine.fencing import FenceIntents, Fencing
-from hamgr.engine.grants import is_successor_ready, own_eviction, own_grants, stop_reason
+from hamgr.engine.grants import (
+    is_successor_ready,
+    is_superseded,
+    own_eviction,
+    own_grants,
+    stop_reason,
+)
 from hamgr.engine.group import LocalGroup, Mode
 from hamgr.engine.lease import LeaseManager
 from hamgr.engine.maintenance import is_end_requested
@@ -78,7 +86,7 @@ class GroupController:
         self._changed = False
         self._started_after: dict[GroupName, list[GroupName]] = {}
         """For each group, the groups that list it in `start_after`."""
-        self._attribute_overrides: dict[str, str | None] = {}
+        self._samples = Samples()
         self._early_conditions: dict[GroupName, Reason | None] = {}
         """The conditions of groups that this node does not manage yet. They are reported once."""
         self._cleared: deque[str] = deque(maxlen=100)
@@ -161,6 +169,7 @@ class GroupController:
         wake = min(self.fencing.wake, self._rings.wake)
         for group in self.groups.values():
             wake = min(wake, group.unclean.wake, group.backoff.until or NEVER)
+            wake = min(wake, group.eligibility.dampener.wake)
             if not group.maintenance.is_on and not group.local.mode.is_frozen:
                 wake = min(wake, group.local.wake(), group.backoff.retry_at)
         return wake
@@ -226,7 +235,7 @@ class GroupController:
                 local.forget_failure_reason()
             local.configure(spec, now)
             group.dependency_depth = self._dependency_depth(name)
-        self._evaluate_attributes()
+        self._assess(now)
         self._changed = True
         self.is_config_checked = True
 
@@ -238,17 +247,37 @@ class GroupController:
         later = self._started_after.get(name, ())
         return max((1 + self._dependency_depth(other) for other in later), default=0)
 
-    def set_attribute(self, name: str, value: str | None) -> None:
-        """Override a node attribute. None unsets it, even if the configuration has a value."""
-        self._attribute_overrides[name] = value
-        self._evaluate_attributes()
+    def record_sample(self, event: ev.SampleEvent, now: Instant) -> None:
+        """Record a change of a node attribute or health check, and reassess all groups."""
+        match event:
+            case ev.AttributeChanged():
+                self._samples.overrides[event.name] = event.value
+            case ev.AttributeDampened():
+                if self._samples.attribute_delays.get(event.name) == event.delay:
+                    return
+                self._samples.attribute_delays[event.name] = event.delay
+            case ev.CheckChanged():
+                self._samples.checks[event.name] = event
+        self._assess(now)
 
-    def _evaluate_attributes(self) -> None:
-        node = self._view.spec.node(self._view.node)
-        merged = {**(node.attributes if node is not None else {}), **self._attribute_overrides}
-        attributes = {name: value for name, value in merged.items() if value is not None}
+    def _assess(self, now: Instant) -> None:
+        node, samples = self._view.spec.node(self._view.node), self._samples
+        merged = {**(node.attributes if node is not None else {}), **samples.overrides}
+        samples.attributes = {name: value for name, value in merged.items() if value is not None}
+        latency = self._view.spec.timing.failure_timeout
         for group in self.groups.values():
-            group.eligibility.evaluate_attributes(attributes)
+            group.eligibility.dampener.observe(assess(group.local.spec, samples, latency), now)
+            self._update_dampener(group, now)
+
+    def _update_dampener(self, group: ManagedGroup, now: Instant) -> None:
+        dampener = group.eligibility.dampener
+        if not dampener.is_idle:
+            dampener.update(
+                now,
+                is_serving=is_serving(group, self.groups, self._view.spec),
+                is_up=is_up(group.name, self.groups, self._view, now),
+                failback=group.local.spec.failback or 0,
+            )
 
     def handle(self, event: GroupEvent, now: Instant) -> list[Effect]:
         """Process an event of one group. Of an unknown group, only the condition is kept."""
@@ -356,6 +385,7 @@ class GroupController:
                     now,
                     own_stop_failed=own_stop_failed,
                 )
+            self._update_dampener(group, now)  # The group may have started or stopped.
             self._announce_changes(group, plan, now)
         effects += self._fence(now, own_stop_failed)
         effects += self._clear_failures(now)
@@ -367,6 +397,7 @@ class GroupController:
         self, group: ManagedGroup, plan: GroupPlan | None, now: Instant, shutting_down: bool
     ) -> list[Effect]:
         local, view, lease = group.local, self._view, self._lease_manager
+        self._update_dampener(group, now)
         self._update_mode(group, plan, now, shutting_down)
         self._update_backoff(group, now)
         effects: list[Effect] = []
@@ -485,7 +516,11 @@ class GroupController:
             spec, activation.unclean, view, self._intents, now
         )
         group.stop_wait = self.fencing.with_obstacle(stop_wait)
-        refusal = group.eligibility.start_refusal(has_successor=successor is not None)
+        has_successor = successor is not None and (
+            not group.eligibility.fails_only_network_checks
+            or (successor != grant and is_successor_ready(successor, group.name, view, now))
+        )
+        refusal = group.eligibility.start_refusal(has_successor=has_successor)
         wait_reason = refusal or start_wait_reason(spec, self.groups, view, now)
         if wait_reason and wait_reason != group.wait_reason:
             effects.append(self._log(group, Code.START_DELAYED(cause=wait_reason)))
@@ -585,7 +620,9 @@ class GroupController:
     ) -> list[Effect]:
         group.grants.abandon(group.local.epoch)
         target = plan.successor.node if plan is not None and plan.successor is not None else ""
-        return group.local.stop(Cause(reason, planned, self._view.node, target), now)
+        is_urgent = is_superseded(group.local, plan, self._view, self._lease_manager, now)
+        cause = Cause(reason, planned, self._view.node, target)
+        return group.local.stop(cause, now, is_urgent=is_urgent)
 
     def _fence(self, now: Instant, own_stop_failed: bool) -> list[Effect]:
         """Start or continue the fencing of peers that this node must perform.

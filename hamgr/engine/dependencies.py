@@ -64,6 +64,14 @@ def _may_run_here(group: ManagedGroup) -> bool:
     return local.is_active or (local.spec.clone and local.has_running_services)
 
 
+def is_serving(group: ManagedGroup, groups: Groups, cluster: ClusterSpec) -> bool:
+    """Return whether reporting this node as ineligible for a group could move a running group."""
+    if not group.local.spec.clone:
+        return group.local.is_active
+    dependents = cluster.dependents.get(group.name, ())
+    return any(name in groups and _may_run_here(groups[name]) for name in dependents)
+
+
 def would_wait(spec: GroupSpec, groups: Groups, cluster: ClusterSpec) -> bool:
     """Return whether a constraint would keep this node from starting a group in a failover.
 
@@ -89,11 +97,11 @@ def may_step_down(group: ManagedGroup, plan: GroupPlan, view: ClusterView, now: 
         return False
     if group.backoff.is_step_down_limit_reached(now):
         return False
-    # A peer with another configuration may not know the attribute rule that fails here.
+    # A peer with another configuration may not know the check or attribute rule that fails here.
     peers = [
         heartbeat
         for heartbeat in view.detector.reachable_heartbeats(now)
-        if not group.eligibility.attribute_failure or heartbeat.config == view.digest
+        if not group.eligibility.dampener.failure or heartbeat.config == view.digest
     ]
     if plan.successor is not None and is_successor_ready(plan.successor, group.name, view, now):
         return any(heartbeat.sender == plan.successor.node for heartbeat in peers)
@@ -178,13 +186,16 @@ def must_stop_nonexclusive(
     is_draining = shutting_down or view.is_standby()
     if not spec.clone:
         return is_draining
-    is_excluded = is_draining or group.eligibility.node_failure is not None
+    dampener = group.eligibility.dampener
+    is_excluded = is_draining or group.eligibility.undampened_failure is not None
     if not any(service.is_probed and service.may_be_running for service in group.local.services):
         return (
             is_excluded
+            or dampener.fault is not None
             or start_wait_reason(spec, groups, view, now) is not None
             or _clone_violates_constraint(spec, groups, view, now)
         )
+    is_excluded |= dampener.lasting_failure is not None
     if _has_active_dependent(spec, groups, is_draining, shutting_down):
         return False
     return (
@@ -250,6 +261,7 @@ def _is_last_instance(spec: GroupSpec, view: ClusterView, now: Instant) -> bool:
         and (report := heartbeat.report(spec.name)) is not None
         and report.up
         and report.eligible
+        and not report.unsettled
         for heartbeat in view.detector.reachable_heartbeats(now)
     )
 

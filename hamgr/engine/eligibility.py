@@ -1,13 +1,11 @@
 """Decides whether this node is eligible to run a group (rules 10.4, 10.5 and 12).
 
-A node is ineligible while a local precondition or an attribute rule fails, while its replicas are
+A node is ineligible while a precondition, check or attribute rule fails, while its replicas are
 not ready or report a negative score, and during the backoff that follows a failure of the group.
 Constraints between groups are checked in `hamgr.engine.dependencies`.
 """
 
-from collections.abc import Mapping
-
-from hamgr.engine.attribute_rules import health_score, red_health_attribute, unmet_attribute_rule
+from hamgr.engine.dampening import Dampener
 from hamgr.engine.group import Lifecycle, LocalGroup
 from hamgr.engine.service import LocalService
 from hamgr.model.reasons import Code, Reason
@@ -125,26 +123,29 @@ class Eligibility:
         """The local precondition that is not met, such as carrier on the interface of a VIP."""
         self.ring_failure: Reason | None = None
         """Set while this node is cut off from a ring that carries a VIP (rule 12.15)."""
-        self.attribute_failure: Reason | None = None
-        """The attribute rule or health attribute that excludes this node."""
-        self.health = 0
-        """The score from the node's health attributes."""
+        self.dampener = Dampener()
+        """The effect of the node's attributes and health checks."""
 
     def set_condition_failure(self, reason: Reason | None) -> None:
         """Record that a local precondition fails, or with None that all are met."""
         self.condition_failure = reason
 
-    def evaluate_attributes(self, attributes: Mapping[str, str]) -> None:
-        """Update `attribute_failure` and `health` from the node's current attributes."""
-        self.attribute_failure = red_health_attribute(attributes) or unmet_attribute_rule(
-            self._local.spec.node_attributes, attributes
-        )
-        self.health = health_score(attributes)
-
     @property
     def node_failure(self) -> Reason | None:
-        """The precondition or attribute rule that excludes this node, or None."""
-        return self.condition_failure or self.ring_failure or self.attribute_failure
+        """The precondition, check or attribute rule that excludes this node, or None."""
+        return self.undampened_failure or self.dampener.failure
+
+    @property
+    def fails_only_network_checks(self) -> bool:
+        """Whether the group is up nowhere, and only a check of another host excludes this node."""
+        return self.dampener.is_last_resort and not (
+            self.undampened_failure or self._local.is_unconfigured or self.service_ineligibility()
+        )
+
+    @property
+    def undampened_failure(self) -> Reason | None:
+        """The failed precondition or ring that excludes this node without a delay, or None."""
+        return self.condition_failure or self.ring_failure
 
     @property
     def promotion_score(self) -> int:
@@ -238,7 +239,7 @@ class Eligibility:
         not to choose this node.
         """
         local = self._local
-        if local.is_active and local.failure_reason:
+        if (local.is_active and local.failure_reason) or self.fails_only_network_checks:
             return True
         if self.node_failure or local.is_unconfigured:
             return False
@@ -249,14 +250,18 @@ class Eligibility:
     def is_replica_starting(self) -> bool:
         """Return whether this node cannot run the group yet only because a replica is starting.
 
-        A replica that has failed does not count as starting.
+        A replica that has failed does not count as starting. A check without a result does.
         """
-        services = self._local.services
-        if self._local.is_active or self.node_failure:
+        services, is_pending = self._local.services, self.dampener.is_pending
+        if self._local.is_active or self.undampened_failure:
+            return False
+        if self.dampener.failure and not is_pending:
             return False
         if any(
             service.blocked or (service.failure_times and not service.has_worked)
             for service in services
         ):
             return False
-        return any(service.spec.promotable and not service.is_ready for service in services)
+        return is_pending or any(
+            service.spec.promotable and not service.is_ready for service in services
+        )

@@ -234,8 +234,8 @@ class Engine:
                 self.controller.fencing.answered(event)
             case ev.DeadlineSet(serial=serial):
                 self.lease_manager.deadline_set(serial)
-            case ev.AttributeChanged(name=name, value=value):
-                self.controller.set_attribute(name, value)
+            case ev.AttributeChanged() | ev.AttributeDampened() | ev.CheckChanged():
+                self.controller.record_sample(event, now)
             case ev.StopRequested(reason=reason):
                 self._stop(reason or str(Code.SHUTDOWN_REQUESTED()), now)
             case ev.ConfigurationApplied(spec=spec, digest=digest, refused=refused):

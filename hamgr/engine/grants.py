@@ -7,6 +7,8 @@ the released epoch, which lets the successor start.
 
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.lease import LeaseManager
 from hamgr.engine.recovery import must_delay_start
@@ -215,6 +217,15 @@ def stop_reason(
     if voters := own_eviction(view, lease, now):
         return Code.SELF_EVICTED(voters=", ".join(voters))
     return None
+
+
+def is_superseded(
+    local: LocalGroup, plan: GroupPlan | None, view: ClusterView, lease: LeaseManager, now: Instant
+) -> bool:
+    """Return whether another node may start an active group without waiting for its release."""
+    if plan is not None:
+        plan = replace(plan, handover=False)
+    return stop_reason(local, plan, view, lease, now, in_maintenance=False) is not None
 
 
 def is_successor_ready(successor: Grant, group: GroupName, view: ClusterView, now: Instant) -> bool:

@@ -1,7 +1,8 @@
 """Starts, monitors, recovers and stops the services and VIPs of one group on this node.
 
 A group starts its services in order and then adds its VIPs. It stops in reverse order, so that
-clients never reach a service that is going down. Only one action runs at a time.
+clients never reach a service that is going down. Services with `after_vips` start after the VIPs
+and stop before them, unless the stop is urgent. Only one action runs at a time.
 
 Replicas of promotable services and all services of a clone are non-exclusive. They run while the
 group is inactive on this node, and need no grant, lease or deadman.
@@ -207,6 +208,8 @@ class LocalGroup:
         self._monitors = MonitorSchedule()
         self._retry_at: Instant = NEVER
         self._probe = ProbeMode.BEFORE
+        self._is_stop_urgent = False
+        """Whether the VIPs must be removed without waiting for any service (rule 11.5)."""
 
     # Queries
 
@@ -273,6 +276,7 @@ class LocalGroup:
         self.active_since = 0
         self.failure_reason = self.stop_failure = None
         self._probe = probe
+        self._is_stop_urgent = False
         self._monitors.clear()
         for service in self.services:
             service.on_group_start()
@@ -295,10 +299,16 @@ class LocalGroup:
             service.assume_role(service.active_role)
         self._on_active(now)
 
-    def stop(self, cause: Cause, now: Instant) -> list[fx.Effect]:
-        """Begin to stop an active group, interrupting a start or recovery. May be repeated."""
+    def stop(self, cause: Cause, now: Instant, *, is_urgent: bool = True) -> list[fx.Effect]:
+        """Begin to stop an active group, interrupting a start or recovery. May be repeated.
+
+        An urgent stop removes the VIPs at once, even if an orderly stop is already in progress.
+        """
+        was_waiting = self._vips_await_services()
+        self._is_stop_urgent |= is_urgent
         if self.state is Lifecycle.STOPPING:
-            return []
+            must_withdraw = was_waiting and is_urgent and self.addresses is AddressState.PRESENT
+            return self._remove_addresses() if must_withdraw else []
         self._change_state(LifecycleEvent.STOP)
         self.cause = cause
         self.recovering = None
@@ -484,17 +494,24 @@ class LocalGroup:
         return self._advance_stop(now) if self.state in _DOWNWARD else self._advance_start(now)
 
     def _advance_start(self, now: Instant) -> list[fx.Effect]:
-        """Issue the next action that starts the group: services in order, and then the VIPs.
+        """Issue the next action that starts the group: the services in order, and the VIPs.
 
         If the group is already running, this applies configuration changes instead.
         """
         assert self.state in _UPWARD
         if self._run is not None or self.addresses in (AddressState.ADDING, AddressState.REMOVING):
             return []
-        if self.addresses is AddressState.PRESENT and not self.spec.has_addresses:
+        if self.addresses is AddressState.PRESENT and not (
+            self.spec.has_addresses or self._vips_await_services()
+        ):
             return self._remove_addresses()
+        lacks_vips = self.addresses is AddressState.ABSENT and self.spec.has_addresses
         step = advance_services(
-            self.services,
+            [
+                service
+                for service in self.services
+                if service.is_orphan or not (lacks_vips and service.spec.after_vips)
+            ],
             lambda service: Role.STOPPED if service.is_orphan else service.active_role,
             lambda service, _: now >= service.retry_at or not service.is_optional,
         )
@@ -521,21 +538,45 @@ class LocalGroup:
     def _advance_stop(self, now: Instant) -> list[fx.Effect]:
         """Issue the next action that stops the group: VIPs first, then services in reverse order.
 
-        To recover a failed service, only that service and those after it are stopped.
+        Services with `after_vips` precede the VIPs. To recover a failed service, only that service
+        and what follows it are stopped.
         """
         assert self.state in _DOWNWARD
-        if self.addresses in (AddressState.ADDING, AddressState.PRESENT):
+        keeps_vips = self.recovering is not None and self.recovering.spec.after_vips
+        waits = self._vips_await_services()
+        if self.addresses in (AddressState.ADDING, AddressState.PRESENT) and not (
+            keeps_vips or waits
+        ):
             return self._remove_addresses()
         if self.addresses is AddressState.REMOVING or self._run is not None:
             return []
         for service in reversed(self._services_to_stop()):
-            if service.is_optional and self.state is Lifecycle.RECOVERING:
-                continue  # A recovery must not wait for a new service or an orphan.
+            if self._is_exempt_from_stop(service) or (waits and not service.spec.after_vips):
+                continue
             target = service.stop_target(restart=service is self.recovering)
             service.skip_missing_actions(target)
             if action := service.next_action(target):
                 return [self._begin_action(service, action)]
-        return self._finish_stop(now)
+        # The remaining services with `after_vips` may have had no action to run.
+        return self._advance_stop(now) if waits else self._finish_stop(now)
+
+    def _is_exempt_from_stop(self, service: LocalService) -> bool:
+        """A recovery must not wait for a new service or an orphan."""
+        return service.is_optional and self.state is Lifecycle.RECOVERING
+
+    def _vips_await_services(self) -> bool:
+        """Return whether a service must be stopped or demoted before the VIPs are removed."""
+        if self._is_stop_urgent or self.addresses is not AddressState.PRESENT:
+            return False
+        return any(
+            service.spec.after_vips
+            and not self._is_exempt_from_stop(service)
+            and (
+                service.action
+                or service.next_action(service.stop_target(service is self.recovering))
+            )
+            for service in self._services_to_stop()
+        )
 
     def _services_to_stop(self) -> list[LocalService]:
         """Return all services, or in a recovery the failed service and those after it."""

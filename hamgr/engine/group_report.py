@@ -30,7 +30,7 @@ def build_report(
     plan = view.planned.get(group.name, UNPLANNED)
     ineligibility = eligibility.ineligibility(now)
     score = eligibility.promotion_score
-    health = eligibility.health - (DISK_PENALTY if view.disk_failed else 0)
+    health = eligibility.dampener.score - (DISK_PENALTY if view.disk_failed else 0)
     unexpected = unexpected_instance(local)
     probe_pending = plan.maintenance is Maintenance.ON and _is_probe_pending(local)
     if not (
@@ -72,6 +72,7 @@ def build_report(
         probe_pending=probe_pending,
         stop_failed=local.stop_failure is not None,
         replica_starting=eligibility.is_replica_starting(),
+        unsettled=local.spec.clone and ineligibility is None and eligibility.dampener.is_unsettled,
     )
 
 
@@ -138,7 +139,9 @@ def group_problem(group: ManagedGroup, now: Instant) -> Reason | None:
         if failure is None and service.reason and not service.is_confirmed:
             failure = _service_problem(service, local)
     if local.is_steady:
-        return failure
+        dampener = group.eligibility.dampener
+        is_dampened = dampener.fault is not None and dampener.failure is None
+        return failure or (Code.DAMPENED(cause=dampener.fault) if is_dampened else None)
     if local.stop_failure:
         return local.stop_failure
     failure = local.failure_reason or failure
@@ -169,7 +172,10 @@ def _slow_step(local: LocalGroup, now: Instant) -> Reason | None:
             return Code.SLOW(service=service.spec.name, state=service.status, seconds=seconds)
     if local.phase is Phase.STARTING:
         # If a service is down, the group is only pausing before its next attempt.
-        services_are_up = all(service.is_in(service.active_role) for service in local.services)
+        services_are_up = local.addresses is not AddressState.PRESENT and all(
+            service.is_in(service.active_role) or service.spec.after_vips
+            for service in local.services
+        )
         if local.spec.has_addresses and services_are_up:
             return Code.SLOW_VIPS(action="adding", seconds=seconds)
     elif local.addresses is not AddressState.ABSENT:

@@ -214,6 +214,19 @@ def snapshot(engine: Engine, now: Instant) -> Snapshot:
     )
 
 
+def is_service_up(engine: Engine, group: GroupName, name: ServiceName) -> bool:
+    """Return whether a service is considered to be working in its active role on this node."""
+    managed = engine.controller.groups.get(group)
+    return (
+        managed is not None
+        and (managed.local.is_active or managed.local.spec.clone)
+        and any(
+            service.spec.name == name and service.is_in(service.active_role)
+            for service in managed.local.services
+        )
+    )
+
+
 def live_peers(engine: Engine, now: Instant) -> list[NodeName]:
     """Return the peers that are reachable, or that are online and send no heartbeats (rule 1.3)."""
     view = engine.view

@@ -1,6 +1,6 @@
 """Reads user-defined groups for a lab from TOML.
 
-The text may contain [group.NAME], [fencing] and [fence.NAME] tables, with these placeholders:
+The text may contain [group.NAME], [check.NAME], [fencing] and [fence.NAME], with placeholders:
 
     {hook}   a test command for any service action (hamgr.lab.hook)
     {here}   a node-local directory that is emptied at boot, for the state of services
@@ -32,10 +32,14 @@ def read(text: str) -> CustomGroups:
     """Parse the text. Raises ValueError for unexpected tables; the agents validate the rest."""
     tables = tomllib.loads(text)
     groups = tables.pop("group", None)
-    if not tables.keys() <= {"fence", "fencing"} or not isinstance(groups, dict) or not groups:
+    if (
+        not tables.keys() <= {"check", "fence", "fencing"}
+        or not isinstance(groups, dict)
+        or not groups
+    ):
         raise ValueError(
             "expected at least one [group.NAME] table, and no other tables "
-            "except [fencing] and [fence.NAME]"
+            "except [check.NAME], [fencing] and [fence.NAME]"
         )
     clones = tuple(name for name, group in groups.items() if group.get("mode") == "clone")
     return CustomGroups(

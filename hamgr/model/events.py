@@ -8,6 +8,7 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import Record
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import (
+    CheckState,
     Duration,
     Epoch,
     GroupName,
@@ -151,6 +152,25 @@ class AttributeChanged(Struct, frozen=True, kw_only=True):
     value: str | None
 
 
+class AttributeDampened(Struct, frozen=True, kw_only=True):
+    """Changes of this node's attribute must last for `delay` to move a group (rule 12.14)."""
+
+    name: str
+    delay: Duration
+
+
+class CheckChanged(Struct, frozen=True, kw_only=True):
+    """The state of a health check that groups track has changed on this node."""
+
+    name: str
+    state: CheckState = CheckState.PENDING
+    reason: str = ""
+    """The error of the sample that made the check fail."""
+
+
+SampleEvent = AttributeChanged | AttributeDampened | CheckChanged
+
+
 class MaintenanceSaved(Struct, frozen=True, kw_only=True):
     """A group's maintenance state has been written to disk, as requested with `SaveMaintenance`."""
 
@@ -215,6 +235,8 @@ ChangeEvent = (
     | ServiceChanged
     | ServiceScored
     | AttributeChanged
+    | AttributeDampened
+    | CheckChanged
     | DeviceAnswered
     | MaintenanceSaved
     | StateDiskChanged

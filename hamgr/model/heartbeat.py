@@ -79,11 +79,13 @@ class GroupReport(Struct, frozen=True, array_like=True, gc=False):
     stop_failed: bool = False
     """A stop has failed, or `on_failure = "fence"` applies (rule 13.4)."""
     replica_starting: bool = False
-    """The sender is ineligible only because a replica has not started yet."""
+    """The sender is ineligible only because a replica is starting or a check has no result."""
     health: Score = 0
-    """The score from the sender's health attributes. It is the same for all configured groups."""
+    """The score from the sender's health attributes and weighted checks."""
     probe_pending: bool = False
     """In maintenance, probes have not yet ruled out an instance on the sender (rule 22.7)."""
+    unsettled: bool = False
+    """The sender is eligible only because a fault is being dampened, or has just recovered."""
 
 
 class Relay(NamedTuple):

@@ -87,7 +87,7 @@ def join(parts: Iterable[Reason | str]) -> Reason:
 
 CUT_MARK = "..."
 """Marks the place at which a text was shortened."""
-_NAME_FIELDS = frozenset({"node", "peer", "group", "service"})
+_NAME_FIELDS = frozenset({"node", "peer", "group", "service", "check"})
 
 
 @lru_cache(maxsize=1024)
@@ -324,6 +324,10 @@ class Code(Enum):
     ATTRIBUTE_UNSET = "node attribute {attribute} is not set, but the group requires {required}"
     RING_CUT = "no heartbeats pass on ring {ring}, which carries a VIP and works for other nodes"
     UNHEALTHY = "health attribute {attribute} is red"
+    CHECK = "check {check} failed: {detail}"
+    CHECK_PENDING = "check {check} has not passed yet"
+    RECOVERED = "waiting to confirm the recovery from: {cause}"
+    DAMPENED = "waiting to see whether this lasts and affects only this node: {cause}"
     SCORE = "service {service} reports a promotion score of {score}: {detail}"
     UNMONITORED = "service {service} is not monitored during maintenance"
     UNCHECKED = "service {service} has not been monitored yet"

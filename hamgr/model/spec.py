@@ -58,6 +58,8 @@ class ServiceSpec(Struct, frozen=True, kw_only=True):
     restart_window: Duration = 60 * SECOND
     on_failure: OnFailure = OnFailure.MOVE
     """The response to a failure beyond `max_restarts`."""
+    after_vips: bool = False
+    """The service starts after the group's VIPs have been added (rule 11.5)."""
 
     def timeout(self, action: str) -> Duration:
         """Return the timeout of an action. A probe uses `monitor_timeout`."""
@@ -113,8 +115,22 @@ class Constraint(Struct, frozen=True):
         return self.score >= MANDATORY
 
 
+class CheckSpec(Struct, frozen=True, kw_only=True):
+    """A health check that a group tracks on each of its nodes (rule 12.14)."""
+
+    name: str
+    skew: Duration
+    """The longest time between the moments at which two nodes notice the same change."""
+    rise_time: Duration = 0
+    """The longest time for which the check counts as failed after its target has recovered."""
+    weight: int = 0
+    """If not 0, the check changes the node's score instead of its eligibility."""
+    tests_network: bool = False
+    """The check's target is another host, so a node that fails it remains a last resort."""
+
+
 class GroupSpec(Struct, frozen=True, kw_only=True):
-    """Services and VIPs that move together. The services start in order, before the VIPs."""
+    """Services and VIPs that move together. The services start in order."""
 
     name: GroupName
     nodes: tuple[NodeName, ...]
@@ -131,6 +147,9 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
     """A holder that has not released its grant must be fenced before a takeover (rule 13.1)."""
     node_attributes: dict[str, str] = {}
     """Rules that a node's attributes must satisfy, for example {"pingd": ">= 100"}."""
+    dampen: Duration = 5 * SECOND
+    """How long a change of a node attribute must last before it can move the group."""
+    checks: tuple[CheckSpec, ...] = ()
     prefer: dict[NodeName, int] = {}
     """The score of each node, by default 0. FORBIDDEN or less bans the group from the node."""
     stickiness: int = 0

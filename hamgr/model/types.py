@@ -219,6 +219,17 @@ class Power(str, Enum):
     OFF = "off"
 
 
+class CheckState(str, Enum):
+    """The state of a health check on one node. Only PASSING counts as healthy."""
+
+    PENDING = "pending"
+    """The check has not passed yet, and has failed fewer than `fall` times."""
+    PASSING = "passing"
+    FAILING = "failing"
+    RECOVERING = "recovering"
+    """The check has failed, and has since succeeded fewer than `rise` times in a row."""
+
+
 class ObservedState(str, Enum):
     """The state of a service as reported by its driver."""
 

@@ -465,12 +465,12 @@ class PlacementContext:
         `moving_along` names the groups that will be placed on the same node in any case. Optional
         constraints with these groups are the same for all nodes and are left out.
         """
-        state, node_state = self.state(spec.name), self.nodes.get(node)
+        state = self.state(spec.name)
         parts = [
             ("prefer", spec.prefer.get(node, 0)),
             ("stickiness", spec.stickiness if node == state.holder else 0),
             ("service score", state.scores.get(node, 0)),
-            ("node health", node_state.score if node_state is not None else 0),
+            ("node health", state.health.get(node, 0)),
         ]
         for constraint in spec.colocate_with:
             other = constraint.group
@@ -497,11 +497,11 @@ class PlacementContext:
         if self.graph.has_optional(spec.name):
             return sum([value for _, value in self.score_parts(spec, node, moving_along)])
         # Most groups have no optional constraints; avoid building the list for them.
-        state, node_state = self._states.get(spec.name, UNPLACED), self.nodes.get(node)
+        state = self._states.get(spec.name, UNPLACED)
         score = spec.prefer.get(node, 0) + state.scores.get(node, 0)
         if node == state.holder:
             score += spec.stickiness
-        return score if node_state is None else score + node_state.score
+        return score + state.health.get(node, 0)
 
     def _could_join(self, dependent: GroupName, node: NodeName) -> bool:
         """Return whether an optionally colocated group will stay on or may move to the node."""

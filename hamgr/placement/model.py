@@ -37,12 +37,10 @@ class Immovable(str, Enum):
 
 
 class NodeState(Struct, frozen=True, kw_only=True):
-    """The placement inputs that apply to a node for all groups: any ban, and its health score."""
+    """The placement inputs that apply to a node for all groups."""
 
     ban: Ban | None = None
     """Set if, for example, the node is unreachable or in standby."""
-    score: int = 0
-    """The node's health score, which is added to its score for every group."""
 
 
 class GroupState(Struct, frozen=True, kw_only=True):
@@ -64,6 +62,8 @@ class GroupState(Struct, frozen=True, kw_only=True):
     scores: dict[NodeName, int] = {}
     """Scores reported by the group's services, such as promotion scores. A negative score bans
     the node."""
+    health: dict[NodeName, int] = {}
+    """Each node's score from its health attributes and the group's weighted checks."""
     eligible_since: dict[NodeName, Instant] = {}
     """Since when each node has been continuously eligible; used for failback only. A missing node
     has just become eligible. NEVER marks a node that has reached its hourly fencing limit."""
@@ -83,7 +83,7 @@ class PlacementInput(Struct, frozen=True, kw_only=True):
     specs: tuple[GroupSpec, ...]
     """The configured groups. Their order does not affect the result."""
     nodes: dict[NodeName, NodeState] = {}
-    """A missing node has no ban and a health score of 0."""
+    """A missing node has no ban."""
     groups: dict[GroupName, GroupState] = {}
     """A missing group has the state UNPLACED."""
 

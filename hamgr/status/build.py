@@ -167,7 +167,8 @@ def _node(inputs: StatusInputs, records: ClusterRecords, spec: NodeSpec) -> Node
     if agent is None or agent.snapshot is None:
         session = "ZooKeeper session" if has_session else "no ZooKeeper session"
         return replace(row, note=", ".join([*_roles(row), session]))
-    row = replace(row, keys=agent.keys.get(spec.name))
+    own = inputs.agents.get(spec.name)
+    row = replace(row, keys=agent.keys.get(spec.name), checks=own.checks if own else None)
     if spec.name == agent.node:
         return _local_node(row, agent, agent.snapshot)
     return _peer_node(row, agent, agent.snapshot, member)

@@ -10,7 +10,7 @@ from enum import StrEnum, auto
 from msgspec import Struct, field
 
 from hamgr.model.types import DeviceName, Epoch, GroupName, NodeName
-from hamgr.ports import DetailValue, FenceTestRecord
+from hamgr.ports import CheckStatus, DetailValue, FenceTestRecord
 
 SCHEMA = 2
 """Increase this when a field is renamed or removed, or changes its meaning."""
@@ -68,6 +68,7 @@ class ProblemCode(StrEnum):
     NODE_INELIGIBLE = auto()
     SERVICE_PROBLEM = auto()
     NOT_REPLICATING = auto()
+    CHECK_FAILING = auto()
     DEADMAN_MISSING = auto()
     WATCHDOG_MISSING = auto()
     KILL_UNAVAILABLE = auto()
@@ -210,6 +211,8 @@ class NodeRow(Struct, frozen=True, kw_only=True):
     """The last successful test."""
     fence_test_age_s: float | None = None
     note: str = ""
+    checks: tuple[CheckStatus, ...] | None = None
+    """The health checks that the node is sampling."""
 
 
 class Problem(Struct, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ from hamgr.model.types import MILLISECOND, NodeName, majority
 from hamgr.options.secrets import expiry_notice
 from hamgr.ports import Protection
 from hamgr.status import peers
+from hamgr.status.checks import check_notes, check_problems
 from hamgr.status.formatting import format_duration, plural
 from hamgr.status.group_problems import group_notes, group_problems
 from hamgr.status.identity import identity_notes, identity_problems
@@ -67,6 +68,7 @@ def find_problems(
         yield from group_problems(inputs, group)
     if agent is None or not peers.is_isolated(agent):
         yield from _node_problems(agent, nodes)
+    yield from check_problems(inputs)
     yield from _peer_agent_problems(inputs, nodes)
     yield from identity_problems(inputs)
     if agent is not None and snapshot is not None:
@@ -97,6 +99,7 @@ def find_notes(
     if agent is not None and agent.snapshot is not None:
         for group in groups:
             yield from group_notes(inputs, group)
+        yield from check_notes(inputs)
         yield from _drop_notes(agent)
         yield from identity_notes(agent.snapshot)
     yield from _overdue_fence_tests(inputs, nodes, required=False)

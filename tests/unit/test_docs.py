@@ -1,8 +1,6 @@
 """The README and the manual agree with the code. mkdocs checks the links within the manual."""
 
-import os
 import re
-import subprocess
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -155,6 +153,7 @@ def test_every_doctor_check_is_documented() -> None:
         model.GroupRow,
         model.VipRow,
         model.ServiceRow,
+        model.CheckStatus,
         model.ProbeResult,
         model.ProbeReply,
         model.Problem,
@@ -195,23 +194,6 @@ def test_migration_guide_shows_the_digest_of_its_example(page: str) -> None:
     path = ROOT / "docs/how-to" / page
     config = parse(code_blocks(path, "toml")[0]).config
     assert config is not None and f"digest {digest(config)}" in path.read_text()
-
-
-def test_documented_fall_hook_fails_at_the_third_consecutive_failure(tmp_path: Path) -> None:
-    blocks = code_blocks(ROOT / "docs/reference/drivers/hook.md", "sh")
-    (script,) = [block for block in blocks if "/run" in block]
-    hook, marker = tmp_path / "fall", tmp_path / "healthy"
-    hook.write_text(script.replace("/run", str(tmp_path)))
-    environment = {**os.environ, "HAMGR_GROUP": "vip", "HAMGR_SERVICE": "s"}
-
-    def fails() -> bool:
-        return subprocess.call(["sh", hook, "test", "-e", marker], env=environment) != 0
-
-    assert [fails() for _ in range(4)] == [False, False, True, True]
-    marker.touch()
-    assert not fails()
-    marker.unlink()
-    assert [fails() for _ in range(3)] == [False, False, True]
 
 
 def test_manual_and_sample_hook_list_exactly_the_hook_variables() -> None:

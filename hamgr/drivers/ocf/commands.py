@@ -25,7 +25,7 @@ from hamgr.drivers.ocf.agent import instance_name
 from hamgr.drivers.ocf.crm_mon import Agents, xml
 from hamgr.drivers.ocf.environment import FEATURE_SET
 from hamgr.model.topology import ClusterTopology
-from hamgr.model.types import NodeName
+from hamgr.model.types import MILLISECOND, SECOND, Duration, NodeName
 
 OK, UNSUPPORTED, USAGE, NO_SUCH = 0, 3, 64, 105
 """CRM_EX_OK, _UNIMPLEMENT_FEATURE, _USAGE, _NOSUCH."""
@@ -49,6 +49,14 @@ NODE = options.table(
 MON = options.table("one-shot,1 as-xml,X inactive,r output-as= quiet,Q verbose,V version,$")
 RESOURCE = options.table("resource=,r locate,W ban,B node=,N quiet,Q force,f verbose,V version,$")
 CIBADMIN = options.table("query,Q xpath=,A verbose,V version,$")
+_DELAY = re.compile(r"(\d{1,9})\s*([a-z]*)")
+_DELAY_UNITS = {
+    **dict.fromkeys(("ms", "msec"), MILLISECOND),
+    **dict.fromkeys(("", "s", "sec"), SECOND),
+    **dict.fromkeys(("m", "min"), 60 * SECOND),
+    **dict.fromkeys(("h", "hr"), 3600 * SECOND),
+}
+"""The units of a duration (Pacemaker Explained, "Option Value Types")."""
 _NVPAIR = re.compile(r"//nvpair\[@name=(['\"])(?P<name>[^'\"]+)\1\]$")
 _UNSAFE = re.compile(r"""[$`"'\\\x00-\x1f\x7f]|^[^ ]* .*[*?[]""")
 """Quotes, expansions, control characters, and a file name pattern in a word of its own."""
@@ -87,9 +95,11 @@ class CommandHandler:
         attributes: Attributes,
         topology: Callable[[], ClusterTopology],
         agents: Callable[[], Agents],
+        dampen: Callable[[str, Duration], None] = lambda name, delay: None,
     ) -> None:
+        """`dampen` receives the time for which a change of a local attribute must last."""
         self._node, self._attributes = node, attributes
-        self._topology, self._agents = topology, agents
+        self._topology, self._agents, self._dampen = topology, agents, dampen
         self.commands: dict[str, Callable[[tuple[str, ...], str], CommandOutput]] = {
             "crm_attribute": self._with_options(ATTRIBUTE, self._crm_attribute),
             "crm_master": self._with_options(ATTRIBUTE, self._crm_master),
@@ -205,7 +215,7 @@ class CommandHandler:
         )
 
     def _attrd_updater(self, call: Invocation) -> CommandOutput:
-        """Emulate attrd_updater, ignoring --delay and --private.
+        """Emulate attrd_updater, ignoring --private.
 
         In Pacemaker, --private only keeps a value out of the CIB. Other nodes still see it.
         """
@@ -219,6 +229,11 @@ class CommandHandler:
             return self._values(name, nodes)
         if not call.has("update") and not call.has("delete"):
             return CommandOutput(USAGE, "", "one of --update, --delete and --query is required")
+        delay = _DELAY.fullmatch(call.get("delay").strip().lower() or "0")
+        if delay is None or delay[2] not in _DELAY_UNITS:
+            return CommandOutput(USAGE, "", f"{call.get('delay')!r} is not a valid --delay")
+        if node == self._node:
+            self._dampen_for(call, name, int(delay[1]) * _DELAY_UNITS[delay[2]])
         self._attributes.set(
             node,
             name,
@@ -226,6 +241,15 @@ class CommandHandler:
             Lifetime.REBOOT,
         )
         return CommandOutput()
+
+    def _dampen_for(self, call: Invocation, name: str, delay: Duration) -> None:
+        """Dampen an attribute for at least the time that other nodes need to sample it too."""
+        intervals = [
+            agent.interval
+            for key, agent in self._agents().items()
+            if instance_name(*key) == call.resource
+        ]
+        self._dampen(name, max(delay, 2 * max(intervals, default=0)))
 
     def _values(self, name: str, nodes: tuple[NodeName, ...]) -> CommandOutput:
         values = [(node, self._get(node, name, Lifetime.REBOOT)) for node in nodes]

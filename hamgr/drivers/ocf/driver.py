@@ -55,6 +55,7 @@ from hamgr.drivers.ocf.shims import ShimServer
 from hamgr.drivers.ocf.started import StartParameters
 from hamgr.drivers.settings import Diagnosis, ServiceKey
 from hamgr.model.effects import NotifyReplicas, RunService
+from hamgr.model.events import AttributeDampened
 from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import (
     SECOND,
@@ -148,7 +149,13 @@ class OcfDriver(Driver[OcfSettings]):
         )
         self._notification_commands: dict[ServiceKey, int] = {}
         """The runner's command number for each running notification about another node."""
-        handler = CommandHandler(self._node, self._attributes, self._topology, lambda: self._agents)
+        handler = CommandHandler(
+            self._node,
+            self._attributes,
+            self._topology,
+            lambda: self._agents,
+            lambda name, delay: context.post(AttributeDampened(name=name, delay=delay)),
+        )
         self._shims = ShimServer(context.run_dir, handler, self._attributes.unpublished)
         self._paths = NodePaths(self._node, self._shims.commands, self._shims.socket, root)
         self._attributes.listen(self._on_attribute_changed)

@@ -415,7 +415,6 @@ class Placer:
                     )
                     if reason
                     else None,
-                    score=_health_score(self._heartbeat_of(node.name)),
                 )
         return place(
             PlacementInput(
@@ -438,6 +437,7 @@ class Placer:
         group = plan.groups.get(spec.name, UNPLANNED) if plan is not None else UNPLANNED
         bans: dict[NodeName, Ban] = {}
         scores: dict[NodeName, int] = {}
+        health: dict[NodeName, int] = {}
         since: dict[NodeName, Instant] = {}
         problem = ""
         fences = plan.fences if plan is not None else {}
@@ -453,6 +453,8 @@ class Placer:
             # A negative score is reported as ineligibility.
             if report is not None and report.score > 0:
                 scores[node] = report.score
+            if report is not None and report.health:
+                health[node] = report.health
             if reason:
                 # An ineligible holder steps down by itself, but only for an eligible node.
                 bans[node] = Ban(
@@ -473,6 +475,7 @@ class Placer:
             problem=problem,
             bans=bans,
             scores=scores,
+            health=health,
             eligible_since=since,
             maintenance=group.maintenance in (Maintenance.ON, Maintenance.ENDING),
             immovable=None if spec.clone else self._immovable(spec, group),
@@ -535,9 +538,3 @@ class Placer:
             if report is not None and report.up and report.epoch == epoch:
                 up.append(node)
         return tuple(up)
-
-
-def _health_score(heartbeat: Heartbeat | None) -> int:
-    """Return the health score that a node reports, or 0 if the node is unreachable."""
-    reports = heartbeat.groups if heartbeat is not None else ()
-    return next((report.health for report in reports if report.health), 0)

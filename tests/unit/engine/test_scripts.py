@@ -22,11 +22,34 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.engine.inspect import explain_group, snapshot
-from hamgr.model.events import AttributeChanged, NodeAddressFound, ServiceChanged, ServiceScored
+from hamgr.model.events import (
+    AttributeChanged,
+    AttributeDampened,
+    CheckChanged,
+    NodeAddressFound,
+    ServiceChanged,
+    ServiceScored,
+)
 from hamgr.model.records import LEADER, PLAN, MemberRecord, Plan, Record, Request
-from hamgr.model.spec import ClusterSpec, Constraint, DeviceSpec, GroupSpec, NodeSpec, ServiceSpec
+from hamgr.model.spec import (
+    CheckSpec,
+    ClusterSpec,
+    Constraint,
+    DeviceSpec,
+    GroupSpec,
+    NodeSpec,
+    ServiceSpec,
+)
 from hamgr.model.timing import timing_for_interval
-from hamgr.model.types import MILLISECOND, SECOND, Duration, ObservedState, OnFailure, Role
+from hamgr.model.types import (
+    MILLISECOND,
+    SECOND,
+    CheckState,
+    Duration,
+    ObservedState,
+    OnFailure,
+    Role,
+)
 from tests.unit.engine.cluster import Cluster
 
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
@@ -279,6 +302,17 @@ class ScriptRunner:
         """Set a node attribute, or delete it if no value is given."""
         self._cluster.deliver(node, AttributeChanged(name=name, value=value or None))
 
+    def do_dampen(self, name: str, delay: str) -> None:
+        """Let a resource agent on every node request the dampening of an attribute."""
+        for node in self._cluster.engines:
+            self._cluster.deliver(node, AttributeDampened(name=name, delay=duration(delay)))
+
+    def do_check(self, name: str, state: str, *nodes: str) -> None:
+        """Set the state of a health check on these nodes."""
+        for node in nodes:
+            event = CheckChanged(name=name, state=CheckState(state), reason="no answer")
+            self._cluster.deliver(node, event)
+
     def do_condition(self, node: str, group: str, *reason: str) -> None:
         """Fail a local precondition of a group, or restore it if no reason is given."""
         self._cluster.condition(node, group, " ".join(reason))
@@ -450,7 +484,7 @@ def _spec(
         groups=tuple(
             GroupSpec(
                 name=group,
-                **{"nodes": tuple(running), **_group_settings(group, per_group)},
+                **{"nodes": tuple(running), "dampen": 0, **_group_settings(group, per_group)},
                 stop_within=duration(stop_within),
                 rings=() if rings == "1" else (0,),
                 fencing_required=fencing == "required",
@@ -488,6 +522,7 @@ SERVICE_KINDS: dict[str, dict[str, Any]] = {
     "hook": {},
     "full_hook": {"actions": ("start", "promote", "demote", "stop")},
     "monitor_only": {"actions": ()},
+    "after_vips": {"actions": ("start", "stop"), "has_status": True, "after_vips": True},
     "unit": {"actions": ("start", "stop"), "has_status": True},
     "replica": {
         "actions": ("start", "promote", "demote", "stop"),
@@ -514,6 +549,10 @@ GROUP_SETTINGS: dict[str, Any] = {
     },
     "start_after": lambda text: {"start_after": tuple(text.split("."))},
     "node_attributes": lambda text: {"node_attributes": dict([text.split(".")])},
+    "dampen": lambda text: {"dampen": duration(text)},
+    "check": lambda text: {"checks": (CheckSpec(name=text, skew=SECOND),)},
+    "gateway": lambda text: {"checks": (CheckSpec(name=text, skew=SECOND, tests_network=True),)},
+    "weight": lambda text: {"checks": (CheckSpec(name="web", skew=SECOND, weight=int(text)),)},
     "failback": lambda text: {"failback": duration(text)},
     "priority": lambda text: {"priority": int(text)},
     "prefer": lambda text: {"prefer": {text: 100}},

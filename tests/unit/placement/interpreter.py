@@ -122,8 +122,8 @@ class Case:
         self._update(name, scores={**self._state(name).scores, node: int(score)})
 
     def do_health(self, node: NodeName, score: str) -> None:
-        state = replace(self.inputs.nodes[node], score=int(score))
-        self.inputs = replace(self.inputs, nodes={**self.inputs.nodes, node: state})
+        for spec in self.inputs.specs:
+            self._update(spec.name, health={**self._state(spec.name).health, node: int(score)})
 
     def do_eligible(self, name: str, node: NodeName, time: str) -> None:
         since = {**self._state(name).eligible_since, node: NOW - _duration(time)}

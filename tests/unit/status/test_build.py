@@ -31,6 +31,7 @@ def test_json_schema() -> None:
         "version": "0.1.0",
         "keys": ["5f0c1a2b"],
         "note": "",
+        "checks": None,
         "fence_devices": [],
         "fence_tested": None,
         "fence_test": None,
@@ -69,7 +70,14 @@ def test_json_schema() -> None:
         "counters": {},
         "nodes": [
             node | {"name": "n1", "is_leader": True},
-            node | {"name": "n2", "last_seen_ms": None, "incarnation": 2, "note": "this node"},
+            node
+            | {
+                "name": "n2",
+                "last_seen_ms": None,
+                "incarnation": 2,
+                "note": "this node",
+                "checks": [],
+            },
             node | {"name": "n3", "witness": True, "note": "witness"},
         ],
         "groups": [

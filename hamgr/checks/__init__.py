@@ -1,0 +1,1 @@
+"""Health checks: their settings, their probes, and the scheduling of their samples."""

@@ -1,0 +1,109 @@
+"""The configuration of health checks, and the messages of their worker process.
+
+`hamgr.config` imports this module, so it must stay cheap to import (no asyncio).
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from hamgr.model.types import SECOND, Duration, NodeName
+from hamgr.options.values import Command, LinkName, TimeSpan
+
+KINDS = ("tcp", "http", "command", "ping", "arp")
+"""The keys that select the kind of a check. A check has exactly one of them."""
+BODY_BYTES_MAX = 64 * 1024
+
+
+class Check(Struct, frozen=True, kw_only=True):
+    """One health check. Set exactly one of `tcp`, `http`, `command`, `ping` and `arp`. A check runs
+    only where a group or service names it. See [Add health checks](../how-to/health-checks.md).
+    """
+
+    tcp: Annotated[str, Meta(examples=['"127.0.0.1:5432"'])] = ""
+    """Host and port that must accept a TCP connection: `"127.0.0.1:5432"` or `"[::1]:5432"`."""
+    http: str = ""
+    """URL to request with GET, beginning with `http://` or `https://`. Redirects are not followed,
+    and no proxy is used."""
+    command: Command | None = None
+    """Command that must exit with status 0."""
+    ping: str = ""
+    """IP address that must answer an ICMP echo request."""
+    arp: str = ""
+    """IP address that must answer an ARP request or, for IPv6, a neighbor solicitation. Requires
+    `interface`. The node needs no IPv4 address in that subnet."""
+    interface: LinkName = LinkName()
+    """Interface on which `ping` and `arp` send their requests: a name, or a table with the name on
+    each node."""
+    status: tuple[int, ...] = ()
+    """Accepted HTTP status codes. The default is 200 to 299."""
+    body: str = ""
+    """Regular expression (Python syntax) that must occur in the first 64 KiB of the HTTP body."""
+    host: str = ""
+    """Name for the HTTP `Host` header and for TLS, if it differs from the host in the URL."""
+    ca_file: str = ""
+    """Path of the CA certificates (PEM) for HTTPS. The default is the system's certificates."""
+    verify: bool = True
+    """Verify the HTTPS server's certificate and name."""
+    interval: TimeSpan = TimeSpan(2 * SECOND)
+    """Time between the beginnings of two samples, at least 100 ms. Samples never overlap."""
+    timeout: TimeSpan = TimeSpan(2 * SECOND)
+    """Maximum duration of a sample. A sample that takes longer has failed."""
+    rise: int = 2
+    """Number of consecutive successful samples after which a failed check passes again."""
+    fall: int = 3
+    """Number of consecutive failed samples after which the check has failed."""
+    weight: int = 0
+    """For `track_checks`: change the node's score instead of excluding the node. A positive weight
+    is added while the check passes, and a negative weight while it does not."""
+
+    @property
+    def kind(self) -> str:
+        """The first of KINDS that is set, or "" if none is."""
+        return next((kind for kind in KINDS if getattr(self, kind)), "")
+
+    @property
+    def period(self) -> Duration:
+        """The longest time between the beginnings of two samples."""
+        return int(max(self.interval, self.timeout))
+
+
+def gateway_check(address: str) -> tuple[str, Check]:
+    """Return the name and settings of the check that `track_gateway` stands for."""
+    second = TimeSpan(SECOND)
+    return f"gateway {address}", Check(ping=address, interval=second, timeout=second)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ChecksConfig:
+    """The checks of a configuration."""
+
+    checks: Mapping[str, Check] = field(default_factory=dict)
+    """All checks by name, including those of gateways."""
+    tracked: Mapping[NodeName, tuple[str, ...]] = field(default_factory=dict)
+    """The checks that each node runs for its groups."""
+
+
+class Probe(Struct, frozen=True, kw_only=True):
+    """The request for one sample of a network check. The fields are those of `Check`."""
+
+    kind: str
+    target: str
+    timeout_s: float
+    interface: str = ""
+    status: tuple[int, ...] = ()
+    body: str = ""
+    host: str = ""
+    ca_file: str = ""
+    verify: bool = True
+
+
+class Sample(Struct, frozen=True):
+    """The result of running a check once."""
+
+    error: str
+    """Empty if the sample succeeded."""
+    latency_s: float | None = None
+    """None if hamgr could not take the sample, so that it says nothing about the target."""

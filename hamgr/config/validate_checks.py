@@ -1,0 +1,216 @@
+"""Validation of the health checks, of their uses, and of the order of services and VIPs."""
+
+import os
+import re
+from ipaddress import ip_address
+from urllib.parse import urlsplit
+
+from hamgr.checks.settings import KINDS, Check
+from hamgr.config.schema import Config, Group, Service
+from hamgr.model.spec import MANDATORY
+from hamgr.model.types import MILLISECOND
+from hamgr.options.issues import Issues, KeyPath, closest_match
+from hamgr.options.values import Server
+
+INTERVAL_MIN = 100 * MILLISECOND
+_KINDS_OF_KEY = {
+    **dict.fromkeys(("status", "body", "host", "ca_file", "verify"), ("http",)),
+    "interface": ("ping", "arp"),
+}
+
+
+def check_health_checks(config: Config, issues: Issues) -> None:
+    """Check the [check.NAME] tables and the keys that refer to them."""
+    used: set[str] = set()
+    for name, group in config.group.items():
+        path: KeyPath = ("group", name)
+        _references(config, group.track_checks, (*path, "track_checks"), issues)
+        used.update(group.track_checks)
+        if group.track_gateway:
+            _address(group.track_gateway, (*path, "track_gateway"), issues)
+        _interfaces(config, name, group, issues)
+        _weights(config, group, path, issues)
+        _order(group, path, issues)
+        for here, service in issues.items((*path, "service"), group.service):
+            _service(config, service, here, issues)
+            used.update(service.monitor_checks, service.ready_checks)
+    for name, check in config.check.items():
+        _kind(check, ("check", name), issues)
+        _limits(check, ("check", name), issues)
+        if name not in used:
+            issues.warn(
+                ("check", name),
+                "is never run; name it in track_checks, monitor_checks or ready_checks",
+            )
+
+
+def check_health_check_files(config: Config, issues: Issues) -> None:
+    """Warn about missing programs and CA files. Only the nodes that run a check need them."""
+    for name, check in config.check.items():
+        if check.command and not os.access(check.command[0], os.X_OK):
+            problem = f"{check.command[0]} is missing or not executable"
+            issues.warn(("check", name, "command"), f"the check fails on this node: {problem}")
+        if check.ca_file and not os.path.isfile(check.ca_file):
+            problem = f"{check.ca_file} does not exist"
+            issues.warn(("check", name, "ca_file"), f"the check fails on this node: {problem}")
+
+
+def _references(config: Config, names: tuple[str, ...], path: KeyPath, issues: Issues) -> None:
+    for index, name in enumerate(names):
+        if name in names[:index]:
+            issues.error(path, f'"{name}" is listed twice; remove one')
+        elif name not in config.check and not issues.rejected(("check", name)):
+            match = closest_match(name, config.check)
+            hint = f'did you mean "{match}"?' if match else f"add a table [check.{name}]"
+            issues.error(path, f'no check is named "{name}"; {hint}')
+
+
+def _interfaces(config: Config, name: str, group: Group, issues: Issues) -> None:
+    used = [*group.track_checks]
+    for service in group.service:
+        used += (*service.monitor_checks, *service.ready_checks)
+    for check in dict.fromkeys(used):
+        link = config.check.get(check, Check()).interface
+        if link and (missing := [node for node in group.nodes if not link.on(node)]):
+            issues.error(
+                ("check", check, "interface"),
+                f"names no interface for {', '.join(missing)} of group {name}; add one per node",
+            )
+
+
+def _weights(config: Config, group: Group, path: KeyPath, issues: Issues) -> None:
+    weighted = [name for name in group.track_checks if config.check.get(name, Check()).weight]
+    if weighted and group.failback == "never" and not issues.is_set((*path, "failback")):
+        issues.warn(
+            (*path, "track_checks"),
+            f"the weight of {weighted[0]} never moves the running group, because failback is off; "
+            'write failback = "after 5s", or failback = "never" to only rank the successors',
+        )
+
+
+def _service(config: Config, service: Service, path: KeyPath, issues: Issues) -> None:
+    for key in ("monitor_checks", "ready_checks"):
+        _references(config, getattr(service, key), (*path, key), issues)
+        if getattr(service, key) and service.settings is not None and not service.actions:
+            issues.error(
+                (*path, key),
+                "needs a service that hamgr starts; add start and stop, or name the check in the "
+                "group's track_checks",
+            )
+
+
+def _order(group: Group, path: KeyPath, issues: Issues) -> None:
+    earlier = ""
+    for here, service in issues.items((*path, "service"), group.service):
+        if service.after_vips and not group.vips and not issues.rejected_below((*path, "vips")):
+            issues.error(
+                (*here, "after_vips"), "the group has no VIPs; add one, or remove this key"
+            )
+        elif earlier and not service.after_vips:
+            issues.error(
+                here,
+                f"follows {earlier}, which starts after the VIPs; write after_vips = true here "
+                f"too, or move this service above {earlier}",
+            )
+        earlier = earlier or (service.name if service.after_vips else "")
+
+
+def _kind(check: Check, path: KeyPath, issues: Issues) -> None:
+    kinds = [kind for kind in KINDS if getattr(check, kind)]
+    if len(kinds) != 1:
+        if not issues.rejected_below(path):
+            found = f"has {' and '.join(kinds)}" if kinds else "has no target"
+            issues.error(path, f"{found}; write exactly one of {', '.join(KINDS)}")
+        return
+    for key, allowed in _KINDS_OF_KEY.items():
+        if issues.is_set((*path, key)) and check.kind not in allowed and _is_changed(check, key):
+            issues.error((*path, key), f"applies only to {' and '.join(allowed)}; remove it")
+    if check.tcp:
+        _tcp(check.tcp, (*path, "tcp"), issues)
+    elif check.http:
+        _url(check.http, (*path, "http"), issues)
+        _http_options(check, path, issues)
+    elif not check.command:
+        _address(check.ping or check.arp, (*path, check.kind), issues, bool(check.interface))
+    if check.arp and not check.interface:
+        issues.error((*path, "arp"), 'needs an interface; write interface = "eth0"')
+
+
+def _is_changed(check: Check, key: str) -> bool:
+    return bool(getattr(check, key) != getattr(Check(), key))
+
+
+def _tcp(target: str, path: KeyPath, issues: Issues) -> None:
+    try:
+        is_valid = str(Server.parse(target)) == target
+    except ValueError:
+        is_valid = False
+    if not is_valid:
+        issues.error(
+            path, f'"{target}" is not a host and port; write "127.0.0.1:5432" or "[::1]:5432"'
+        )
+
+
+def _url(text: str, path: KeyPath, issues: Issues) -> None:
+    try:
+        url = urlsplit(text)
+        is_valid = url.scheme in ("http", "https") and bool(url.hostname) and url.port != 0
+    except ValueError:
+        is_valid = False
+    if not is_valid or not re.fullmatch(r"[!-~]+", text):
+        issues.error(
+            path,
+            'is not a valid URL; write one such as "http://127.0.0.1:8080/health", and '
+            "percent-encode spaces and non-ASCII characters",
+        )
+    elif "@" in urlsplit(text).netloc:
+        issues.error(
+            path,
+            "contains credentials, which would be stored in ZooKeeper; use an endpoint without "
+            "authentication, or a command",
+        )
+
+
+def _http_options(check: Check, path: KeyPath, issues: Issues) -> None:
+    if not all(100 <= status <= 599 for status in check.status):
+        issues.error((*path, "status"), "must list HTTP status codes; write [200, 204]")
+    try:
+        re.compile(check.body)
+    except (re.error, OverflowError) as error:
+        issues.error((*path, "body"), f"is not a regular expression ({error}); escape it with \\")
+    if not re.fullmatch(r"[\w.:\[\]-]*", check.host, re.ASCII):
+        issues.error((*path, "host"), 'is not a host name; write one such as "www.example.com"')
+    if check.ca_file and not check.ca_file.startswith("/"):
+        issues.error((*path, "ca_file"), "is not an absolute path; begin it with /")
+    if check.ca_file and not (check.verify and check.http.lower().startswith("https:")):
+        issues.error(
+            (*path, "ca_file"), "has no effect without an https:// URL and verify = true; remove it"
+        )
+
+
+def _address(text: str, path: KeyPath, issues: Issues, has_interface: bool = False) -> None:
+    try:
+        address = ip_address(text)
+    except ValueError:
+        issues.error(path, f'"{text}" is not an IP address; write one such as "10.0.0.1"')
+        return
+    if address.is_multicast or address.is_unspecified:
+        issues.error(path, f'"{text}" is not a unicast address; write the address of one host')
+    elif address.version == 6 and address.is_link_local and not (has_interface or "%" in text):
+        issues.error(path, f'"{text}" is link-local; add its interface, as in "{text}%eth0"')
+
+
+def _limits(check: Check, path: KeyPath, issues: Issues) -> None:
+    if check.interval < INTERVAL_MIN:
+        issues.error((*path, "interval"), 'is too short; write at least "100ms"')
+    if check.timeout <= 0:
+        issues.error((*path, "timeout"), 'must be more than 0; write a duration such as "2s"')
+    for key in ("rise", "fall"):
+        if not 1 <= getattr(check, key) <= 1000:
+            issues.error((*path, key), "is out of range; write a number from 1 to 1000")
+    if abs(check.weight) >= MANDATORY:
+        issues.error(
+            (*path, "weight"),
+            "is out of range; write a number from -999999 to 999999, or remove the key to exclude "
+            "a node that fails the check",
+        )
