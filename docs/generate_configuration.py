@@ -72,6 +72,7 @@ TYPE_NAMES: dict[Any, str] = {
     values.Interface: "address/prefix",
     values.LinkName: "interface",
     values.Network: "subnet",
+    values.Selector: "subnet",
     values.HostAddress: "IP address",
     values.MacAddress: "string",
     schema.Route: "route",

@@ -34,6 +34,7 @@ from hamgr.options.values import (
     Network,
     Plugs,
     Preference,
+    Selector,
     Server,
     TimeSpan,
 )
@@ -244,9 +245,9 @@ class Rule(Struct, frozen=True, kw_only=True):
     """Position among the node's rules, from 1 to 32765. Lower numbers are evaluated first."""
     table: Annotated[int, Meta(examples=["100"])]
     """Number of the routing table for matching packets."""
-    source: Network | None = None
+    source: Selector | None = None
     """Matches packets from this address or subnet. A rule needs `source`, `destination` or both."""
-    destination: Network | None = None
+    destination: Selector | None = None
     """Matches packets to this address or subnet."""
     fwmark: int = 0
     """If not 0, matches only packets with this firewall mark."""

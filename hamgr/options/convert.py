@@ -235,6 +235,7 @@ _LEAVES: dict[Any, Callable[[object], Any]] = {
     int: _number,
     values.LinkName: values.LinkName.parse,
     values.Network: values.parse_network,
+    values.Selector: values.parse_network,
     values.HostAddress: values.parse_host,
     values.MacAddress: values.parse_mac,
     values.Preference: _preference,

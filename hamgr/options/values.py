@@ -24,6 +24,8 @@ Address = IPv4Address | IPv6Address
 Interface = IPv4Interface | IPv6Interface
 """An address with the length of its prefix."""
 Network = IPv4Network | IPv6Network
+Selector = Annotated[Network, "selector"]
+"""The subnet that a rule matches. The annotation keeps `Selector | None` from being flattened."""
 HostAddress = Annotated[Address, "host"]
 """The address of a router or a source address, which may be link-local."""
 MacAddress = Annotated[str, "mac"]

@@ -86,6 +86,7 @@ class VipHost:
         """Skip events until one has this type and the given fields, and return it."""
         while True:
             event = self._events.get(timeout=EVENT_TIMEOUT_S)
+            assert event["event"] != "exit"
             if event["event"] == name and {key: event[key] for key in facts} == facts:
                 return event
 
@@ -117,3 +118,5 @@ class VipHost:
         for line in self.process.stdout:
             message = json.loads(line)
             (self._events if "event" in message else self._answers).put(message)
+        self._answers.put({"answer": "the process has exited"})
+        self._events.put({"event": "exit"})
