@@ -519,7 +519,7 @@ class FailureDetector:
             0 <= now - echo.sent <= (min(timeout, earlier) if echo.sent < changed_at else timeout)
         )
 
-    def heard_rings(self, peer: Peer, now: Instant) -> int:
+    def received_rings(self, peer: Peer, now: Instant) -> int:
         """Return the rings on which a peer was received within `failure_timeout`, as a bit mask."""
         since = now - self.timing.failure_timeout
         return sum([1 << ring for ring, at in peer.rings.items() if at > since])
@@ -534,5 +534,5 @@ class FailureDetector:
             if working == rings:
                 break
             if peer.heartbeat is not None and peer.node != without:
-                working |= rings & peer.heartbeat.heard_rings & self.heard_rings(peer, now)
+                working |= rings & peer.heartbeat.received_rings & self.received_rings(peer, now)
         return working

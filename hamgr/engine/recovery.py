@@ -172,7 +172,8 @@ def finish_transaction(
         records[rec.member_path(view.node)] = own.record
     for node, peer in view.detector.peers.items():
         member = stored.get(rec.member_path(node))
-        lease_id = max(peer.known, LeaseId(1, 0))
+        # `known` does not include the incarnation of a peer that has not joined (rule 26.6).
+        lease_id = max(peer.known, peer.heartbeat.lease_id if peer.heartbeat else LeaseId(1, 0))
         if member is not None and isinstance(member.record, rec.MemberRecord):
             lease_id = max(lease_id, member.record.lease_id)
         records[rec.member_path(node)] = rec.MemberRecord(

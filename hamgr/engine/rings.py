@@ -16,7 +16,7 @@ class RingMonitor:
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
-        self._cut_off = 0
+        self._lost = 0
         self._since: dict[int, Instant] = {}
         """Since when each ring has worked for peers but not for this node."""
         self.wake: Instant = NEVER
@@ -24,7 +24,7 @@ class RingMonitor:
 
     def failure(self, group: GroupSpec) -> Reason | None:
         """Return why clients could not reach the group's VIPs on this node, or None."""
-        ring = next((ring for ring in group.rings if self._cut_off >> ring & 1), None)
+        ring = next((ring for ring in group.rings if self._lost >> ring & 1), None)
         return None if ring is None else Code.RING_CUT(ring=ring + 1)
 
     def update(self, now: Instant) -> None:
@@ -32,10 +32,10 @@ class RingMonitor:
         view, detector = self._view, self._view.detector
         self.wake = NEVER
         silent = view.spec.vip_rings & ~detector.working_rings(view.spec.vip_rings, now)
-        self._cut_off &= silent
+        self._lost &= silent
         before, self._since = self._since, {}
         for ring in range(silent.bit_length()):
-            if not (silent & ~self._cut_off) >> ring & 1:
+            if not (silent & ~self._lost) >> ring & 1:
                 continue
             evidence = [
                 peer.heartbeat.echo.sent
@@ -51,6 +51,6 @@ class RingMonitor:
             # Nodes notice a shared failure at different times. Only a report that is provably one
             # timeout younger than the local failure shows that the peers are not affected.
             if max(evidence) >= since + view.timing.failure_timeout:
-                self._cut_off |= 1 << ring
+                self._lost |= 1 << ring
             else:
                 self.wake = now + view.timing.interval

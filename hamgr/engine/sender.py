@@ -232,7 +232,7 @@ class HeartbeatBuilder:
             peer = detector.peers[node]
             self._sequences[node] = sequence = self._sequences.get(node, 0) + 1
             echo, misses = peer.echo, detector.misses(peer, now)
-            heard_rings = detector.heard_rings(peer, now) if vip_rings else 0
+            received_rings = detector.received_rings(peer, now) if vip_rings else 0
             other_rings = detector.working_rings(vip_rings, now, node) if vip_rings else 0
             if echo is not None:
                 echo = Echo(
@@ -252,7 +252,7 @@ class HeartbeatBuilder:
                             is_reply=is_reply,
                             misses=misses,
                             handshake=peer.handshake,
-                            heard_rings=heard_rings,
+                            received_rings=received_rings,
                             other_rings=other_rings,
                         ),
                     )

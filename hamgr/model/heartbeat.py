@@ -217,7 +217,7 @@ class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
     has_orphans: bool = False
     """Services that were removed from the sender's configuration have not stopped yet."""
     handshake: Handshake | None = None
-    heard_rings: Number = 0
+    received_rings: Number = 0
     """The rings on which the sender receives the receiver, as a bit mask (rule 12.15)."""
     other_rings: Number = 0
     """The rings with VIPs on which the sender and a third node receive each other."""
@@ -254,7 +254,7 @@ class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
             self.zk_usable,
             self.shutting_down,
             self.fences,
-            self.heard_rings,
+            self.received_rings,
             self.other_rings,
         )
 

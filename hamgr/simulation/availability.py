@@ -141,7 +141,7 @@ class AvailabilityChecker:
         """Record that a duplicate joins. It may become leader or holder before it loses power."""
         self._mark_affected(tuple(self._world.hosts))
 
-    def is_calm(self) -> bool:
+    def is_fault_free(self) -> bool:
         """Return whether no fault has affected any node for a long time."""
         return len(self._healthy_nodes(HEALTHY_AFTER)) == len(self._world.hosts) and (
             self._world.now - self._requested_at > HEALTHY_AFTER

@@ -144,7 +144,7 @@ class InvariantChecker:
 
     def on_claim_unanswered(self, node: NodeName) -> None:
         """Check that a fault explains why a duplicate's claim has not been refused."""
-        if self.availability.is_calm():
+        if self.availability.is_fault_free():
             self.violate("displaced", f"no node refuses the claim of a duplicate of {node}")
 
     def on_replaced(self, node: NodeName, is_live: bool) -> None:

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from hamgr.engine import inspect, recovery
 from hamgr.model.events import HeartbeatReceived, RecordRead
-from hamgr.model.heartbeat import GroupReport
+from hamgr.model.heartbeat import GroupReport, Handshake
 from hamgr.model.reasons import Code
 from hamgr.model.records import EPOCHS_SKIPPED, PLAN, Recovery
 from hamgr.model.types import SECOND, Maintenance
@@ -98,7 +98,8 @@ def test_survivor_waits_while_a_peer_may_run_the_group() -> None:
         [(False, (), True), (True, running, True), (True, (), False)], 1
     ):
         sent = replace(heartbeat, sequence=number, expired=expired, groups=groups, is_reply=False)
-        view.receive(sent, 0, cluster.now)
+        recent = replace(sent, handshake=Handshake(view.incarnation, cluster.now))
+        view.receive(recent, 0, cluster.now)
         assert recovery.must_delay_start(view, GROUP, cluster.now) is delays
         stored = {path: RecordRead(path=path, record=None, version=-1) for path in cluster.tree}
         assert bool(recovery.finish_refusal(view, stored, ("n3",), cluster.now)) is delays
