@@ -124,7 +124,9 @@ def add_command_help(tree: Tree, version: str, timestamp: int) -> None:
 def add_documentation(tree: Tree, bundled: Path, version: str, timestamp: int) -> None:
     """Add the manual, the samples, the change log and the licences."""
     tree.copy(f"{DOC}/manual", ROOT / "docs", "*.md")
-    tree.copy(f"{DOC}/examples", ROOT / "etc")
+    tree.write(f"{DOC}/examples/hamgr.toml", (ROOT / "etc/hamgr.toml").read_text())
+    tree.copy(f"{DOC}/examples", ROOT / "etc/examples")
+    tree.copy(f"{DOC}/examples/hooks", ROOT / "etc/hooks")
     tree.write(f"{DOC}/README.md", (ROOT / "README.md").read_text())
     tree.write(f"{DOC}/NEWS.gz", (ROOT / "CHANGELOG.md").read_text())
     tree.write(

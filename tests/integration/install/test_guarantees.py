@@ -70,7 +70,7 @@ def test_agent_frozen(cluster):
         before = old.journal("-t", "hamgr-deadman")
         old.run(FREEZE_AGENT)
         wait_for(lambda: not old.has_address(VIP), "the removal of the VIP")
-    assert "deadline" in old.journal("-t", "hamgr-deadman").removeprefix(before)
+    assert "crm" in old.journal("-t", "hamgr-deadman").removeprefix(before)
 
 
 @pytest.mark.parametrize("fault", ["partition", "frozen agent"])

@@ -39,7 +39,9 @@ def provide_sources(site, node):
     if prefix := os.environ.get("HAMGR_TEST_PYTHON"):
         python = f"{prefix}/bin/python3"
         shutil.copytree(prefix, node.root / "opt/python", symlinks=True)
-        (node.root / "usr/local/bin/python3").symlink_to("/opt/python/bin/python3")
+        node.write(
+            "/usr/local/bin/python3", '#!/bin/sh\nexec /opt/python/bin/python3 "$@"\n', 0o755
+        )
     options = ["--wheel-dir", site.repository / "wheels", "-c", ROOT / "constraints.txt"]
     subprocess.run([python, "-m", "pip", "wheel", "-qq", *options, clone, "setuptools"], check=True)
     node.write("/etc/pip.conf", f"[global]\nno-index = yes\nfind-links = {REPOSITORY}/wheels\n")
