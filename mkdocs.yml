@@ -32,6 +32,7 @@ nav:
       - how-to/operate.md
       - how-to/change-configuration.md
       - how-to/health-checks.md
+      - how-to/network.md
       - how-to/fencing.md
       - how-to/watchdog.md
       - how-to/secure-zookeeper.md

@@ -47,8 +47,8 @@ from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.types import GroupName, NodeName
 from hamgr.ports import ReloadNote
 
-LINE_BYTES_MAX = 256 << 10
-"""Maximum length of a command. A configuration of 64 KiB fits even after JSON escaping."""
+LINE_BYTES_MAX = 1 << 20
+"""Maximum length of a command. The largest configuration fits even after JSON escaping."""
 CLIENTS_MAX = 16
 WRITE_TIMEOUT_S = 5.0
 """A client that does not read a reply within this time is disconnected."""

@@ -28,7 +28,6 @@ from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.types import NodeName, RequestKind
 from hamgr.options.issues import ConfigIssue
 
-FILE_BYTES_MAX = 64 << 10
 POLL_S = 0.1
 STALE_REJECTION_S = 2.0
 """For this long after a write, the agent may still report its rejection of the old revision."""
@@ -67,8 +66,6 @@ def compare(client: ConfigClient, file: Path, proposed: ParseResult) -> ConfigDi
         changes = differences(old, new)
         consequences = forecast(old, new, applied.plan, live_nodes, attributes)
         errors += _forbidden_changes(old, new, applied)
-        if len(proposed.text.encode()) > FILE_BYTES_MAX:
-            errors.append(f"{file} exceeds the size limit of {FILE_BYTES_MAX >> 10} KiB")
         if not errors:
             errors += _ensemble_errors(old, new, applied.record.revision)
         pending = bool(changes or consequences) or not _is_rolled_out(new, applied)

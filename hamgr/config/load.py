@@ -26,6 +26,9 @@ from hamgr.options.lines import key_lines, syntax_issue
 from hamgr.options.permissions import unsafe_path
 from hamgr.options.values import Address, Command, LinkName, Plugs, Server, TimeSpan
 
+FILE_BYTES_MAX = 384 << 10
+"""JSON escaping can double the size, and the result must fit into one znode."""
+
 
 def to_tables(config: Config, *, defaults: bool) -> dict[str, Any]:
     """Return the configuration as TOML-compatible tables, lists, strings and numbers.
@@ -224,6 +227,12 @@ def parse(
     text: str, *, files: bool = False, agent: bool = True, placeholders: bool = False
 ) -> ParseResult:
     """Parse and validate configuration text. Never raises. The options are those of `read`."""
+    if (size := len(text.encode(errors="replace"))) > FILE_BYTES_MAX:
+        message = (
+            f"the file has {size >> 10} KiB, but at most {FILE_BYTES_MAX >> 10} KiB can be stored "
+            "in ZooKeeper; remove comments, or move groups to a second cluster"
+        )
+        return _failed(ConfigIssue(line=None, key="", text=message))
     try:
         return _parsed(text, files, agent, placeholders)
     except RecursionError:

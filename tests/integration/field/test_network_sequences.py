@@ -89,8 +89,9 @@ FOR_BOTH = (
 NODE_ONLY = (
     "addr del {vip4}/32 dev lan0",
     "addr del 2001:db8:9::100/128 dev lan0",
-    "addr add {vip4}/32 dev lan0",
-    "addr add {vip4}/24 dev lan0",
+    # Without an address of its own, a node cannot tell that lan0 is the inferred interface.
+    "addr add {named4}/32 dev lan0",
+    "addr add {named4}/24 dev lan0",
     "addr add 2001:db8:9::100/64 dev lan0 nodad",
     f"route del {ROUTE}",
     "rule del priority 900",
@@ -259,6 +260,7 @@ def commands(seed: int) -> list[tuple[str, str, bool, float]]:
             own4=own4,
             own6=own6,
             vip4=f"192.0.2.{rng.randint(100, 102)}",
+            named4=f"192.0.2.{rng.choice((100, 102))}",
         )
         steps.append((node, command, template in FOR_BOTH, rng.choice((0, 0, 0, 0.02, 0.2))))
     return steps
@@ -299,7 +301,7 @@ def run_sequences(network: Network, seeds: range) -> None:
 
 @pytest.mark.sample
 def test_vips_are_reachable_after_a_few_random_sequences(network):
-    run_sequences(network, range(6))
+    run_sequences(network, range(12))
 
 
 @pytest.mark.timeout(3600)
