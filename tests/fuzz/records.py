@@ -103,7 +103,7 @@ class RecordVictim(Victim):
         self._script, self._bodies = script, dict(initial_records())
         self._codec = RecordCodec("t", [KEY], lambda: self.view.records.cluster_id or "c1")
         self._adapter = ZooKeeper(
-            self.view.node, ("n1", "n2", "n3"), "t", (), self.post, codec=self._codec
+            self.view.node, ("n1", "n2", "n3"), "t", ["127.0.0.1:1"], self.post, codec=self._codec
         )
         self._adapter._connected = True
         self._adapter.tree._created["plan"] = CREATED
@@ -120,7 +120,7 @@ class RecordVictim(Victim):
     def step(self) -> None:
         """Advance the time, and then change one znode or receive one heartbeat."""
         kind = self._script.byte() % 16
-        if kind >= 13:
+        if kind == 15:
             super().step()
             return
         self.now += self._script.pick(WAITS)
@@ -160,7 +160,7 @@ class RecordVictim(Victim):
 
         match kind:
             case 0:
-                return script.some()
+                return script.take(script.byte() % 32)
             case 1:
                 data = bytearray(sign(self._bodies[path]))
                 data[int.from_bytes(script.take(2)) % len(data)] ^= script.byte() or 1
@@ -168,7 +168,7 @@ class RecordVictim(Victim):
             case 2:
                 return sign(self._bodies[path], path + "x")
             case 3:
-                return sign(script.some() or b"{}")
+                return sign(script.take(script.byte() % 32) or b"{}")
         fields = msgspec.json.decode(self._bodies[path])
         if "revision" in fields:
             fields["revision"] += 1

@@ -13,7 +13,12 @@ from kazoo.exceptions import KazooException, NoNodeError
 
 import hamgr
 from hamgr.adapters.zookeeper.client import NotSent
-from hamgr.adapters.zookeeper.records import PLACEHOLDER, SESSIONS, AgentSession
+from hamgr.adapters.zookeeper.records import (
+    PLACEHOLDER,
+    SESSIONS,
+    AgentSession,
+    RecordRejectedError,
+)
 from hamgr.adapters.zookeeper.session import NotAnswered, Session
 from hamgr.adapters.zookeeper.tree import Tree
 from hamgr.model.types import NodeName
@@ -57,7 +62,11 @@ class SessionRecord:
             while await _other_owner(session, tree.at(path)):
                 await tree.create_znode(path, PLACEHOLDER, ephemeral=True)
             stat = await session.submit(lambda zk: zk.exists_async(tree.at(path)))
-            if stat is not None:
+            found = None
+            with contextlib.suppress(RecordRejectedError):
+                found, _ = await tree.read(path)
+            is_current = found and (found.body, found.key) == (body, tree.codec.signing_key)
+            if stat is not None and not is_current:
                 await tree.replace(path, body, stat)
         except (KazooException, NotSent, NotAnswered) as error:
             log.warning("cannot write the session record of %s: %r", self._node, error)

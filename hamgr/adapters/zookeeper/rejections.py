@@ -67,7 +67,7 @@ class Rejections:
             for path, error in sorted(self._current.items(), key=lambda item: item[0].count("/"))
             if self._is_reportable(path, error)
         }
-        for path, reason, at_s in self._repaired:
+        for path, reason, at_s in reversed(self._repaired):
             if time.monotonic() < at_s + REMEMBER_S:
                 report.setdefault(
                     path, RejectedRecord(kind=Rejection.INVALID, reason=reason, repaired=True)

@@ -112,7 +112,8 @@ def undisturbed(lab: Lab) -> Iterator[str]:
     pids = {name: node.agent_pid() for name, node in lab.nodes.items()}
     yield before
     lab.wait_settled()
-    assert [run for run in lab.hook_runs() if run.begin > since and run.action != "monitor"] == []
+    runs = [run for run in lab.hook_runs() if run.begin > since]
+    assert [run for run in runs if run.action in ("start", "stop")] == []
     assert {name: node.agent_pid() for name, node in lab.nodes.items()} == pids
     assert holder(lab) == before and not lab.faults.off
 

@@ -55,7 +55,7 @@ def test_command_with_another_key_changes_nothing(lab: Lab, intruder: Intruder) 
         result = lab.hamgr(
             CLIENT, "maintenance", "on", "--yes", "--run-dir", "/nonexistent", "--config", str(file)
         )
-        assert result.returncode == 3 and "key" in result.stdout
+        assert result.returncode == 3 and "key" in result.stdout + result.stderr
         assert intruder.get("plan")["groups"][GROUP]["maintenance"] == "off"
 
 

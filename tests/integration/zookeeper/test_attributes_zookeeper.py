@@ -177,7 +177,6 @@ def test_attributes_have_acls_and_denied_updates_are_retried(
             async with attribute_nodes(
                 server, "n2", cluster=cluster, access=access(server, **NO_LOGIN)
             ) as (n2,):
-                await n2.wait_for_value("n1", "a", "1", Lifetime.FOREVER)
                 n2.set("n1", "b", "2", Lifetime.FOREVER)
                 n2.set("n2", "c", "3", Lifetime.REBOOT)
                 async with async_client(server, **as_user(server)) as zk:
@@ -191,10 +190,10 @@ def test_attributes_have_acls_and_denied_updates_are_retried(
                     await asyncio.to_thread(
                         set_cluster_acls, zk, cluster, [make_acl("world", "anyone", all=True)]
                     )
+                await n2.wait_for_value("n1", "a", "1", Lifetime.FOREVER)
                 await n1.wait_for_value("n1", "b", "2", Lifetime.FOREVER)
                 await n1.until(lambda: n1._records.get("n2"))
 
     with ensemble(secure=True) as (server,):
         asyncio.run(run(server))
-    logged = [record for record in caplog.records if record.name == shared_records.log.name]
-    assert len(logged) == 1
+    assert len([record for record in caplog.records if "'root'" in record.message]) == 1

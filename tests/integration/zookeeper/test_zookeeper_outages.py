@@ -160,7 +160,7 @@ async def test_client_moves_from_frozen_server_to_another(servers: list[Server])
         await n1.write(create("leader", Leader(term=1)))
         current = next(server for server in servers if server.sessions())
         current.signal(signal.SIGSTOP)
-        assert (await n1.write(create("plan/none", Leader(term=1)))).outcome is UNKNOWN
+        assert (await n1.write(set_leader(2, 99))).outcome is UNKNOWN
         up = await n1.change(up=True, since=await n1.change(up=False))
         reads = [
             await n1.read(path, since=up)
@@ -223,7 +223,7 @@ async def test_request_deleted_while_disconnected_is_reported(server: Server) ->
         await n2.read("requests/r")
         n2.zk._replace()
         n2.zk._session._handler.cut()
-        assert (await n1.write(Op(kind="delete", path="requests/r", version=0))).outcome is DONE
+        assert (await n1.write(Op(kind="delete", path="requests/r", version=1))).outcome is DONE
         up = await n2.change(up=True, since=await n2.change(up=False))
         # If the client reconnects before the deletion, it first reports the request again.
         await n2.read("requests/r", since=up, version=-1)
