@@ -82,15 +82,15 @@ def test_agent_becomes_ready_with_deadman_in_own_unit(node):
     assert "deadline, deadman, lifetime" in node.do("/opt/hamgr/bin/hamgr", "status")
 
 
-def test_status_warns_when_deadman_socket_is_missing(node):
+def test_status_is_degraded_when_deadman_socket_is_missing(node):
     node.do("systemctl", "stop", "hamgr.service", "hamgr-deadman.socket")
     node.do("rm", "-f", "/run/hamgr/deadman.sock")
     node.do("sed", "-i", "s/ hamgr-deadman.socket//", "/etc/systemd/system/hamgr.service")
     node.do("systemctl", "daemon-reload")
     node.do("systemctl", "start", "hamgr.service")
     wait_until_active(node)
-    status = node.do("/opt/hamgr/bin/hamgr", "status")
-    assert "deadman (child)" in status
+    status = node.do("/opt/hamgr/bin/hamgr", "status", check=False)
+    assert "deadman (child)" in status and "degraded" in status
     assert "hamgr-deadman.socket" in status
 
 
