@@ -15,6 +15,7 @@ from hamgr.config.diff import (
 )
 from hamgr.config.keys import read_keys
 from hamgr.config.load import cluster_spec, parse
+from hamgr.config.local_files import check_commands
 from hamgr.config.network import group_networks
 from hamgr.config.schema import Config
 from hamgr.config.specs import service_configs
@@ -105,6 +106,10 @@ def _checks(new: Config, state: NodeState) -> Iterator[tuple[RefusalCode, Iterab
         yield RefusalCode.UNUSABLE_FILE, _file_errors(new, check_files)
     if new.fence != old.fence:
         yield RefusalCode.UNUSABLE_FILE, _file_errors(new, check_secrets)
+    # A refused command cannot stop its service either, which could get this node fenced.
+    known = {*map(str, _file_errors(old, check_commands))}
+    unsafe = [issue for issue in _file_errors(new, check_commands) if str(issue) not in known]
+    yield RefusalCode.UNUSABLE_FILE, unsafe
     yield RefusalCode.PLAN_CONFLICT, removed_voters(state.plan, new)
     yield RefusalCode.PLAN_CONFLICT, removed_grantees(state.plan, new)
     yield RefusalCode.MISSING_CAPABILITY, missing_capabilities(service_configs(new), node)

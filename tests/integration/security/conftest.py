@@ -1,6 +1,6 @@
 """Attacks on real agents and a real ZooKeeper without ACLs, by a host that lacks the cluster key.
 
-SECURITY.md states what each attack may achieve. Most tests share one lab, and leave it healed.
+SECURITY.md states what each attack may achieve. The tests of a module share one lab.
 """
 
 from collections.abc import Iterator
@@ -35,7 +35,7 @@ monitor = { command = "{hook}", interval = "5s" }
 """
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
     with field_lab("sec", rings=1, custom_groups=GROUPS) as lab:
         yield lab

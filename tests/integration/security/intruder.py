@@ -5,12 +5,13 @@ import shutil
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
 from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
 
+from hamgr.adapters.store import copy_directory
 from hamgr.lab import netns
 from hamgr.lab.lab import Lab
 from hamgr.lab.spec import CLIENT, GROUP, address, namespace
@@ -136,10 +137,7 @@ def apply(
 
 def erase_state(lab: Lab, node: str) -> None:
     """Make a stopped node look newly installed."""
-    for directory in (lab.nodes[node].state_dir, lab.nodes[node].run_dir):
-        for file in directory.rglob("*.json"):
-            with suppress(FileNotFoundError):
-                file.unlink()
+    shutil.rmtree(copy_directory(lab.nodes[node].run_dir), ignore_errors=True)
     shutil.rmtree(lab.nodes[node].state_dir)
 
 

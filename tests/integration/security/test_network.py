@@ -40,7 +40,6 @@ def udp_counter(lab: Lab, node: str, name: str) -> int:
     return int(values[names.index(name)])
 
 
-@pytest.mark.sample
 def test_flood_from_another_host_does_not_reach_the_receive_buffer(lab: Lab) -> None:
     count = 20_000
     with undisturbed(lab) as active, udp_socket(lab, CLIENT) as sock:

@@ -90,7 +90,8 @@ def test_earlier_plan_is_rejected_by_a_node_without_state(lab: Lab, intruder: In
     intruder.replay("plan", *old)
     lab.start_agent(before)
     wait_rejected(lab, "plan")
-    assert agent_status(lab, before)["snapshot"]["plan"] is None
+    snapshot = wait_until(lambda: agent_status(lab, before)["snapshot"], "the agent has started")
+    assert snapshot["plan"] is None
     wait_until(lambda: lab.hamgr(active, "rebuild", "--yes").returncode == 0, "rebuild succeeds")
     lab.wait_settled()
     assert holder(lab) == active

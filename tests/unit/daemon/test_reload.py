@@ -82,3 +82,15 @@ def test_local_service_that_needs_a_missing_capability_is_refused(
     code, message = refusal(config_record(GOOD + group))
     assert code is (RefusalCode.MISSING_CAPABILITY if refused else None)
     assert ("CAP_SETUID" in message) is refused and "CAP_SETGID" not in message
+
+
+def test_new_command_that_other_users_can_change_is_refused(tmp_path: Path) -> None:
+    hook = tmp_path / "hook"
+    hook.touch()
+    hook.chmod(0o777)
+    group = (
+        '\n[group.more]\nnodes = ["n1"]\n'
+        f'[[group.more.service]]\nname = "more"\nstart = "{hook}"\nstop = "{hook}"\n'
+    )
+    code, message = refusal(config_record(GOOD + group))
+    assert code is RefusalCode.UNUSABLE_FILE and "group.more" in message
