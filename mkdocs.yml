@@ -44,6 +44,7 @@ nav:
       - how-to/recover-last-node.md
       - how-to/migrate-from-keepalived.md
       - how-to/migrate-from-pacemaker.md
+      - how-to/migrate-from-patroni.md
       - how-to/write-a-driver.md
   - Reference:
       - reference/cli.md
@@ -53,11 +54,13 @@ nav:
           - reference/drivers/hook.md
           - reference/drivers/systemd.md
           - reference/drivers/ocf.md
+          - reference/drivers/postgresql.md
       - reference/debian-package.md
       - reference/systemd-units.md
       - reference/log-messages.md
       - reference/ports.md
       - reference/protocol.md
+      - reference/replication.md
       - reference/glossary.md
       - reference/limitations.md
   - Explanation:

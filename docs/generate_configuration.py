@@ -15,6 +15,7 @@ from msgspec import NODEFAULT, Struct, structs
 from hamgr.checks.settings import Check
 from hamgr.config import schema
 from hamgr.drivers import registry
+from hamgr.drivers.postgresql.settings import Tls
 from hamgr.options import values
 
 PAGE = Path(__file__).parent / "reference" / "configuration.md"
@@ -63,6 +64,7 @@ TYPE_NAMES: dict[Any, str] = {
     str: "string",
     int: "integer",
     bool: "boolean",
+    values.Scalar: "value",
     values.TimeSpan: "duration",
     values.LongTimeSpan: "duration",
     values.Command: "command",
@@ -138,6 +140,8 @@ def render() -> str:
         summary = f'Additional keys of a service with [`driver = "{name}"`](drivers/{name}.md).'
         settings = registry.load(name).settings_type
         lines += [f"## Driver {name}", "", summary, "", *key_table(settings), ""]
+        if name == "postgresql":
+            lines += ["The keys of the `tls` table are:", "", *key_table(Tls), ""]
     return "\n".join(lines)
 
 

@@ -23,6 +23,7 @@ from hamgr.ports import (
     ServiceDetails,
     WatchdogStatus,
 )
+from hamgr.replication.summary import Summary
 
 SOCKET = "control.sock"
 """File name of the control socket in the run directory."""
@@ -147,6 +148,8 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     """The last successful fence test by node: None if never tested, no entry if not read yet."""
     fence_test_interval_s: float = 0.0
     """Maximum age of a successful fence test; 0 if there is no limit."""
+    databases: dict[GroupName, dict[str, Summary]] = field(default_factory=dict)
+    """The members of each replicated database, by group and service."""
     wall_clock: str = ""
     """The agent's current time, in UTC and ISO 8601 format, for computing the age of a test."""
     service_details: dict[GroupName, dict[str, ServiceDetails]] = field(default_factory=dict)
@@ -246,6 +249,19 @@ class FenceTestCommand(_Command, frozen=True, tag="fence-test"):
     cycle: Request | None = None
     """If set, submit this fence request after the devices have passed, to power-cycle the node."""
     within_s: float = 60.0
+
+
+class DatabaseCommand(_Command, frozen=True, tag="database"):
+    """Execute an operation on one member of a replicated database.
+
+    Reply: {"answer": the reason for a refusal, or ""}.
+    """
+
+    group: GroupName
+    service: str
+    operation: str
+    """One of "accept-loss", "checkpoint", "reinit" and "restart"."""
+    node: NodeName
 
 
 class DeviceTestResult(Struct, frozen=True, kw_only=True):
@@ -354,4 +370,5 @@ ControlCommand = (
     | ExplainCommand
     | AttributesCommand
     | FenceTestCommand
+    | DatabaseCommand
 )

@@ -28,6 +28,7 @@ from hamgr.model.types import (
     ProbeMode,
     Rejection,
 )
+from hamgr.replication.summary import Summary
 
 Post = Callable[[Event], None]
 """Delivers an event to the engine. Must be called in the event loop's thread."""
@@ -275,6 +276,12 @@ class Services(Protocol):
 
     def notify_replicas(self, effect: NotifyReplicas) -> None:
         """Notify the local replicas of a group of a role change on another node (best effort)."""
+
+    def databases(self) -> dict[GroupName, dict[str, Summary]]:
+        """Return the state of the replicated databases, by group and service."""
+
+    async def operate(self, group: GroupName, service: str, operation: str, node: NodeName) -> str:
+        """Execute an operation of `hamgr database` on a node. Return the refusal, or ""."""
 
     def details(self) -> dict[GroupName, dict[str, ServiceDetails]]:
         """Return the details that the drivers have reported, by group and service."""

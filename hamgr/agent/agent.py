@@ -151,6 +151,7 @@ class Agent:
                 ),
             ).recover,
             fence_test=self._fence_tester.test,
+            database=ports.services.operate,
         )
         self._control = ControlServer(info.run_dir, handlers)
         self._status_server = StatusServer(info.run_dir, handlers)

@@ -29,6 +29,7 @@ from hamgr.control import (
     CommandError,
     ConfigurationCommand,
     ControlCommand,
+    DatabaseCommand,
     ErrorCode,
     ExplainCommand,
     FenceTestCommand,
@@ -68,7 +69,14 @@ Progress = Callable[[str], None]
 """Sends a progress message to the client."""
 AttributesHandler = Callable[[AttributesCommand], tuple[Attribute, ...]]
 """Executes an `attributes` command. Raises ValueError if the command is invalid."""
-_LongCommand = RequestCommand | ApplyCommand | RebuildCommand | RecoverCommand | FenceTestCommand
+_LongCommand = (
+    RequestCommand
+    | ApplyCommand
+    | RebuildCommand
+    | RecoverCommand
+    | FenceTestCommand
+    | DatabaseCommand
+)
 
 
 class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,6 +98,8 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     rebuild: Callable[[tuple[NodeName, ...], Progress], Awaitable[str]]
     recover: Callable[[RecoverCommand, Progress], Awaitable[str]]
     fence_test: Callable[[FenceTestCommand, float, Progress], Awaitable[FenceTestResult]]
+    database: Callable[[GroupName, str, str, NodeName], Awaitable[str]]
+    """Takes the fields of a `DatabaseCommand`, and returns the refusal or ""."""
 
 
 class _Client:
@@ -213,6 +223,7 @@ class ControlServer:
                 RequestCommand()
                 | ApplyCommand()
                 | RebuildCommand()
+                | DatabaseCommand()
                 | RecoverCommand()
                 | FenceTestCommand()
             ):
@@ -287,6 +298,8 @@ class ControlServer:
                 return handlers.recover(command, progress)
             case FenceTestCommand(within_s=within_s):
                 return handlers.fence_test(command, min(within_s, WITHIN_S_MAX), progress)
+            case DatabaseCommand(group, service, operation, node):
+                return handlers.database(group, service, operation, node)
 
 
 class StatusServer(ControlServer):

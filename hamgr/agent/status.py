@@ -78,6 +78,7 @@ class StatusReporter:
             counters={**adapters.counters, "recorder": {"lost": self._recorder.lost}},
             fence_tests=dict(ports.fence_tests.last()),
             fence_test_interval_s=config.fence_test_interval / SECOND,
+            databases=ports.services.databases(),
             wall_clock=wall_clock(),
             service_details=ports.services.details(),
             checks=ports.services.check_statuses(),

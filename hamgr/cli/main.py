@@ -55,6 +55,7 @@ COMMANDS: Mapping[str, Subcommand] = {
     "explain": Subcommand("hamgr.cli.explain:explain", "Explain the placement of a group."),
     "why-not": Subcommand("hamgr.cli.explain:why_not", "Explain why a group is not on a node."),
     "clear": Subcommand("hamgr.cli.operate:clear", "Clear recorded service failures."),
+    "database": Subcommand("hamgr.cli.database:database", "Operate a replicated database."),
     "attribute": Subcommand("hamgr.cli.attribute:attribute", "Show or set node attributes."),
     "simulate": Subcommand("hamgr.cli.simulate:simulate", "Predict the effect of a failure."),
     "history": Subcommand("hamgr.cli.history:history", "Show past changes and their causes."),

@@ -323,8 +323,18 @@ class Service(Struct, frozen=True, kw_only=True):
         return self.driver_class.actions(self.settings, self.promotable)
 
     @property
+    def declared_stop_time(self) -> Duration | None:
+        """The driver's `stop_time` for this service, or None if it declares none."""
+        return None if self.settings is None else self.driver_class.stop_time(self.settings)
+
+    @property
     def stop_time(self) -> Duration:
-        """The service's share of the default `stop_within`: its demote and stop timeouts."""
+        """The service's share of the default `stop_within`.
+
+        That is the time that its driver declares, or else its demote and stop timeouts.
+        """
+        if (declared := self.declared_stop_time) is not None:
+            return declared
         timeouts = {"demote": self.demote_timeout, "stop": self.stop_timeout}
         return sum(int(timeouts.get(action, 0)) for action in self.actions)
 

@@ -120,22 +120,30 @@ def drivers_config(config: Config) -> DriversConfig:
 def service_configs(config: Config) -> tuple[ServiceConfig[Any], ...]:
     """Return every service of a configuration as its driver sees it."""
     return tuple(
-        service_config(name, group, service)
+        service_config(config, name, service)
         for name, group in config.group.items()
         for service in group.service
     )
 
 
 def service_config(
-    name: GroupName, group: Group, service: Service, path: KeyPath = ()
+    config: Config, name: GroupName, service: Service, path: KeyPath = ()
 ) -> ServiceConfig[Any]:
     """Return a service of the group `name` as its driver sees it."""
+    group = config.group[name]
+    voters = tuple(node for node, table in config.node.items() if table.voter)
     return ServiceConfig(
         group=name,
         name=service.name,
         driver=service.effective_driver,
         settings=service.settings,
         nodes=group.nodes,
+        voters=voters,
+        addresses={
+            node: tuple(map(str, config.node[node].addresses))
+            for node in (*group.nodes, *voters)
+            if node in config.node
+        },
         promotable=service.promotable,
         clone=group.mode == "clone",
         monitor=service.monitor,

@@ -245,7 +245,8 @@ def check_stop_within(config: Config, issues: Issues) -> None:
     for name, group in config.group.items():
         path: KeyPath = ("group", name, "stop_within")
         wait = config.stop_within(name)
-        if wait and group.fencing != "required" and not issues.is_set(path):
+        is_declared = all(service.declared_stop_time is not None for service in group.service)
+        if wait and group.fencing != "required" and not (is_declared or issues.is_set(path)):
             issues.warn(
                 path,
                 f"is not set, so a failover after a crash waits {TimeSpan(wait)} for the services' "
@@ -494,7 +495,7 @@ def check_groups(config: Config, issues: Issues) -> None:
 def _driver_settings(config: Config, issues: Issues) -> None:
     """Let each driver validate all of its services."""
     services = (
-        service_config(name, group, service, path)
+        service_config(config, name, service, path)
         for name, group in config.group.items()
         for path, service in issues.items(("group", name, "service"), group.service)
         if service.settings is not None
@@ -515,7 +516,7 @@ def _drivers_describe_services(config: Config, issues: Issues) -> bool:
             if service.settings is None:
                 continue
             try:
-                service_config(name, group, service)
+                service_config(config, name, service)
                 hash(service.driver_class.identity(service.settings))
             except Exception as error:  # third-party code can raise anything
                 message = registry.describe_exception(service.driver, "describe a service", error)

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -241,7 +242,7 @@ class Adapters:
 
     def _reload_keys(self) -> tuple[ReloadNote, ...]:
         try:
-            keys = read_keys(self.config.cluster.key_file)
+            keys = self.drivers.keys = read_keys(self.config.cluster.key_file)
         except SecretFileError as error:
             return (ReloadNote(ReloadCode.KEYS_UNUSABLE, f"{error}; keeping the current keys"),)
         codec = HeartbeatCodec(self.config.cluster.name, keys)
@@ -413,7 +414,7 @@ def create_drivers(
     startup: StartupConfig, post: Post, attributes: SharedAttributes
 ) -> DriverManager:
     """Return the drivers for the services of the current and former configurations."""
-    return DriverManager(
+    drivers = DriverManager(
         startup.node,
         drivers_config(startup.merged),
         post,
@@ -421,6 +422,9 @@ def create_drivers(
         startup.state_dir,
         startup.run_dir,
     )
+    with suppress(SecretFileError):  # A cleanup must work without the keys.
+        drivers.keys = read_keys(startup.config.cluster.key_file)
+    return drivers
 
 
 def create_addresses(

@@ -34,9 +34,10 @@ from hamgr.drivers.settings import ACTIONS, Diagnosis, Monitor, ServiceConfig, S
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import ServiceAnswered, ServiceScored
 from hamgr.model.topology import ClusterTopology
-from hamgr.model.types import SECOND, GroupName, NodeName, ObservedState
+from hamgr.model.types import SECOND, Duration, GroupName, NodeName, ObservedState
 from hamgr.options.issues import Issues
 from hamgr.ports import Post, ServiceDetails
+from hamgr.replication.summary import Summary
 
 log = logging.getLogger(__name__)
 
@@ -80,6 +81,9 @@ class DriverContext:
     run_dir: Path
     """Directory in memory reserved for this driver, which is kept until the machine reboots. The
     driver creates it if needed. It may be mounted noexec."""
+
+    cluster_keys: Callable[[], tuple[bytes, ...]] = tuple
+    """Returns the cluster keys, the signing key first. Derive keys of your own from them."""
 
     def environment(self, effect: RunService) -> dict[str, str]:
         """Return the HAMGR_* variables that describe an action to a command."""
@@ -155,6 +159,15 @@ class Driver(ABC, Generic[SettingsT]):
         return None
 
     @classmethod
+    def stop_time(cls, settings: SettingsT) -> Duration | None:
+        """Return how long a successor must wait for this service to stop (rule 14.6).
+
+        None means its demote and stop timeouts. Return 0 only if `promote` itself keeps the former
+        primary from completing any write. The value applies if the group has no `stop_within`.
+        """
+        return None
+
+    @classmethod
     def describe_change(cls, old: SettingsT, new: SettingsT) -> Iterable[str]:
         """Return sentences for `hamgr config diff` on when changed settings take effect."""
         if old != new:
@@ -219,6 +232,14 @@ class Driver(ABC, Generic[SettingsT]):
 
     def notify(self, effect: NotifyReplicas) -> None:
         """Handle the promotion or demotion of a group on another node. Delivery is best effort."""
+
+    def summary(self, service: ServiceKey) -> Summary | None:
+        """Return the state of all members of a replicated database, or None if it is unknown."""
+        return None
+
+    async def operate(self, service: ServiceKey, operation: str, node: NodeName) -> str:
+        """Execute an operation of `hamgr database` on a node. Return the refusal, or ""."""
+        return f"the driver of {'/'.join(service)} does not manage a replicated database"
 
     def replay_scores(self) -> None:
         """Post the current scores again. Called when the agent has replaced its engine."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
@@ -28,6 +29,7 @@ from hamgr.model.events import AttributeChanged, Event, ServiceAnswered
 from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import GroupName, NodeName, ObservedState
 from hamgr.ports import CheckStatus, Post, ServiceDetails
+from hamgr.replication.summary import Summary
 
 log = logging.getLogger(__name__)
 
@@ -77,6 +79,8 @@ class DriverManager:
         self._attributes = attributes
         self._state_dir, self._run_dir = state_dir, run_dir
         self._topology: Callable[[], ClusterTopology] = partial(single_node_topology, node)
+        self.keys: tuple[bytes, ...] = (os.urandom(32),)
+        """The cluster keys. Until they are set, no peer can verify what the drivers sign."""
         self._cgroup_mount = cgroup.mount_point()
         self._drivers: dict[str, Driver[Any]] = {}
         self._running: dict[int, str] = {}
@@ -205,6 +209,24 @@ class DriverManager:
             for name, value, source in self._attributes.listing(request.node)
         )
 
+    def databases(self) -> dict[GroupName, dict[str, Summary]]:
+        """Return the state of the replicated databases, by group and service."""
+        result: dict[GroupName, dict[str, Summary]] = {}
+        for (group, service), name in self._driver_of.items():
+            with _log_exception(name, "report its databases"):
+                if name in self._drivers and (
+                    summary := self._drivers[name].summary((group, service))
+                ):
+                    result.setdefault(group, {})[service] = summary
+        return result
+
+    async def operate(self, group: GroupName, service: str, operation: str, node: NodeName) -> str:
+        """Execute an operation of `hamgr database` on a node. Return the refusal, or ""."""
+        driver = self._drivers.get(self._driver_of.get((group, service), ""))
+        if driver is None:
+            return f"group {group} has no service {service}"
+        return await driver.operate((group, service), operation, node)
+
     def control_groups(self, group: GroupName) -> tuple[str, ...]:
         """Return the control groups of a group's services, relative to the cgroup2 mount point."""
         if self._cgroup_mount is None:
@@ -329,6 +351,7 @@ class DriverManager:
                 None if mount is None else mount / cgroup.current(), self._secrets.mask
             ),
             secrets=self._secrets,
+            cluster_keys=lambda: self.keys,
             state_dir=self._state_dir / driver,
             run_dir=self._run_dir / driver,
         )

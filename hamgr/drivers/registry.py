@@ -26,6 +26,7 @@ BUILTIN = {
     "hook": "hamgr.drivers.hook:HookDriver",
     "systemd": "hamgr.drivers.systemd.driver:SystemdDriver",
     "ocf": "hamgr.drivers.ocf.driver:OcfDriver",
+    "postgresql": "hamgr.drivers.postgresql.driver:PostgresqlDriver",
 }
 """The drivers that ship with hamgr, as "module:class"."""
 PLACEHOLDER = "(placeholder)"

@@ -59,6 +59,10 @@ class ServiceConfig(Generic[SettingsT]):
     """The driver's own keys."""
     nodes: tuple[NodeName, ...] = ()
     """Nodes on which the group may run."""
+    voters: tuple[NodeName, ...] = ()
+    """The cluster's voters."""
+    addresses: Mapping[NodeName, tuple[str, ...]] = field(default_factory=dict)
+    """The heartbeat addresses of `nodes` and `voters`."""
     promotable: bool = False
     clone: bool = False
     """Whether the group runs on all of its nodes at once."""

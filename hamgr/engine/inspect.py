@@ -836,6 +836,11 @@ def cluster_topology(engine: Engine, now: Instant) -> ClusterTopology:
         quorate=engine.lease_manager.is_valid(now),
         online=tuple(node for node in nodes if _is_online(view, node, now)),
         reachable=tuple(node for node in nodes if view.detector.is_reachable(node, now)),
+        maintenance=tuple(
+            name
+            for name, plan in view.planned.items()
+            if plan.maintenance in (Maintenance.ON, Maintenance.ENDING)
+        ),
         locate=lambda group, service: _service_locations(engine, group, service, now),
     )
 

@@ -128,6 +128,10 @@ class Lab:
         """Run a command on a node or on the client, on this terminal; return its exit status."""
         return foreground.run(self._joined(host, argv), self._environment(host))
 
+    def command_on(self, host: str, argv: Sequence[str]) -> list[str]:
+        """Return the command line that runs `argv` on a node or on the client."""
+        return self._joined(host, argv)
+
     def output(self, host: str, argv: Sequence[str]) -> str:
         """Run a command on a node or the client and return its output. Raises LabError."""
         process = self._captured(host, argv)

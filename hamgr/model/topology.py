@@ -41,6 +41,8 @@ class ClusterTopology(Struct, frozen=True, kw_only=True):
     """Nodes from which the local node receives heartbeats."""
     quorate: bool = True
     """Whether the local node has a valid lease. This corresponds to quorum in Pacemaker."""
+    maintenance: tuple[GroupName, ...] = ()
+    """The groups whose services must be left as they are."""
     locate: Callable[[GroupName, ServiceName], ServiceLocations] = _nowhere
     """Returns where a service runs. Computed on demand, because most callers need one service."""
 

@@ -219,6 +219,12 @@ def _number(raw: object) -> int:
     return raw
 
 
+def _scalar(raw: object) -> values.Scalar:
+    if not isinstance(raw, str | int | float):
+        raise ValueError(f"{raw!r} is not a single value; write a string, a number or a boolean")
+    return raw
+
+
 def _preference(raw: object) -> int:
     if raw == "never":
         return FORBIDDEN
@@ -233,6 +239,7 @@ _LEAVES: dict[Any, Callable[[object], Any]] = {
     str: _text,
     bool: _flag,
     int: _number,
+    values.Scalar: _scalar,
     values.LinkName: values.LinkName.parse,
     values.Network: values.parse_network,
     values.Selector: values.parse_network,

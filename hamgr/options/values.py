@@ -20,6 +20,7 @@ from msgspec import Struct
 
 from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND
 
+Scalar = str | int | float | bool
 Address = IPv4Address | IPv6Address
 Interface = IPv4Interface | IPv6Interface
 """An address with the length of its prefix."""

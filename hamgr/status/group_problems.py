@@ -9,6 +9,7 @@ from hamgr.model.records import Plan
 from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.types import NodeName
 from hamgr.status import peers
+from hamgr.status.databases import database_problems
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import GroupRow, Problem, ProblemCode, VipRow, degraded, failed
 from hamgr.status.services import service_problems
@@ -34,6 +35,7 @@ def group_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
     plan = inputs.records.plan if inputs.records is not None else None
     local = inputs.group_view(group.name)
     yield from _placement_problems(agent, plan, group, local)
+    yield from database_problems(agent, group.name)
     for vip in group.vips:
         yield from _kernel_problems(agent.node, group, vip)
         yield from _probe_problems(agent.node, group, vip)

@@ -65,6 +65,7 @@ class ProblemCode(StrEnum):
     GROUP_UNMONITORED = auto()
     MAINTENANCE = auto()
     NO_SUCCESSOR = auto()
+    NO_SAFE_CANDIDATE = auto()
     NODE_INELIGIBLE = auto()
     SERVICE_PROBLEM = auto()
     NOT_REPLICATING = auto()

@@ -204,7 +204,11 @@ def unwanted(text: str) -> list[str]:
 
 def pure_modules() -> list[Path]:
     """Return the modules of the pure layers."""
-    return [path for name in ("model", "placement", "engine") for path in modules(PACKAGE / name)]
+    return [
+        path
+        for name in ("model", "placement", "engine", "replication")
+        for path in modules(PACKAGE / name)
+    ]
 
 
 @pytest.mark.parametrize("path", [*pure_modules(), *modules(SIMULATION)], ids=short)

@@ -91,6 +91,7 @@ def attributes(command: AttributesCommand) -> tuple[Attribute, ...]:
 
 def handlers(**overrides: Any) -> ControlHandlers:
     return ControlHandlers(
+        database=lambda *arguments: asyncio.sleep(0, ""),
         **{
             "explain": lambda group, node: Explanation(lines=(group, node)),
             "status": lambda: STATUS,
@@ -106,7 +107,7 @@ def handlers(**overrides: Any) -> ControlHandlers:
             "attributes": attributes,
             "fence_test": fake_fence_test,
             **overrides,
-        }
+        },
     )
 
 

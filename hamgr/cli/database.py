@@ -1,0 +1,167 @@
+"""`hamgr database`: show and operate replicated databases."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import click
+
+from hamgr.cli import completion, screen
+from hamgr.cli.layout import styled_table
+from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, json_option, run_dir_option
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.database import (
+    Database,
+    DatabaseError,
+    DatabaseTimeoutError,
+    all_databases,
+    notes,
+)
+from hamgr.replication.model import State
+from hamgr.replication.summary import Summary
+from hamgr.status.databases import no_candidate_message
+
+EXIT_HELP = (
+    "GROUP may be GROUP/SERVICE. Exit status: 0 done; 1 refused; 3 the agent did not respond, or "
+    "the operation is still in progress."
+)
+
+
+def _operation_options(command: Callable[..., None]) -> Callable[..., None]:
+    options = (
+        click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation."),
+        click.option(
+            "--timeout",
+            type=click.FloatRange(0),
+            default=600,
+            show_default=True,
+            metavar="SECONDS",
+            help="How long to wait for each node.",
+        ),
+        run_dir_option,
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def _confirm(warning: str, yes: bool) -> None:
+    if not yes:
+        screen.confirm(warning)
+
+
+@contextmanager
+def _reported_errors() -> Iterator[None]:
+    try:
+        yield
+    except (DatabaseError, AgentRefused, screen.Cancelled) as error:
+        screen.fail(f"refused: {error}", EXIT_REFUSED)
+    except (DatabaseTimeoutError, AgentDown) as error:
+        screen.fail(f"error: {error}", EXIT_UNKNOWN)
+
+
+@click.group()
+def database() -> None:
+    """Show and operate the databases that hamgr replicates, such as PostgreSQL.
+
+    Exit status: 0 done; 1 refused; 3 the outcome is unknown.
+    """
+
+
+@database.command("status", short_help="List the members of each database.")
+@json_option
+@run_dir_option
+def show(as_json: bool, run_dir: Path) -> None:
+    """List the members of each database with their state, timeline and lag.
+
+    Exit status: 0 done; 3 the agent did not respond.
+    """
+    with _reported_errors():
+        summaries = {each: each.summary() for each in all_databases(run_dir)}
+    if as_json:
+        screen.echo_json(databases={str(each): summary for each, summary in summaries.items()})
+        return
+    if not summaries:
+        screen.echo("this node takes part in no replicated database")
+        return
+    header = ("DATABASE", "NODE", "STATE", "SYNC", "TIMELINE", "LAG", "NOTES")
+    rows = [row for each, summary in summaries.items() for row in _rows(str(each), summary)]
+    screen.echo_styled(styled_table(header, rows))
+    for each, summary in summaries.items():
+        if summary.obstacle:
+            screen.echo(no_candidate_message(each.group, each.service, summary))
+
+
+def _rows(name: str, summary: Summary) -> Iterator[tuple[str, ...]]:
+    for member in summary.members:
+        yield (
+            name,
+            member.node,
+            str(member.state or "unreachable"),
+            "yes" if member.in_sync_set else "no",
+            str(member.timeline or "-"),
+            "-" if member.lag is None else f"{member.lag} B",
+            notes(member),
+        )
+
+
+@database.command(epilog=EXIT_HELP, short_help="Replace the data of a replica.")
+@click.argument("group", shell_complete=completion.groups)
+@click.argument("node", shell_complete=completion.nodes)
+@_operation_options
+def reinit(group: str, node: str, **options: Any) -> None:
+    """Replace the data of the replica on NODE with a new copy of the primary's.
+
+    The old data is removed after the copy is complete. If it may contain something that the primary
+    lacks, it is kept under another name.
+    """
+    with _reported_errors():
+        target = Database.find(options["run_dir"], group)
+        _confirm(f"The data of {target} on {node} will be replaced.", options["yes"])
+        target.operate("reinit", node)
+        target.wait_for(node, State.STREAMING, options["timeout"], screen.echo)
+
+
+@database.command(epilog=EXIT_HELP, short_help="Restart the members one at a time.")
+@click.argument("group", shell_complete=completion.groups)
+@click.option(
+    "--node", default="", metavar="NODE", shell_complete=completion.nodes, help="Restart only NODE."
+)
+@click.option("--pending", is_flag=True, help="Restart only the nodes with a pending restart.")
+@_operation_options
+def restart(group: str, node: str, pending: bool, **options: Any) -> None:
+    """Restart the replicas one at a time, and then the primary.
+
+    The primary keeps its role. Clients lose their connections while it restarts.
+    """
+    if node and pending:
+        raise click.UsageError("--node cannot be combined with --pending")
+    with _reported_errors():
+        target = Database.find(options["run_dir"], group)
+        _confirm(f"{target} will be restarted on {node or 'each node'}.", options["yes"])
+        if not node:
+            target.restart(pending, options["timeout"], screen.echo)
+            return
+        states = {member.node: member.state for member in target.summary().members}
+        target.operate("restart", node)
+        target.wait_for(node, states[node] or State.STREAMING, options["timeout"], screen.echo)
+
+
+@database.command("accept-loss", epilog=EXIT_HELP, short_help="Force the promotion of a node.")
+@click.argument("group", shell_complete=completion.groups)
+@click.argument("node", shell_complete=completion.nodes)
+@_operation_options
+def accept_loss(group: str, node: str, **options: Any) -> None:
+    """Promote NODE although acknowledged commits may exist only on unreachable nodes.
+
+    Use this only if those nodes will not return soon, and verify first that they are down. When
+    they return, they get a new copy and keep their old data under another name. The permission
+    expires after two minutes.
+    """
+    with _reported_errors():
+        target = Database.find(options["run_dir"], group)
+        warning = f"{node} will become the primary of {target}. Acknowledged commits may be lost."
+        _confirm(warning, options["yes"])
+        target.operate("accept-loss", node)
+        target.wait_for(node, State.PRIMARY, min(options["timeout"], 120), screen.echo)

@@ -1,0 +1,128 @@
+"""Operations on a replicated database, through the local agent."""
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from hamgr.client import agent
+from hamgr.model.types import GroupName, NodeName
+from hamgr.replication.model import State
+from hamgr.replication.summary import OPERATION, PENDING_RESTART, MemberSummary, Summary
+
+Progress = Callable[[str], None]
+_POLL_S = 0.2
+_ANSWER_S = 65.0
+_SETTLE_S = 2.5
+"""How long a member may take to notice an order or a changed configuration, and to report it."""
+
+
+class DatabaseError(Exception):
+    """An operation was refused, or cannot continue."""
+
+
+class DatabaseTimeoutError(Exception):
+    """An operation did not finish in time. It may still be in progress."""
+
+
+@dataclass(frozen=True)
+class Database:
+    """One replicated service. Methods raise AgentDown and AgentRefused like `client.agent`."""
+
+    run_dir: Path
+    group: GroupName
+    service: str
+
+    @classmethod
+    def find(cls, run_dir: Path, name: str) -> "Database":
+        """Return the database that GROUP or GROUP/SERVICE names. Raises DatabaseError."""
+        known = all_databases(run_dir)
+        matches = [each for each in known if name in (each.group, str(each))]
+        if len(matches) != 1:
+            choices = ", ".join(map(str, matches or known))
+            hint = f"write one of {choices}" if choices else "this node knows of none"
+            raise DatabaseError(f"{name} does not name one replicated database; {hint}")
+        return matches[0]
+
+    def __str__(self) -> str:
+        return f"{self.group}/{self.service}"
+
+    def summary(self) -> Summary:
+        """Return the current state of all members."""
+        return agent.status(self.run_dir).databases.get(self.group, {}).get(self.service, Summary())
+
+    def operate(self, operation: str, node: NodeName) -> None:
+        """Have a member begin an operation. Raises DatabaseError if it refuses."""
+        request = {"do": "database", "group": self.group, "service": self.service}
+        request |= {"operation": operation, "node": node}
+        if refusal := agent.run(self.run_dir, request, lambda text: None, _ANSWER_S):
+            raise DatabaseError(refusal)
+
+    def wait_for(self, node: NodeName, state: State, within_s: float, progress: Progress) -> None:
+        """Wait until a member has acted on an order and is in `state`.
+
+        Raises DatabaseTimeoutError.
+        """
+        began, shown = time.monotonic(), ""
+        while True:
+            member = next((each for each in self.summary().members if each.node == node), None)
+            elapsed = time.monotonic() - began
+            text = describe(member) if member else "unknown"
+            if text != shown:
+                progress(f"{node}: {text}")
+                shown = text
+            is_done = member and member.state is state and OPERATION not in member.details
+            if is_done and elapsed > _SETTLE_S:
+                return
+            if elapsed > max(within_s, 2 * _SETTLE_S):
+                raise DatabaseTimeoutError(f"{node} is not {state} after {within_s:g} s: {text}")
+            time.sleep(_POLL_S)
+
+    def restart(self, only_pending: bool, within_s: float, progress: Progress) -> None:
+        """Restart the replicas one at a time, and then the primary.
+
+        A replica cannot lower a limit before its primary has, so it may need a second restart.
+        Raises DatabaseError if a member is not working, and DatabaseTimeoutError.
+        """
+        for pending in (only_pending, True):
+            members = self.summary().members
+            for member in sorted(members, key=lambda each: each.state is State.PRIMARY):
+                self._require_healthy()
+                if member.state and (PENDING_RESTART in member.details or not pending):
+                    progress(f"restarting {member.node}")
+                    self.operate("restart", member.node)
+                    self.wait_for(member.node, member.state, within_s, progress)
+
+    def _require_healthy(self) -> None:
+        for member in self.summary().members:
+            if member.state not in (State.PRIMARY, State.STREAMING):
+                raise DatabaseError(
+                    f"{member.node} is {describe(member)}; a rolling restart needs every member, "
+                    "so repair it or restart single nodes with --node"
+                )
+
+    def checkpoint_primary(self) -> None:
+        """Shorten the primary's next shutdown. Raises DatabaseError."""
+        for member in self.summary().members:
+            if member.state is State.PRIMARY:
+                self.operate("checkpoint", member.node)
+
+
+def all_databases(run_dir: Path) -> list[Database]:
+    """Return the replicated databases of which the local node is a member or a voter."""
+    return [
+        Database(run_dir, group, service)
+        for group, services in agent.status(run_dir).databases.items()
+        for service in services
+    ]
+
+
+def describe(member: MemberSummary) -> str:
+    """Return a member's state with its details and problem, as one line."""
+    return "; ".join(filter(None, (member.state or "unreachable", notes(member))))
+
+
+def notes(member: MemberSummary) -> str:
+    """Return a member's problem and details, as one line."""
+    details = (f"{name.replace('_', ' ')}: {value}" for name, value in member.details.items())
+    return "; ".join(filter(None, (member.problem, *details)))

@@ -1,0 +1,86 @@
+"""The driver class, which connects the PostgreSQL modules to the agent and the CLI."""
+
+from collections.abc import Hashable, Iterable, Sequence
+from typing import Any
+
+from msgspec import to_builtins
+
+from hamgr.drivers.postgresql import checks
+from hamgr.drivers.postgresql import settings as keys
+from hamgr.drivers.postgresql.checks import Service
+from hamgr.drivers.postgresql.settings import PostgresqlSettings
+from hamgr.drivers.replicated.driver import ReplicatedDriver
+from hamgr.drivers.settings import Diagnosis
+from hamgr.model.types import SECOND, Duration
+from hamgr.options.issues import Issues
+from hamgr.replication.model import Mode, Policy
+
+ASYNCHRONOUS_STOP_TIME: Duration = 3 * SECOND // 4
+"""The time that a primary which can commit alone gets for an immediate shutdown."""
+
+
+class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
+    """Runs a PostgreSQL primary and its streaming replicas."""
+
+    settings_type = PostgresqlSettings
+    immutable_keys = (
+        "version",
+        "cluster",
+        "port",
+        "user",
+        "bin_directory",
+        "data_directory",
+        "config_directory",
+        "socket_directory",
+        "log_file",
+    )
+    handler = "hamgr.drivers.postgresql.worker:PostgresqlHandler"
+
+    @classmethod
+    def validate(cls, services: Sequence[Service], issues: Issues) -> None:
+        """Report configuration errors."""
+        keys.validate(services, issues)
+
+    @classmethod
+    def identity(cls, settings: PostgresqlSettings) -> Hashable:
+        """Return a value that identifies the data directory."""
+        return keys.identity(settings)
+
+    @classmethod
+    def stop_time(cls, settings: PostgresqlSettings) -> Duration:
+        """Return 0 unless a former primary can still commit after its replicas are detached."""
+        return ASYNCHRONOUS_STOP_TIME if settings.replication == Mode.ASYNCHRONOUS else 0
+
+    @classmethod
+    def describe_change(cls, old: PostgresqlSettings, new: PostgresqlSettings) -> Iterable[str]:
+        """Say when changed settings take effect."""
+        if old != new:
+            yield "the servers reload their configuration and are not restarted"
+        if old.parameters != new.parameters:
+            yield "if `hamgr status` then shows a pending restart, run `hamgr database restart`"
+
+    @classmethod
+    def missing_prerequisites(cls, services: Sequence[Service]) -> Iterable[Diagnosis]:
+        """Return what keeps the services from running on this machine."""
+        return [each for service in services for each in checks.missing_prerequisites(service)]
+
+    @classmethod
+    def diagnose(cls, services: Sequence[Service]) -> Iterable[Diagnosis]:
+        """Return the findings for `hamgr doctor`."""
+        return [each for service in services for each in checks.diagnose(service)]
+
+    @classmethod
+    def policy(cls, service: Service) -> Policy:
+        """Return the service's settings for the replication protocol."""
+        return keys.policy(service)
+
+    @classmethod
+    def report_port(cls, settings: PostgresqlSettings) -> int:
+        """Return the number of the server's TCP port."""
+        return settings.port
+
+    @classmethod
+    def worker_settings(cls, settings: PostgresqlSettings) -> dict[str, Any]:
+        """Return the settings as plain values."""
+        values: dict[str, Any] = to_builtins(settings, enc_hook=int)
+        return values

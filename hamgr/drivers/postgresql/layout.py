@@ -1,0 +1,108 @@
+"""Finds the programs and directories of a PostgreSQL service on this machine."""
+
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from hamgr.drivers.postgresql.settings import PostgresqlSettings
+
+DEBIAN_PROGRAMS = Path("/usr/lib/postgresql")
+DEBIAN_CONFIG = Path("/etc/postgresql")
+DEBIAN_DATA = Path("/var/lib/postgresql")
+DEBIAN_LOGS = Path("/var/log/postgresql")
+
+
+class LayoutError(Exception):
+    """The layout cannot be determined because of the setting `key`."""
+
+    def __init__(self, key: str, message: str, remedy: str) -> None:
+        super().__init__(f"{message}; {remedy}")
+        self.key, self.message, self.remedy = key, message, remedy
+
+
+class Layout(NamedTuple):
+    """The locations of one server's files."""
+
+    bin: Path
+    data: Path
+    config: Path
+    sockets: Path
+    log: Path
+
+    @property
+    def staging(self) -> Path:
+        """The directory in which new data is prepared, on the same file system as `data`."""
+        return self.data.with_name(f"{self.data.name}.new")
+
+
+def find_layout(settings: PostgresqlSettings) -> Layout:
+    """Return the layout, with Debian's for all that is not configured. Raises LayoutError."""
+    is_explicit = settings.bin_directory and settings.data_directory and not settings.version
+    version = "" if is_explicit else str(settings.version or _debian_version(settings.cluster))
+    programs = Path(settings.bin_directory or DEBIAN_PROGRAMS / version / "bin")
+    if not (programs / "postgres").exists():
+        raise LayoutError(
+            "bin_directory", f"{programs}/postgres does not exist", "install the PostgreSQL server"
+        )
+    config = DEBIAN_CONFIG / version / settings.cluster
+    debian_data = read_parameter(config / "postgresql.conf", "data_directory") if version else ""
+    data = Path(settings.data_directory or debian_data or DEBIAN_DATA / version / settings.cluster)
+    is_debian = Path(debian_data) == data
+    log = data.with_name(f"{data.name}.log")
+    if is_debian and DEBIAN_LOGS.is_dir():
+        log = DEBIAN_LOGS / f"postgresql-{version}-{settings.cluster}.log"
+    return Layout(
+        bin=programs,
+        data=data.resolve(),
+        config=Path(settings.config_directory or (config if is_debian else data)),
+        sockets=Path(settings.socket_directory),
+        log=Path(settings.log_file or log),
+    )
+
+
+def _debian_version(cluster: str) -> int:
+    installed = sorted(
+        int(path.parts[-3])
+        for path in DEBIAN_PROGRAMS.glob("*/bin/postgres")
+        if path.parts[-3].isdigit()
+    )
+    if not installed:
+        raise LayoutError(
+            "bin_directory",
+            f"no PostgreSQL server is installed in {DEBIAN_PROGRAMS}",
+            "run `apt-get install postgresql`, or set bin_directory and data_directory",
+        )
+    existing = [each for each in installed if (DEBIAN_CONFIG / str(each) / cluster).is_dir()]
+    if len(existing) > 1:
+        versions = " and ".join(map(str, existing))
+        raise LayoutError("version", f"versions {versions} have a cluster {cluster}", "set version")
+    return (existing or installed)[-1]
+
+
+def parameter_name(line: str) -> str:
+    """Return the name of the parameter that a line of a configuration file sets, or ""."""
+    match = re.match(r"\s*([\w.]+)", line)
+    return match[1].lower() if match else ""
+
+
+def read_parameter(file: Path, name: str) -> str:
+    """Return the last value of a parameter in one file, or "". Included files are not read."""
+    value = ""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        for line in file.read_text(errors="replace").splitlines():
+            match = re.match(r"\s*[\w.]+\s*=?\s*(?:'([^']*)'|([^\s#]+))", line)
+            if match and parameter_name(line) == name:
+                value = match[1] or match[2] or ""
+    return value
+
+
+def starts_at_boot(layout: Layout) -> bool:
+    """Return whether Debian starts the cluster at boot (pg_createcluster(1), start.conf)."""
+    if not layout.config.is_relative_to(DEBIAN_CONFIG):
+        return False
+    try:
+        lines = (layout.config / "start.conf").read_text().splitlines()
+    except FileNotFoundError:
+        return True
+    return next(filter(None, map(parameter_name, lines)), "auto") == "auto"

@@ -1,0 +1,134 @@
+"""Runs PostgreSQL's programs, and reads the files that describe a data directory."""
+
+import asyncio
+import os
+import re
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from hamgr.drivers.replicated.worker import ServerError
+
+LIMITS = {
+    "max_connections": "max_connections setting",
+    "max_worker_processes": "max_worker_processes setting",
+    "max_wal_senders": "max_wal_senders setting",
+    "max_prepared_transactions": "max_prepared_xacts setting",
+    "max_locks_per_transaction": "max_locks_per_xact setting",
+}
+"""The parameters that must not be lower on a replica, with their names in pg_controldata."""
+FIRST_USER_OID = 16384
+_OUTPUT_MAX = 8192
+WAL_FILE = re.compile(r"[0-9A-F]{24}")
+
+
+async def run(*argv: object, on_output: Callable[[str], None] = lambda text: None) -> str:
+    """Run a program in the C locale and return the end of its output. Raises ServerError.
+
+    If the calling task is cancelled, the program is killed first.
+    """
+    process = await asyncio.create_subprocess_exec(
+        *map(str, argv),
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+        env={**os.environ, "LC_ALL": "C"},
+    )
+    assert process.stdout is not None
+    output = ""
+    try:
+        while chunk := await process.stdout.read(_OUTPUT_MAX):
+            output = (output + chunk.decode(errors="replace"))[-_OUTPUT_MAX:]
+            on_output(output)
+        await process.wait()
+    finally:
+        if process.returncode is None:
+            # pg_basebackup forks a WAL receiver, which would outlive it.
+            for pid in (*_children(process.pid), process.pid):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, 9)
+            await process.wait()
+    if process.returncode:
+        raise ServerError(f"{Path(str(argv[0])).name} failed: {last_lines(output)}")
+    return output
+
+
+def _children(pid: int) -> list[int]:
+    with suppress(OSError):
+        return [
+            int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+        ]
+    return []
+
+
+def last_lines(output: str) -> str:
+    """Return the last lines of a program's output as one line."""
+    lines = [line.strip() for line in output.splitlines() if line.strip()]
+    return " / ".join(lines[-3:])[-400:]
+
+
+def system_identifier(data: Path) -> str:
+    """Return the system identifier, the first field of pg_control, or "" if there is no data."""
+    try:
+        with open(data / "global/pg_control", "rb") as file:
+            return str(int.from_bytes(file.read(8), sys.byteorder))
+    except (FileNotFoundError, NotADirectoryError):
+        return ""
+
+
+class ControlData:
+    """The output of pg_controldata. Its field names are stable in the C locale."""
+
+    def __init__(self, output: str) -> None:
+        pairs = (line.partition(":") for line in output.splitlines())
+        self._fields = {name: value.strip() for name, _, value in pairs}
+
+    @classmethod
+    async def read(cls, programs: Path, data: Path) -> "ControlData":
+        """Run pg_controldata. Raises ServerError."""
+        return cls(await run(programs / "pg_controldata", "-D", data))
+
+    def number(self, name: str) -> int:
+        """Return a numeric field. Raises ServerError if it is missing."""
+        try:
+            return int(self._fields[name])
+        except (KeyError, ValueError):
+            raise ServerError(f"pg_controldata does not report {name!r}") from None
+
+    @property
+    def is_shut_down(self) -> bool:
+        """Whether the server has written its shutdown checkpoint or restartpoint."""
+        return self._fields.get("Database cluster state") in ("shut down", "shut down in recovery")
+
+    @property
+    def checkpoint_timeline(self) -> int:
+        """The timeline of the last checkpoint."""
+        return self.number("Latest checkpoint's TimeLineID")
+
+    @property
+    def timeline(self) -> int:
+        """The newest timeline from which the data files have changes."""
+        return max(self.checkpoint_timeline, self.number("Min recovery ending loc's timeline"))
+
+    @property
+    def segment_bytes(self) -> int:
+        """The size of a WAL file."""
+        return self.number("Bytes per WAL segment")
+
+
+def newest_timeline(data: Path, known: int) -> int:
+    """Return the timeline that recovery aims for, found as PostgreSQL finds it."""
+    while (data / f"pg_wal/{known + 1:08X}.history").exists():
+        known += 1
+    return known
+
+
+def wal_file_offset(name: str, segment_bytes: int) -> int:
+    """Return the log offset at which a WAL file begins."""
+    return (int(name[8:16], 16) << 32) + int(name[16:24], 16) * segment_bytes
+
+
+def format_lsn(offset: int) -> str:
+    """Return a log offset in PostgreSQL's notation."""
+    return f"{offset >> 32:X}/{offset & 0xFFFFFFFF:X}"

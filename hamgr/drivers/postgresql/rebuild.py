@@ -1,0 +1,126 @@
+"""Creates, copies and rewinds the data directory.
+
+New data is prepared in a staging directory and then renamed, so the old data stays intact until its
+replacement is complete.
+"""
+
+import logging
+import os
+import re
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.drivers.postgresql import programs
+from hamgr.drivers.postgresql.layout import Layout
+from hamgr.drivers.postgresql.programs import WAL_FILE, ControlData
+from hamgr.drivers.replicated.store import sync_directory
+from hamgr.drivers.replicated.worker import ServerError
+
+log = logging.getLogger(__name__)
+
+
+async def create(layout: Layout, user: str) -> None:
+    """Create an empty database cluster. Raises ServerError or OSError."""
+    await _prepare_staging(layout)
+    await programs.run(
+        layout.bin / "initdb",
+        *("-D", layout.staging, "-U", user, "--data-checksums", "--encoding=UTF8"),
+        *("--locale=C.UTF-8", "--auth-local=peer", "--auth-host=scram-sha-256"),
+    )
+    layout.staging.rename(layout.data)  # This fails unless the directory is missing or empty.
+    sync_directory(layout.data.parent)
+
+
+async def fetch(layout: Layout, conninfo: str, on_progress: Callable[[str], None]) -> None:
+    """Copy the source's data to the staging directory. Raises ServerError or OSError."""
+
+    def on_output(output: str) -> None:
+        if percentages := re.findall(r"\((\d+%)\)", output):
+            on_progress(percentages[-1])
+
+    await _prepare_staging(layout)
+    await programs.run(
+        layout.bin / "pg_basebackup",
+        *("-D", layout.staging, "-d", conninfo, "--no-password", "--progress"),
+        *("--wal-method=stream", "--checkpoint=fast", "--no-manifest"),
+        on_output=on_output,
+    )
+
+
+async def install(layout: Layout, keep: bool) -> None:
+    """Replace the data with the staging directory. Raises OSError."""
+    data = layout.data
+    old = _dated(data, "kept") if keep else data.with_name(f"{data.name}.replaced")
+    await _remove(old)
+    if data.exists() and os.listdir(data):
+        data.rename(old)
+        if keep:
+            log.warning("kept the previous data in %s; remove it when you no longer need it", old)
+    layout.staging.rename(data)
+    sync_directory(data.parent)
+    if not keep:
+        await _remove(old)
+
+
+async def rewind(layout: Layout, conninfo: str, keep_from: int | None) -> None:
+    """Run pg_rewind on the stopped server. Raises ServerError or OSError."""
+    control = await ControlData.read(layout.bin, layout.data)
+    if keep_from is not None:
+        await run_blocking(lambda: _keep_wal(layout.data, keep_from, control.segment_bytes))
+    if control.timeline != control.checkpoint_timeline:
+        # pg_rewind 15 takes the timeline from the checkpoint, and would overlook later changes.
+        raise ServerError("the data has no checkpoint on its last timeline, so it needs a new copy")
+    await programs.run(
+        layout.bin / "pg_rewind",
+        *("-D", layout.data, "--source-server", conninfo, "--no-ensure-shutdown"),
+    )
+
+
+def _keep_wal(data: Path, offset: int, segment_bytes: int) -> None:
+    """Copy the WAL files that may contain commits which the rewind discards."""
+    target = _dated(data, "kept-wal")
+    target.mkdir(mode=0o700, exist_ok=True)
+    for file in (data / "pg_wal").iterdir():
+        if file.suffix == ".history" or (
+            WAL_FILE.fullmatch(file.name)
+            and programs.wal_file_offset(file.name, segment_bytes) + segment_bytes > offset
+            and _is_written(file, segment_bytes)
+        ):
+            with open(shutil.copy(file, target), "rb") as copy:
+                os.fsync(copy.fileno())
+    sync_directory(target)
+    sync_directory(target.parent)
+    log.warning("kept the WAL from %s in %s", programs.format_lsn(offset), target)
+
+
+def _is_written(file: Path, segment_bytes: int) -> bool:
+    """Return whether a WAL file is in use. A recycled file has an old address in its header."""
+    with open(file, "rb") as segment:
+        address = memoryview(segment.read(16).ljust(16, b"\0")).cast("Q")[1]
+    return address == programs.wal_file_offset(file.name, segment_bytes)
+
+
+def _dated(data: Path, label: str) -> Path:
+    """Return an unused name next to the data directory."""
+    path = data.with_name(f"{data.name}.{label}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}")
+    while path.exists():
+        path = path.with_name(f"{path.name}+")
+    return path
+
+
+async def _prepare_staging(layout: Layout) -> None:
+    if layout.data.is_mount():
+        raise ServerError(
+            f"{layout.data} is a mount point, so it cannot be replaced; use a subdirectory of it"
+        )
+    await _remove(layout.staging)
+    layout.staging.mkdir(mode=0o700, parents=True)
+
+
+async def _remove(directory: Path) -> None:
+    with suppress(FileNotFoundError):
+        await run_blocking(lambda: shutil.rmtree(directory))

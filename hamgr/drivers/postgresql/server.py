@@ -1,0 +1,481 @@
+"""Observes a PostgreSQL server and performs the replication protocol's actions on it."""
+
+import asyncio
+import logging
+import os
+import time
+from contextlib import suppress
+from typing import assert_never
+
+from msgspec.structs import replace
+
+from hamgr.drivers.postgresql import programs, rebuild
+from hamgr.drivers.postgresql.configuration import Configuration, Role
+from hamgr.drivers.postgresql.layout import Layout
+from hamgr.drivers.postgresql.postmaster import Postmaster, Process
+from hamgr.drivers.postgresql.programs import FIRST_USER_OID, LIMITS, ControlData
+from hamgr.drivers.postgresql.session import SUPERUSER_OPTIONS, Session
+from hamgr.drivers.postgresql.settings import standby_name
+from hamgr.drivers.postgresql.upkeep import Upkeep
+from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.replicated.store import sync_directory
+from hamgr.drivers.replicated.worker import ServerError
+from hamgr.replication import model
+from hamgr.replication.model import Action, Mode, Observation, Report, Standbys, State
+from hamgr.replication.summary import ERROR, PENDING_RESTART
+
+log = logging.getLogger(__name__)
+
+UPKEEP_INTERVAL_S = 1.0
+FILE_CHECK_ROUNDS = 5
+"""The configuration files are checked for errors once in this many rounds of upkeep."""
+FREE_BYTES_MIN = 16 << 20
+"""A disk with less free space has no room for another WAL file, and counts as full."""
+RELOAD_TIMEOUT_S = 10.0
+FOREIGN_STOP_PAUSE_S = 2.0
+"""The time in which systemd runs ExecStop= for a server of its own that hamgr has stopped."""
+_IDLE = "RecoveryRetrieveRetryInterval"
+"""The wait event of a startup process that has no WAL receiver. It reloads before it starts one."""
+_POLL_S = 0.003
+
+
+class PostgresServer:
+    """Implements `replicated.worker.Server`."""
+
+    def __init__(self, layout: Layout, configure: Configure, cgroup: int | None) -> None:
+        self._layout = layout
+        self._files = files = Configuration(layout, configure)
+        self._postmaster = Postmaster(layout, files.file, cgroup)
+        conninfo = (
+            f"host='{layout.sockets}' port={files.settings.port} user={files.settings.user} "
+            f"dbname=postgres application_name=hamgr options='{SUPERUSER_OPTIONS}'"
+        )
+        self._session = Session(conninfo)
+        self._upkeep = Upkeep(files, conninfo)
+        self._upkeep_task: asyncio.Task[None] | None = None
+        self._control: tuple[str, ControlData] | None = None
+        """The system identifier, and the control data as of the last start or stop."""
+        self._seen = Observation()
+        self._unused: bool | None = None
+        self._may_have_processes = True
+        self._is_waiting_enabled = False
+        """Whether the checkpointer is known to have told the backends to wait for standbys."""
+        self._progress = self._error = self._upkeep_error = ""
+
+    def configure(self, configure: Configure) -> None:
+        """Use a new configuration. The next round of upkeep reloads the server."""
+        self._files.update(configure)
+
+    def hear(self, report: Report, key: bytes) -> None:
+        """Note how far a member has come, and from which key a primary derives the password."""
+        if report.position is not None:
+            self._upkeep.offsets[report.node] = report.offset
+        if report.state is State.PRIMARY:
+            self._files.primary_key = key
+
+    def details(self) -> dict[str, str]:
+        """Return the progress of a clone, pending restarts, and errors of background work."""
+        upkeep = self._upkeep
+        details = {
+            "cloned": self._progress,
+            PENDING_RESTART: ", ".join(upkeep.pending_restart),
+            ERROR: self._error or upkeep.source_error or upkeep.config_error or self._upkeep_error,
+        }
+        return {name: value for name, value in details.items() if value}
+
+    async def checkpoint(self) -> None:
+        """Run CHECKPOINT. Raises ServerError."""
+        await self._upkeep.checkpoint()
+
+    # Observation
+
+    async def observe(self) -> Observation:
+        """Return the server's state. Errors make it count as not ready."""
+        process = self._postmaster.find()
+        if process is None and self._may_have_processes:
+            self._may_have_processes = bool(self._postmaster.processes())
+        elif process is not None:
+            self._may_have_processes = True
+        # Orphaned backends and servers that someone else started must be stopped, like a primary.
+        is_managed = process is not None and process.is_managed
+        seen = Observation(
+            running=self._may_have_processes,
+            primary=self._may_have_processes
+            and (not is_managed or self._files.role.standbys is not None),
+        )
+        try:
+            seen = await self._observe_files(seen, process)
+        except (ServerError, OSError) as error:
+            seen = replace(seen, system=self._seen.system or "unreadable", problem=str(error))
+        self._error = ""
+        if process is not None and is_managed and process.status == "ready":
+            try:
+                seen = await self._observe_server(seen)
+            except ServerError as error:
+                self._error = str(error)
+        if not is_managed:
+            await self._forget_server()
+            if self._seen.running and not seen.running:
+                self._upkeep_error = f"the server has exited: {self._postmaster.last_error()}"
+        elif self._upkeep_task is None or (seen.ready and seen.primary != self._seen.primary):
+            await self._restart_upkeep()
+        self._seen = seen
+        return seen
+
+    async def _observe_files(self, seen: Observation, process: Process | None) -> Observation:
+        data = self._layout.data
+        system = programs.system_identifier(data)
+        if not system:
+            self._control = None
+            return seen
+        if self._control is None or self._control[0] != system:
+            self._control = system, await ControlData.read(self._layout.bin, data)
+        control, offset = self._control[1], 0
+        if process is not None and process.status != "ready":
+            file = self._postmaster.recovering_file(process.pid)
+            offset = programs.wal_file_offset(file, control.segment_bytes) if file else 0
+        # Before it replays WAL, a server may spend minutes syncing its files. That is no stall.
+        is_replaying = process is not None and (process.status == "ready" or offset > 0)
+        return replace(
+            seen,
+            system=system,
+            timeline=programs.newest_timeline(data, control.timeline),
+            offset=offset,
+            source_reachable=self._upkeep.source_reachable and is_replaying,
+            problem=self._find_problem(process),
+        )
+
+    def _find_problem(self, process: Process | None) -> str:
+        service = self._files.service
+        for directory in (self._layout.data, self._layout.data / "pg_wal"):
+            space = os.statvfs(directory)
+            if space.f_bavail * space.f_frsize < FREE_BYTES_MIN:
+                return f"the disk of {directory} is full; free some space"
+        if (
+            service.policy.mode is Mode.ASYNCHRONOUS
+            and process is not None
+            and process.is_managed
+            and not self._postmaster.is_in_cgroup(process.pid, service.cgroup)
+        ):
+            return (
+                "the deadman cannot kill the server, which asynchronous mode requires; use "
+                "cgroup v2 and Linux 5.16 or later"
+            )
+        return ""
+
+    async def _observe_server(self, seen: Observation) -> Observation:
+        query = self._session.query
+        [(is_replica, wait_type, wait_event, streaming)] = await query(
+            "SELECT pg_is_in_recovery(), max(wait_event_type), max(wait_event), "
+            "(SELECT received_tli FROM pg_stat_wal_receiver WHERE status = 'streaming') "
+            "FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup'"
+        )
+        if not is_replica:
+            return await self._observe_primary(seen)
+        # The offsets are read after the wait event, so that they cannot be outdated by it.
+        [(replayed, received)] = await query(
+            "SELECT pg_last_wal_replay_lsn() - '0/0', pg_last_wal_receive_lsn() - '0/0'"
+        )
+        offset, settled = int(replayed), False
+        if not self._files.role.source:
+            settled = wait_event == _IDLE and await self._has_replayed_all(offset, received)
+            if not settled and not self._files.service.paused:
+                await self._hasten_replay(wait_type, wait_event or "")
+        assert self._control is not None
+        return replace(
+            seen,
+            ready=True,
+            timeline=programs.newest_timeline(self._layout.data, seen.timeline),
+            offset=offset,
+            settled=settled,
+            streaming=streaming or 0,
+            unused=await self._is_unused(self._control[1]),
+            problem=seen.problem or ("WAL replay is paused" * (wait_event == "RecoveryPause")),
+        )
+
+    async def _observe_primary(self, seen: Observation) -> Observation:
+        rows = await self._session.query(
+            "SELECT pg_current_wal_flush_lsn() - '0/0', application_name, flush_lsn - '0/0' "
+            "FROM (SELECT) AS one LEFT JOIN pg_stat_replication "
+            "ON state IN ('streaming', 'stopping') AND flush_lsn IS NOT NULL"
+        )
+        nodes = {standby_name(node): node for node in self._files.service.policy.members}
+        return replace(
+            seen,
+            ready=True,
+            primary=True,
+            timeline=programs.newest_timeline(self._layout.data, seen.timeline),
+            offset=int(rows[0][0]),
+            flushed={nodes[name]: int(flushed) for _, name, flushed in rows if name in nodes},
+            serves_copies=self._upkeep.serves_copies,
+        )
+
+    async def _has_replayed_all(self, replayed: int, received: int | None) -> bool:
+        """Return whether an idle startup process has no complete record left to replay.
+
+        It can fall asleep before reading what the WAL receiver flushed last. If the receiver got
+        only part of a record, the replayed offset never reaches the received one.
+        """
+        if received is None or replayed >= received:
+            return True
+        assert self._control is not None
+        wal, size = self._layout.data / "pg_wal", self._control[1].segment_bytes
+        name = f"{replayed >> 32:08X}{(replayed & 0xFFFFFFFF) // size:08X}"
+        timeline = max((int(file.name[:8], 16) for file in wal.glob("?" * 8 + name)), default=1)
+        output = ""
+
+        def on_output(text: str) -> None:
+            nonlocal output
+            output = text
+
+        with suppress(ServerError):
+            await programs.run(
+                self._layout.bin / "pg_waldump",
+                *("-p", wal, "-t", timeline, "-s", programs.format_lsn(replayed), "-n", 1),
+                on_output=on_output,
+            )
+            return False
+        if not output:
+            raise ServerError("pg_waldump failed without a message")
+        # As a second line of defence, the offset must have survived a wake-up.
+        return self._seen.ready and self._seen.offset == replayed
+
+    async def _hasten_replay(self, wait_type: str | None, wait_event: str) -> None:
+        """Remove whatever keeps a detached replica from replaying the rest of its WAL."""
+        if wait_event == _IDLE:
+            self._postmaster.reload()
+        elif wait_event == "RecoveryPause":
+            await self._session.query("SELECT pg_wal_replay_resume()")
+        elif wait_type in ("Lock", "BufferPin") or wait_event.startswith("RecoveryConflict"):
+            await self._end_sessions()
+
+    async def _end_sessions(self) -> None:
+        await self._session.query(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_get_activity(NULL) "
+            "WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
+        )
+
+    async def _is_unused(self, control: ControlData) -> bool:
+        if self._unused is None:
+            self._unused = control.number("Latest checkpoint's NextOID") < FIRST_USER_OID and not (
+                await self._session.query(
+                    "SELECT 1 FROM (SELECT oid FROM pg_database UNION ALL SELECT oid "
+                    "FROM pg_authid UNION ALL SELECT oid FROM pg_class UNION ALL SELECT oid "
+                    f"FROM pg_proc) AS each WHERE oid >= {FIRST_USER_OID} LIMIT 1"
+                )
+            )
+        return self._unused
+
+    # Upkeep
+
+    async def _forget_server(self) -> None:
+        self._session.close()
+        self._unused = None
+        await self._stop_upkeep()
+        self._upkeep.reset()
+
+    async def _stop_upkeep(self) -> None:
+        task, self._upkeep_task = self._upkeep_task, None
+        if task is not None and task.cancel():
+            await asyncio.wait([task])
+
+    async def _restart_upkeep(self) -> None:
+        await self._stop_upkeep()
+        self._upkeep_task = asyncio.create_task(self._keep_up())
+
+    async def _keep_up(self) -> None:
+        rounds = 0
+        while True:
+            seen = self._seen
+            is_urgent = not seen.ready or (seen.primary and not self._upkeep.serves_copies)
+            await asyncio.sleep(UPKEEP_INTERVAL_S / 5 if is_urgent else UPKEEP_INTERVAL_S)
+            if self._files.service.paused:
+                continue
+            try:
+                if self._files.write():
+                    self._postmaster.reload()
+                if not self._seen.ready:
+                    await self._upkeep.check_source(is_streaming=False)
+                    continue
+                if self._seen.primary:
+                    self._mark_as_replica()
+                await self._upkeep.run(is_streaming=bool(self._seen.streaming))
+                if (rounds := rounds + 1) % FILE_CHECK_ROUNDS == 1:
+                    await self._upkeep.check_files()
+                self._upkeep_error = ""
+            except (ServerError, OSError) as error:
+                self._upkeep_error = str(error)
+
+    def _mark_as_replica(self) -> None:
+        """Create standby.signal. A primary has it too, so that no restart makes it writable."""
+        signal_file = self._layout.data / "standby.signal"
+        if not signal_file.exists():
+            signal_file.touch(0o600)
+            sync_directory(self._layout.data)
+
+    # Actions
+
+    async def perform(self, action: Action) -> None:
+        """Perform an action. Raises ServerError or OSError."""
+        match action:
+            case model.Start():
+                await self._start(action.standbys)
+            case model.Stop():
+                await self._stop(action.clean)
+            case model.Detach():
+                await self._set_role(Role())
+            case model.Follow():
+                self._write_role(Role(action.source))
+            case model.Promote():
+                await self._promote(action.standbys)
+            case model.SetStandbys():
+                await self._set_standbys(action.standbys)
+            case _:
+                await self._rebuild(action)
+
+    async def _rebuild(
+        self, action: model.Create | model.Fetch | model.Install | model.Rewind
+    ) -> None:
+        layout, files = self._layout, self._files
+        files.write_passfile()
+        try:
+            match action:
+                case model.Create():
+                    await rebuild.create(layout, files.settings.user)
+                case model.Fetch():
+                    self._progress = "0%"
+                    conninfo = files.conninfo(action.source, "hamgr clone")
+                    await rebuild.fetch(layout, conninfo, self._show_progress)
+                case model.Install():
+                    await self._upkeep.archive()
+                    await rebuild.install(layout, action.keep)
+                case model.Rewind():
+                    await self._upkeep.archive()
+                    conninfo = files.conninfo(action.source, "hamgr rewind")
+                    await rebuild.rewind(layout, conninfo, action.keep_from)
+                case _:
+                    assert_never(action)
+        finally:
+            self._control, self._progress = None, ""
+
+    def _show_progress(self, percentage: str) -> None:
+        self._progress = percentage
+
+    async def _start(self, standbys: Standbys | None) -> None:
+        layout, files = self._layout, self._files
+        if files.disable_autostart():
+            log.info("set %s/start.conf to manual, because hamgr starts the server", layout.config)
+        files.role, self._control = Role(standbys=standbys), None
+        files.write()
+        options = []
+        if standbys is None:
+            self._mark_as_replica()
+            options = await self._raised_limits()
+        else:
+            (layout.data / "standby.signal").unlink(missing_ok=True)
+        self._may_have_processes = True
+        await self._postmaster.start(options)
+
+    async def _raised_limits(self) -> list[str]:
+        """Return options for the limits that are configured lower than the last primary's."""
+        layout = self._layout
+        control = await ControlData.read(layout.bin, layout.data)
+        options = []
+        for name, field in LIMITS.items():
+            output = await programs.run(
+                layout.bin / "postgres",
+                *("-C", name, "-D", layout.data, f"--config-file={self._files.file}"),
+            )
+            value = output.split()[-1]
+            if value.isdigit() and int(value) < control.number(field):
+                options.append(f"--{name}={control.number(field)}")
+        return options
+
+    async def _stop(self, clean: bool) -> None:
+        layout, process = self._layout, self._postmaster.find()
+
+        async def is_shut_down() -> bool:
+            with suppress(ServerError):
+                return (await ControlData.read(layout.bin, layout.data)).is_shut_down
+            return False
+
+        is_foreign = process is not None and not process.is_managed
+        if is_foreign:
+            log.warning("stopping a server in %s that hamgr did not start", layout.data)
+        await self._stop_upkeep()
+        if clean:
+            await self._postmaster.stop_cleanly(is_shut_down)
+        else:
+            await self._postmaster.stop_immediately()
+        await self._forget_server()
+        self._seen, self._control = Observation(system=self._seen.system), None
+        self._may_have_processes = False
+        with suppress(OSError):  # A start fails instead if the file cannot be created.
+            self._mark_as_replica()
+        if is_foreign:
+            await asyncio.sleep(FOREIGN_STOP_PAUSE_S)
+
+    def _write_role(self, role: Role) -> None:
+        self._files.role = role
+        self._upkeep.source_reachable, self._upkeep.source_error = False, ""
+        self._files.write()
+        self._postmaster.reload()
+
+    async def _set_role(self, role: Role) -> None:
+        """Change the configuration, and wait until every server process has been signalled.
+
+        The postmaster signals its children before it accepts another connection.
+        """
+        self._write_role(role)
+        wanted = self._files.role_parameters()
+        names = ["primary_conninfo", "synchronous_standby_names"]
+        deadline = time.monotonic() + RELOAD_TIMEOUT_S
+        while True:
+            try:
+                await self._session.reconnect()
+            except ServerError:
+                if role.standbys is None and not self._seen.ready:
+                    # No session can confirm the change, but a server that is down has no source.
+                    await self._stop(clean=False)
+                raise
+            [row] = await self._session.query(
+                "SELECT current_setting(%s), current_setting(%s)", names
+            )
+            if list(row) == [wanted[name] for name in names]:
+                return
+            if time.monotonic() > deadline:
+                raise ServerError(
+                    f"the server rejects its configuration files (see {self._layout.log})"
+                )
+            await asyncio.sleep(_POLL_S)
+
+    async def _promote(self, standbys: Standbys) -> None:
+        await self._set_role(Role(standbys=standbys))
+        self._is_waiting_enabled = standbys.required
+        await self._session.query("SELECT pg_promote(false)")
+        while True:
+            if not (await self._session.query("SELECT pg_is_in_recovery()"))[0][0]:
+                break
+            await asyncio.sleep(_POLL_S)
+        await self._restart_upkeep()
+
+    async def _set_standbys(self, standbys: Standbys) -> None:
+        self._is_waiting_enabled &= standbys.required
+        await self._set_role(Role(standbys=standbys))
+        # A WAL sender releases commits until it has reloaded, which shows in its priority.
+        listed = [standby_name(node) for node in standbys.names]
+        for attempt in range(1000):
+            stale = await self._session.query(
+                "SELECT %s AND pg_terminate_backend(pid) FROM pg_stat_replication "
+                "WHERE sync_priority > 0 AND application_name <> ALL(%s)",
+                [attempt > 100, listed],
+            )
+            if not stale:
+                break
+            await asyncio.sleep(_POLL_S)
+        else:
+            raise ServerError("a WAL sender does not stop")
+        if standbys.required and not self._is_waiting_enabled:
+            # Commits begin to wait when the checkpointer has reloaded, as it does before this.
+            await self._session.query("CHECKPOINT", timeout_s=None)
+        self._is_waiting_enabled = standbys.required

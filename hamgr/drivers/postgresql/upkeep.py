@@ -1,0 +1,190 @@
+"""Periodic work on a running server that a failover does not wait for."""
+
+import asyncio
+import logging
+import re
+import shlex
+from contextlib import suppress
+
+from hamgr.drivers.postgresql import programs
+from hamgr.drivers.postgresql.configuration import REPLICATION_USER, Configuration, password
+from hamgr.drivers.postgresql.programs import LIMITS, format_lsn
+from hamgr.drivers.postgresql.session import Session
+from hamgr.drivers.postgresql.settings import standby_name
+from hamgr.drivers.replicated.worker import ServerError
+from hamgr.model.types import NodeName
+
+log = logging.getLogger(__name__)
+
+ARCHIVE_TIMEOUT_S = 30.0
+_REWIND_FUNCTIONS = (
+    "pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean), pg_read_binary_file(text), "
+    "pg_read_binary_file(text, bigint, bigint, boolean)"
+)
+"""What pg_rewind needs on its source (PostgreSQL manual, "pg_rewind", Notes)."""
+
+
+class Upkeep:
+    """Maintains the replication user, the slots and the archive, and collects status details."""
+
+    def __init__(self, configuration: Configuration, local_conninfo: str) -> None:
+        self.serves_copies = False
+        """The primary has the replication user, and a checkpoint on its timeline."""
+        self.source_reachable = False
+        self.source_error = ""
+        """Why the replica cannot connect to its source."""
+        self.pending_restart: list[str] = []
+        self.config_error = ""
+        self.offsets: dict[NodeName, int] = {}
+        """The offset that each other member has reported."""
+        self._configuration, self._conninfo = configuration, local_conninfo
+        self._session = Session(local_conninfo)
+        self._password_key = b""
+        self._checkpoint: asyncio.Task[None] | None = None
+        self._archive_command = ""
+        self._archiving = asyncio.Lock()
+
+    def reset(self) -> None:
+        """Forget what was known about a server that has stopped."""
+        self.serves_copies = self.source_reachable = False
+        self.source_error = self.config_error = ""
+        self.pending_restart, self._password_key = [], b""
+        self._session.close()
+
+    async def run(self, *, is_streaming: bool) -> None:
+        """Do one round of work. Raises ServerError or OSError."""
+        [(is_replica, self._archive_command)] = await self._session.query(
+            "SELECT pg_is_in_recovery(), CASE current_setting('archive_mode') WHEN 'on' "
+            "THEN current_setting('archive_command') ELSE '' END"
+        )
+        if not is_replica:
+            await self._maintain_user()
+        await self._maintain_slots(is_replica)
+        await self._read_settings()
+        if is_replica:
+            await self.check_source(is_streaming)
+            await self.archive()
+        elif not self.serves_copies:
+            await self._checkpoint_new_timeline()
+
+    async def checkpoint(self) -> None:
+        """Run CHECKPOINT in a separate session. Raises ServerError."""
+        session = Session(self._conninfo)
+        try:
+            await session.query("CHECKPOINT", timeout_s=None)
+        finally:
+            session.close()
+
+    async def _checkpoint_new_timeline(self) -> None:
+        """Wait for a checkpoint on the new timeline. Before it, pg_rewind 15 sees no divergence."""
+        [(self.serves_copies,)] = await self._session.query(
+            "SELECT lpad(upper(to_hex(timeline_id)), 8, '0') = "
+            "left(pg_walfile_name(pg_current_wal_lsn()), 8) FROM pg_control_checkpoint()"
+        )
+
+        async def checkpoint() -> None:
+            with suppress(ServerError):
+                await self.checkpoint()
+
+        if not self.serves_copies and (self._checkpoint is None or self._checkpoint.done()):
+            self._checkpoint = asyncio.create_task(checkpoint())
+
+    async def _maintain_user(self) -> None:
+        key, session = self._configuration.service.keys[0], self._session
+        if key == self._password_key:
+            return
+        exists = await session.query(
+            "SELECT 1 FROM pg_roles WHERE rolname = %s", [REPLICATION_USER]
+        )
+        verifier = await session.encrypt_password(REPLICATION_USER, password(key))
+        # A verifier consists of Base64 and separators, so it needs no escaping.
+        await session.query(
+            f"{'ALTER' if exists else 'CREATE'} ROLE {REPLICATION_USER} LOGIN REPLICATION "
+            f"PASSWORD '{verifier}'; "
+            f"GRANT EXECUTE ON FUNCTION {_REWIND_FUNCTIONS} TO {REPLICATION_USER}; "
+            f"GRANT CONNECT ON DATABASE postgres TO {REPLICATION_USER}"
+        )
+        self._password_key = self._configuration.primary_key = key
+
+    async def _maintain_slots(self, is_replica: bool) -> None:
+        """Keep a slot for each other member, on replicas too, because slots do not fail over."""
+        service, query = self._configuration.service, self._session.query
+        wanted = {
+            standby_name(node): node for node in service.policy.members if node != service.node
+        }
+        slots = await query(
+            "SELECT slot_name, active, wal_status = 'lost' OR restart_lsn IS NULL, "
+            "xmin IS NOT NULL, restart_lsn - '0/0', "
+            "(SELECT redo_lsn - '0/0' FROM pg_control_checkpoint()) FROM pg_replication_slots "
+            r"WHERE slot_type = 'physical' AND slot_name LIKE 'hamgr\_%'"
+        )
+        for name, active, is_lost, has_xmin, restart, redo in slots:
+            if not active and (name not in wanted or is_lost or (is_replica and has_xmin)):
+                await query("SELECT pg_drop_replication_slot(%s)", [name])
+                continue
+            # A member that must be rewound needs the WAL from the last common checkpoint.
+            target = min(self.offsets.get(wanted.pop(name, ""), 0), int(redo))
+            if is_replica and not active and target > restart:
+                await query(
+                    "SELECT pg_replication_slot_advance(%s, %s::pg_lsn)", [name, format_lsn(target)]
+                )
+        for name in wanted:
+            await query("SELECT pg_create_physical_replication_slot(%s, true)", [name])
+
+    async def _read_settings(self) -> None:
+        rows = await self._session.query(
+            "SELECT name FROM pg_settings WHERE pending_restart "
+            "OR (source = 'command line' AND name = ANY(%s)) ORDER BY name",
+            [list(LIMITS)],
+        )
+        self.pending_restart = [name for (name,) in rows]
+
+    async def check_files(self) -> None:
+        """Find errors in the configuration files. Raises ServerError."""
+        rows = await self._session.query(
+            "SELECT coalesce(name, sourcefile) || ': ' || error FROM pg_file_settings "
+            "WHERE error IS NOT NULL AND coalesce(name, '') NOT IN "
+            "(SELECT name FROM pg_settings WHERE pending_restart) UNION ALL "
+            "SELECT 'pg_hba.conf line ' || line_number || ': ' || error FROM pg_hba_file_rules "
+            "WHERE error IS NOT NULL"
+        )
+        self.config_error = rows[0][0] if rows else ""
+
+    async def check_source(self, is_streaming: bool) -> None:
+        """Find out whether a replica that does not stream can connect to its source."""
+        source = self._configuration.role.source
+        if is_streaming or source not in self._configuration.service.addresses:
+            self.source_reachable, self.source_error = False, ""
+            return
+        session = Session(self._configuration.conninfo(source, "hamgr"))
+        try:
+            await session.reconnect()
+            self.source_reachable, self.source_error = True, ""
+        except ServerError as error:
+            self.source_reachable, self.source_error = False, str(error)
+        finally:
+            session.close()
+
+    async def archive(self) -> None:
+        """Archive the WAL files that this server completed as a primary. No replica does that.
+
+        A failure is logged, and the files are tried again in the next round.
+        """
+        data = self._configuration.layout.data
+        async with self._archiving:
+            for marker in sorted((data / "pg_wal/archive_status").glob("*.ready")):
+                if not self._archive_command or not (data / "pg_wal" / marker.stem).exists():
+                    continue
+                command = _expand(self._archive_command, marker.stem)
+                try:
+                    async with asyncio.timeout(ARCHIVE_TIMEOUT_S):
+                        await programs.run("sh", "-c", f"cd {shlex.quote(str(data))} && {command}")
+                    marker.rename(marker.with_suffix(".done"))
+                except (ServerError, OSError) as error:
+                    log.debug("cannot archive %s: %r", marker.stem, error)
+                    return
+
+
+def _expand(command: str, file: str) -> str:
+    values = {"%p": f"pg_wal/{file}", "%f": file, "%%": "%"}
+    return re.sub("%[pf%]", lambda match: values[match[0]], command)

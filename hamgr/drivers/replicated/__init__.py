@@ -1,0 +1,5 @@
+"""Runs the replication protocol (`hamgr.replication`) for a database driver.
+
+`driver` is the part in the agent, and `worker` the part in a worker process. A database driver
+subclasses both, and implements `worker.Server` for its database.
+"""

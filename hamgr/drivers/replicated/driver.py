@@ -1,0 +1,211 @@
+"""The part of a replicated database's driver that runs in the agent."""
+
+import asyncio
+import contextlib
+import hmac
+import logging
+from abc import abstractmethod
+from collections.abc import Sequence
+from typing import Any, ClassVar
+
+from hamgr.adapters.process import cgroup
+from hamgr.adapters.process.client import cgroup_name
+from hamgr.adapters.process.worker import Worker, WorkerError
+from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
+from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Status
+from hamgr.drivers.settings import ACTIONS, Monitor, ServiceConfig, ServiceKey, SettingsT
+from hamgr.model.effects import RunService
+from hamgr.model.events import ServiceChanged
+from hamgr.model.types import SECOND, NodeName, ObservedState
+from hamgr.options.values import TimeSpan
+from hamgr.ports import DetailValue, ServiceDetails
+from hamgr.replication.actions import Result
+from hamgr.replication.model import Policy, State
+from hamgr.replication.summary import ERROR, MemberSummary, Summary
+
+log = logging.getLogger(__name__)
+
+CONFIGURE_INTERVAL_S = 0.5
+"""How often the driver looks for changes of the keys and of the maintenance state."""
+CONFIGURE_TIMEOUT_S = 60.0
+OPERATE_TIMEOUT_S = 60.0
+
+
+class ReplicatedDriver(AsyncDriver[SettingsT]):
+    """Keeps a worker process for each service of which this node is a member or a voter."""
+
+    supports_promotion = True
+    accepts_secrets = False
+    default_monitor = Monitor(interval=TimeSpan(SECOND), timeout=TimeSpan(20 * SECOND))
+    handler: ClassVar[str]
+    """The subclass of `worker.ReplicatedHandler`, as "module:class"."""
+
+    @classmethod
+    @abstractmethod
+    def policy(cls, service: ServiceConfig[SettingsT]) -> Policy:
+        """Return the service's settings for the replication protocol."""
+
+    @classmethod
+    @abstractmethod
+    def report_port(cls, settings: SettingsT) -> int:
+        """Return the UDP port on which the workers of a service exchange reports."""
+
+    @classmethod
+    @abstractmethod
+    def worker_settings(cls, settings: SettingsT) -> dict[str, Any]:
+        """Return the settings in a form that msgspec can encode."""
+
+    def __init__(self, context: DriverContext) -> None:
+        super().__init__(context)
+        self._workers: dict[ServiceKey, Worker] = {}
+        self._supervisors: dict[ServiceKey, asyncio.Task[None]] = {}
+        self._sent: dict[ServiceKey, Configure] = {}
+        self._statuses: dict[ServiceKey, Status] = {}
+        mount = cgroup.mount_point()
+        self._cgroup_parent = None if mount is None else mount / cgroup.current()
+
+    def configure(self, services: Sequence[ServiceConfig[SettingsT]]) -> None:
+        """Replace the services. The workers of removed services end."""
+        super().configure(services)
+        for key in self._supervisors.keys() - self.services.keys():
+            self._supervisors.pop(key).cancel()
+            del self._workers[key]
+            self._statuses.pop(key, None)
+
+    async def start(self) -> None:
+        """Start the workers. A voter needs one even if it has no copy of the data."""
+        await super().start()
+        for key, service in self.services.items():
+            if self.context.node in (*service.nodes, *service.voters):
+                self._worker(key)
+
+    async def close(self) -> None:
+        """End the workers. The database servers keep running."""
+        for supervisor in self._supervisors.values():
+            supervisor.cancel()
+        await asyncio.gather(*self._supervisors.values(), return_exceptions=True)
+        await super().close()
+
+    async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
+        """Pass an action to the worker."""
+        worker = self._worker(service.key)
+        configure = self._configuration(service, may_pause=effect.action not in ACTIONS)
+        self._sent[service.key] = configure
+        try:
+            result = await worker.call(Act(configure, effect), Result, effect.timeout / SECOND + 1)
+        except WorkerError as error:
+            return ActionResult(False, reason=str(error))
+        return ActionResult(*result)
+
+    def describe_timeout(self, effect: RunService) -> str:
+        """Return what the member was waiting for."""
+        status = self._statuses.get((effect.group, effect.service))
+        return status.score_reason if status is not None else "the worker is starting"
+
+    def summary(self, key: ServiceKey) -> Summary | None:
+        """Return the state of all members of a service, or None if this node does not know it."""
+        status = self._statuses.get(key)
+        return status.summary if status is not None else None
+
+    async def operate(self, key: ServiceKey, operation: str, node: NodeName) -> str:
+        """Ask the member on `node` for an `Operation`. Return the refusal, or ""."""
+        if key not in self._workers:
+            return "this node is neither in the group nor a voter; use another node"
+        if node not in self.services[key].nodes:
+            return f"{node} is not a node of group {key[0]}"
+        try:
+            request = Operate(Operation(operation), node)
+            return await self._workers[key].call(request, str, OPERATE_TIMEOUT_S)
+        except (WorkerError, ValueError) as error:
+            return str(error)
+
+    def _worker(self, key: ServiceKey) -> Worker:
+        if key not in self._workers:
+            self._workers[key] = worker = Worker(
+                self.context.runner,
+                "/".join(key),
+                self.handler,
+                event_type=Status,
+                on_event=lambda status: self._on_status(key, status),
+                on_lost=lambda reason: self._on_lost(key, reason),
+            )
+            self._sent.pop(key, None)
+            self._supervisors[key] = asyncio.create_task(self._keep_configured(key, worker))
+        return self._workers[key]
+
+    async def _keep_configured(self, key: ServiceKey, worker: Worker) -> None:
+        last_error = ""
+        try:
+            while True:
+                configure = self._configuration(self.services[key], may_pause=True)
+                if configure != self._sent.get(key):
+                    self._sent[key] = configure
+                    try:
+                        await worker.call(configure, type(None), CONFIGURE_TIMEOUT_S)
+                    except WorkerError as error:
+                        self._sent.pop(key, None)
+                        if str(error) != last_error:
+                            log.error("%s: cannot start replication: %s", configure.name, error)
+                        last_error = str(error)
+                await asyncio.sleep(CONFIGURE_INTERVAL_S)
+        finally:
+            with contextlib.suppress(asyncio.CancelledError):
+                await worker.close()
+
+    def _configuration(self, service: ServiceConfig[SettingsT], *, may_pause: bool) -> Configure:
+        context, name = self.context, ".".join(service.key)
+        label = f"replication {context.cluster} {name}".encode()
+        parent = self._cgroup_parent
+        return Configure(
+            cluster=context.cluster,
+            name=name,
+            node=context.node,
+            policy=self.policy(service),
+            addresses=dict(service.addresses),
+            port=self.report_port(service.settings),
+            keys=tuple(hmac.digest(key, label, "sha256") for key in context.cluster_keys()),
+            state_file=str(context.state_dir / name),
+            cgroup="" if parent is None else str(parent / cgroup_name(service.group)),
+            paused=may_pause and service.group in context.topology().maintenance,
+            settings=self.worker_settings(service.settings),
+        )
+
+    def _on_status(self, key: ServiceKey, status: Status) -> None:
+        if key not in self.services:
+            return
+        before, self._statuses[key] = self._statuses.get(key), status
+        for member in status.summary.members:
+            if member.node == self.context.node:
+                self.report_details(key, _details(member))
+        # The score comes first, so that a failed primary hands over instead of restarting.
+        if not before or (before.score, before.score_reason) != (status.score, status.score_reason):
+            self.report_score(key, status.score, status.score_reason)
+        if before and before.is_primary and not status.is_primary and status.failure:
+            group, service = key
+            self.context.post(
+                ServiceChanged(
+                    group=group, service=service, found=ObservedState.FAILED, reason=status.failure
+                )
+            )
+
+    def _on_lost(self, key: ServiceKey, reason: str) -> None:
+        self._sent.pop(key, None)
+        before = self._statuses.pop(key, None)
+        self.report_details(key, ServiceDetails(problem=reason))
+        if before is not None and not before.is_primary:
+            self.report_score(key, -1, reason)
+
+
+def _details(member: MemberSummary) -> ServiceDetails:
+    """Return what `hamgr status` shows about the local member."""
+    details = dict(member.details)
+    problem = "; ".join(filter(None, (member.problem, details.pop(ERROR, ""))))
+    is_replicating = member.state in (State.PRIMARY, State.STREAMING)
+    if not is_replicating:
+        problem = ": ".join(filter(None, (f"not replicating ({member.state})", problem)))
+    values: dict[str, DetailValue] = {"timeline": member.timeline, "sync": member.in_sync_set}
+    if member.state is not State.PRIMARY:
+        values |= {"replication": str(member.state), "lag_bytes": member.lag}
+    return ServiceDetails(
+        values={**values, **details}, problem=problem, not_replicating=not is_replicating
+    )

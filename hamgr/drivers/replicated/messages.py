@@ -1,0 +1,72 @@
+"""The messages between a replicated driver and its worker process."""
+
+from enum import StrEnum
+from typing import Any
+
+from msgspec import Struct
+
+from hamgr.model.effects import RunService
+from hamgr.model.types import NodeName
+from hamgr.replication.model import Policy
+from hamgr.replication.summary import Summary
+
+
+class Configure(Struct, frozen=True, kw_only=True, tag=True):
+    """Everything that a worker needs to know. The worker starts when it first receives this."""
+
+    cluster: str
+    name: str
+    """Identifies the service in the cluster. It is a valid file name."""
+    node: NodeName
+    policy: Policy
+    addresses: dict[NodeName, tuple[str, ...]]
+    """The addresses of the members and voters."""
+    port: int
+    """The UDP port for reports."""
+    keys: tuple[bytes, ...]
+    """Keys that are derived from the cluster keys for this service. The first one signs."""
+    state_file: str
+    cgroup: str
+    """The directory of the control group for the server, or "" if there is no cgroup2 mount."""
+    paused: bool
+    """The group is in maintenance."""
+    settings: dict[str, Any]
+    """The driver's own settings."""
+
+
+class Act(Struct, frozen=True, tag=True):
+    """Perform a service action. The result is a `replication.actions.Result`."""
+
+    configure: Configure
+    run: RunService
+
+
+class Operation(StrEnum):
+    """What an operator can ask of a member."""
+
+    ACCEPT_LOSS = "accept-loss"
+    REINITIALIZE = "reinit"
+    RESTART = "restart"
+    CHECKPOINT = "checkpoint"
+    """Write modified data to disk, which shortens a following shutdown."""
+
+
+class Operate(Struct, frozen=True, tag=True):
+    """Ask the member on `node` for an operation. The result is its refusal, or ""."""
+
+    operation: Operation
+    node: NodeName
+
+
+Request = Configure | Act | Operate
+
+
+class Status(Struct, frozen=True, kw_only=True):
+    """The event that a worker sends whenever a field changes."""
+
+    score: int
+    score_reason: str
+    is_primary: bool
+    failure: str
+    """Why the member stopped being the primary."""
+    summary: Summary

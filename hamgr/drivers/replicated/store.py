@@ -1,0 +1,86 @@
+"""Keeps a member's stored state in a file that can be updated on a full disk.
+
+The file has two slots of fixed size, which are overwritten in turn. A write that a power failure
+interrupts leaves the other slot intact.
+"""
+
+import fcntl
+import os
+import zlib
+from pathlib import Path
+
+from msgspec import json
+
+from hamgr.replication.model import Stored
+
+SLOT_BYTES = 16384
+
+
+class StateFile:
+    """An open, locked state file. It remains usable after the process has changed its user."""
+
+    def __init__(self, path: Path) -> None:
+        """Open or create the file, and read it into `stored`.
+
+        Raises BlockingIOError if another process has it open, and OSError if it is unusable.
+        """
+        if not path.exists():
+            _create(path)
+        self._file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        try:
+            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            slots = [_decode(os.pread(self._file, SLOT_BYTES, at)) for at in (0, SLOT_BYTES)]
+            if not any(slots):
+                raise OSError(f"{path} is damaged; remove it to let this node rejoin as a replica")
+        except OSError:
+            os.close(self._file)
+            raise
+        self._serial, self.stored = max(filter(None, slots), key=lambda slot: slot[0])
+
+    def write(self, stored: Stored) -> None:
+        """Make `stored` durable, unless it is unchanged. Raises OSError."""
+        if stored != self.stored:
+            serial = self._serial + 1
+            os.pwrite(self._file, _encode(serial, stored), serial % 2 * SLOT_BYTES)
+            os.fdatasync(self._file)
+            self._serial, self.stored = serial, stored
+
+    def close(self) -> None:
+        """Close the file and release its lock."""
+        os.close(self._file)
+
+
+def _create(path: Path) -> None:
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    temporary = path.with_name(f"{path.name}.new")
+    with open(temporary, "wb") as file:
+        file.write(_encode(0, Stored()) * 2)
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.replace(path)
+    sync_directory(path.parent)
+    sync_directory(path.parent.parent)
+
+
+def sync_directory(path: Path) -> None:
+    """Make the entries of a directory durable. Raises OSError."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _encode(serial: int, stored: Stored) -> bytes:
+    body = json.encode((serial, stored))
+    slot = b"%08x %s" % (zlib.crc32(body), body)
+    if len(slot) >= SLOT_BYTES:
+        raise OSError(f"the replication state has {len(slot)} bytes, more than fit into its file")
+    return slot.ljust(SLOT_BYTES - 1) + b"\n"
+
+
+def _decode(slot: bytes) -> tuple[int, Stored] | None:
+    checksum, _, body = slot.rstrip().partition(b" ")
+    if checksum != b"%08x" % zlib.crc32(body):
+        return None
+    return json.decode(body, type=tuple[int, Stored])

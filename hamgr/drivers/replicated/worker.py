@@ -1,0 +1,377 @@
+"""The worker process of a replicated service: connects a `Member` to its server, disk and peers."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import secrets
+import time
+import traceback
+from abc import abstractmethod
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamgr.adapters.process.worker_server import Handler
+from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Request, Status
+from hamgr.drivers.replicated.store import StateFile
+from hamgr.drivers.replicated.transport import Envelope, Order, Transport
+from hamgr.model.effects import RunService
+from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
+from hamgr.replication import actions
+from hamgr.replication.actions import Result
+from hamgr.replication.local import REPORT_INTERVAL, essentials
+from hamgr.replication.member import Member
+from hamgr.replication.model import Action, Data, Observation, Report, State, Stop, Stored
+from hamgr.replication.summary import OPERATION, summarize
+
+log = logging.getLogger(__name__)
+
+POLL_MIN_S, POLL_MAX_S = 0.004, REPORT_INTERVAL / SECOND
+"""Bounds of the time between observations, which is a tenth of the time since the last change."""
+REPEAT_MIN_S = 0.03
+"""The time after which a changed report is first repeated, in case it was lost."""
+
+REOPEN_S = 30.0
+"""The time after which a worker without its state file exits. Only root can open the file."""
+
+T = TypeVar("T")
+
+
+class ServerError(Exception):
+    """An action on the database server failed. The message is shown to operators."""
+
+
+class Server(Protocol):
+    """A database server. Calls of `observe` and `perform` never overlap."""
+
+    def configure(self, configure: Configure) -> None:
+        """Use a new configuration."""
+
+    def hear(self, report: Report, key: bytes) -> None:
+        """Take note of a peer's report, and of the key with which the peer signs."""
+
+    async def observe(self) -> Observation:
+        """Return the current state within a few seconds, even if the server hangs."""
+
+    async def perform(self, action: Action) -> None:
+        """Perform an action. Raises ServerError or OSError. May be cancelled."""
+
+    async def checkpoint(self) -> None:
+        """Write modified data to disk. Raises ServerError."""
+
+    def details(self) -> dict[str, str]:
+        """Return further values for `hamgr status`."""
+
+
+class ReplicatedHandler(Handler):
+    """Serves the requests of one replicated service."""
+
+    request_type = Request
+
+    def __init__(self, push: Callable[[Struct], None]) -> None:
+        super().__init__(push)
+        self._runtime: Runtime | None = None
+
+    @abstractmethod
+    def open_server(self, configure: Configure) -> Server:
+        """Return the local server. Raises ServerError if the database is not installed."""
+
+    async def handle(self, request: Request) -> object:
+        """Apply the configuration in a request, and then execute the request."""
+        if isinstance(request, Operate):
+            if self._runtime is None:
+                return "the driver is starting"
+            return await self._runtime.operate(request.operation, request.node)
+        configure = request.configure if isinstance(request, Act) else request
+        while self._runtime is None:
+            try:
+                self._runtime = Runtime(configure, self.push, self.open_server)
+            except BlockingIOError:  # The previous worker has not exited yet.
+                await asyncio.sleep(0.05)
+        self._runtime.configure(configure)
+        return await self._runtime.act(request.run) if isinstance(request, Act) else None
+
+
+class Runtime:
+    """Runs one member. Every change goes through `_publish`, which first writes it to disk."""
+
+    def __init__(
+        self,
+        configure: Configure,
+        push: Callable[[Struct], None],
+        open_server: Callable[[Configure], Server],
+    ) -> None:
+        self._file: StateFile | None = None
+        stored, disk_error = Stored(data=Data.VALID), ""
+        try:
+            self._file = StateFile(Path(configure.state_file))
+            stored = self._file.stored
+        except BlockingIOError:
+            raise
+        except OSError as error:  # A stop must work without the state disk.
+            disk_error = f"cannot use {configure.state_file}: {error}"
+            asyncio.get_running_loop().call_later(REOPEN_S, _exit, disk_error)
+        self._config, self._push, self._open_server = configure, push, open_server
+        self._member = Member(configure.node, configure.policy, stored)
+        self._member.disk_error = disk_error
+        self._transport = Transport(configure.port, self._receive)
+        self._server: Server | None = None
+        self._unavailable = "this node is not in the group"
+        self._run, self._sequence = secrets.token_hex(8), 0
+        self._ticket, self._answer = secrets.token_hex(8), ("", "")
+        self._orders: dict[str, Order] = {}
+        self._envelopes: dict[NodeName, Envelope] = {}
+        self._essentials: object = None
+        self._status: Status | None = None
+        self._logged: tuple[object, ...] = (None, "", None)
+        self._changed_at = time.monotonic()
+        self._wake = asyncio.Event()
+        """Set when the next observation is due."""
+        self._published = asyncio.Event()
+        """Set and replaced whenever the member may have changed."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._spawn(self._report_periodically())
+
+    def configure(self, configure: Configure) -> None:
+        """Apply a configuration, and open the server if that is possible. Raises OSError."""
+        self._config, member = configure, self._member
+        member.local.policy, member.paused = configure.policy, configure.paused
+        peers = {node: at for node, at in configure.addresses.items() if node != configure.node}
+        self._transport.configure(peers, configure.keys)
+        if self._server is not None:
+            self._server.configure(configure)
+        elif configure.node in configure.policy.members or member.stored.history:
+            try:
+                self._server = self._open_server(configure)
+            except (ServerError, OSError) as error:
+                self._unavailable = member.error = str(error)
+            else:
+                member.error = ""
+                self._spawn(self._control(self._server))
+
+    async def act(self, run: RunService) -> Result:
+        """Perform a service action."""
+        member = self._member
+        if self._server is None:
+            # A server that hamgr has never started needs no stop.
+            is_harmless = not member.stored.history
+            if is_harmless and run.action not in (ServiceAction.START, ServiceAction.PROMOTE):
+                return Result(run.action is not ServiceAction.MONITOR, ObservedState.STOPPED)
+            return Result(False, ObservedState.ABSENT, self._unavailable)
+        actions.begin(member, run, time.monotonic_ns())
+        if run.action not in (ServiceAction.PROBE, ServiceAction.MONITOR):
+            self._hurry()
+        try:
+            self._publish()
+            return await self._until(lambda: actions.poll(member, run, time.monotonic_ns()))
+        except asyncio.CancelledError:
+            actions.abort(member, run)
+            self._hurry()
+            raise
+        finally:
+            self._publish()
+
+    async def operate(self, operation: Operation, node: NodeName) -> str:
+        """Have the member on `node` execute an operation. Return its refusal, or ""."""
+        if node == self._config.node:
+            return await self._execute(operation)
+        if all(peer.node != node for peer in self._member.local.peers(time.monotonic_ns())):
+            return f"{node} does not answer"
+        order = Order(secrets.token_hex(8), operation, self._envelopes[node].ticket)
+        self._orders[order.id] = order
+        try:
+            self._send()
+            await self._until(lambda: self._envelopes[node].answer[0] == order.id or None)
+            return self._envelopes[node].answer[1]
+        finally:
+            del self._orders[order.id]
+
+    async def _execute(self, operation: Operation) -> str:
+        member, now, refusal = self._member, time.monotonic_ns(), ""
+        if self._server is None:
+            return self._unavailable
+        if member.paused:
+            return "the group is in maintenance"
+        match operation:
+            case Operation.ACCEPT_LOSS:
+                refusal = member.accept_loss(now)
+            case Operation.REINITIALIZE:
+                refusal = member.reinitialize(now)
+            case Operation.RESTART:
+                refusal = member.restart()
+            case Operation.CHECKPOINT:
+                try:
+                    await self._server.checkpoint()
+                except ServerError as error:
+                    refusal = str(error)
+        if not refusal:
+            log.info("%s: an operator requested %s", self._config.name, operation)
+        self._hurry()
+        self._publish()
+        return refusal
+
+    async def _execute_order(self, order: Order) -> None:
+        self._answer = order.id, await self._execute(order.operation)
+        self._send()
+
+    async def _until(self, condition: Callable[[], T | None]) -> T:
+        while (result := condition()) is None:
+            await self._published.wait()
+        return result
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        def on_done(task: asyncio.Task[None]) -> None:
+            self._tasks.discard(task)
+            if not task.cancelled() and (error := task.exception()):
+                _exit("".join(traceback.format_exception(error)))
+
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(on_done)
+
+    def _hurry(self) -> None:
+        self._changed_at = time.monotonic()
+        self._wake.set()
+
+    def _pause_s(self, minimum_s: float) -> float:
+        return min(max((time.monotonic() - self._changed_at) / 10, minimum_s), POLL_MAX_S)
+
+    async def _control(self, server: Server) -> None:
+        """Observe the server and perform the member's actions, one at a time."""
+        while True:
+            self._wake.clear()
+            action = self._member.decide(await server.observe(), time.monotonic_ns())
+            self._publish()
+            if action is None:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._wake.wait(), self._pause_s(POLL_MIN_S))
+                continue
+            began = time.monotonic()
+            error = await self._perform(server, action)
+            took = f"{self._config.name}: {action} took {time.monotonic() - began:.3f} s"
+            if not error or error != self._member.error:
+                log.info("%s", f"{took} and failed: {error}" if error else took)
+            self._member.completed(error, time.monotonic_ns())
+            self._hurry()
+            self._publish()
+
+    async def _perform(self, server: Server, action: Action) -> str:
+        """Perform an action unless it becomes obsolete. Return its error, or ""."""
+        if self._member.disk_error and not isinstance(action, Stop):
+            return self._member.disk_error
+        task = asyncio.create_task(server.perform(action))
+        task.add_done_callback(lambda _: self._wake_waiters())
+        while not task.done() and not self._member.is_obsolete(action, time.monotonic_ns()):
+            await self._published.wait()
+        task.cancel()
+        await asyncio.wait([task])
+        try:
+            task.result()
+        except asyncio.CancelledError:
+            return "interrupted"
+        except (ServerError, OSError) as error:
+            return str(error) or repr(error)
+        return ""
+
+    async def _report_periodically(self) -> None:
+        while True:
+            await asyncio.sleep(self._pause_s(REPEAT_MIN_S))
+            self._publish(periodic=True)
+
+    def _receive(self, envelope: Envelope, key: bytes) -> None:
+        report, before = envelope.report, self._envelopes.get(envelope.report.node)
+        self._envelopes[report.node] = envelope
+        self._member.receive(report, time.monotonic_ns())
+        if self._server is not None:
+            self._server.hear(report, key)
+        for order in envelope.orders:
+            if order.ticket == self._ticket:
+                self._ticket = secrets.token_hex(8)
+                self._spawn(self._execute_order(order))
+        if before is None or essentials(before.report) != essentials(report):
+            self._hurry()
+        self._publish()
+
+    def _publish(self, periodic: bool = False) -> None:
+        """Store the member's state, and then let the peers, the agent and waiters know of it."""
+        member, now = self._member, time.monotonic_ns()
+        try:
+            if self._file is not None:
+                self._file.write(member.stored)
+                member.disk_error = ""
+        except OSError as error:
+            member.disk_error = f"cannot write {self._config.state_file}: {error}"
+        report = member.report(now)
+        is_changed = essentials(report) != self._essentials
+        if is_changed:
+            self._essentials, self._changed_at = essentials(report), time.monotonic()
+            self._log_changes(report)
+        if is_changed or periodic:
+            self._send()
+        score = member.score(now)
+        status = Status(
+            score=score.value,
+            score_reason=score.reason,
+            is_primary=member.is_primary,
+            failure=member.failure,
+            summary=self._status.summary
+            if self._status
+            else summarize(member.local.policy, {}, {}),
+        )
+        if is_changed or periodic:
+            reports = {each.node: each for each in (*member.local.peers(now), report)}
+            details = {node: envelope.details for node, envelope in self._envelopes.items()}
+            details[report.node] = self._details()
+            status = replace(status, summary=summarize(member.local.policy, reports, details))
+        if status != self._status:
+            self._status = status
+            self._push(status)
+        self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
+        published, self._published = self._published, asyncio.Event()
+        published.set()
+
+    def _details(self) -> dict[str, str]:
+        details = self._server.details() if self._server is not None else {}
+        if self._member.is_restarting or self._member.is_reinitializing:
+            details[OPERATION] = "restart" if self._member.is_restarting else "reinit"
+        return details
+
+    def _send(self) -> None:
+        if self._file is None or self._file.stored != self._member.stored:
+            return  # A report must not promise what a restart would forget.
+        self._sequence += 1
+        report, orders = self._member.report(time.monotonic_ns()), tuple(self._orders.values())
+        self._transport.send(
+            Envelope(
+                self._run,
+                self._sequence,
+                report,
+                self._details(),
+                self._ticket,
+                orders,
+                self._answer,
+            )
+        )
+
+    def _log_changes(self, report: Report) -> None:
+        name, members = self._config.name, report.sync_set.members if report.sync_set else ()
+        state, problem, logged_members = self._logged
+        self._logged = report.state, report.problem, members
+        if report.state != state and report.state is not State.WITNESS:
+            log.info("%s: the database is %s (timeline %d)", name, report.state, report.timeline)
+        if report.problem and report.problem != problem:
+            log.error("%s: %s", name, report.problem)
+        if members and members != logged_members:
+            log.info("%s: the sync set is %s", name, ", ".join(members))
+
+
+def _exit(message: str) -> None:
+    """End the worker, because its state can no longer be trusted. The agent starts a new one."""
+    os.write(2, message.encode())
+    os._exit(1)

@@ -1,0 +1,76 @@
+"""Translates the engine's service actions into commands to a `Member`, and into results."""
+
+from typing import NamedTuple
+
+from hamgr.model.effects import RunService
+from hamgr.model.types import Instant, ObservedState, ServiceAction
+from hamgr.replication.member import Goal, Member
+
+
+class Result(NamedTuple):
+    """The outcome of a service action."""
+
+    ok: bool
+    state: ObservedState = ObservedState.UNKNOWN
+    reason: str = ""
+
+
+def begin(member: Member, run: RunService, now: Instant) -> None:
+    """Give the member the command that an action implies."""
+    match run.action:
+        case ServiceAction.START | ServiceAction.DEMOTE:
+            member.run_as_replica(clean=run.planned)
+        case ServiceAction.STOP:
+            member.stop()
+        case ServiceAction.PROMOTE:
+            member.promote(run.epoch, now)
+
+
+def poll(member: Member, run: RunService, now: Instant) -> Result | None:
+    """Return the result of an action that has begun, or None if it is still in progress.
+
+    A replica counts as started as soon as the member has taken charge of it, because a clone or a
+    recovery can take hours. Its negative score keeps it from being promoted meanwhile.
+    """
+    if not member.local.examined:
+        return None
+    match run.action:
+        case ServiceAction.PROBE:
+            return Result(True, _found(member))
+        case ServiceAction.MONITOR:
+            return _monitor(member, run.active)
+        case ServiceAction.PROMOTE if member.goal is not Goal.PRIMARY:
+            return Result(False, reason=member.failure)
+        case ServiceAction.PROMOTE:
+            return Result(True) if member.is_serving(now) else None
+        case ServiceAction.STOP:
+            return Result(True) if member.is_stopped else None
+        case _:
+            return Result(True) if member.is_demoted else None
+
+
+def abort(member: Member, run: RunService) -> None:
+    """Handle the timeout or cancellation of an action. A promotion must not continue."""
+    if run.action is ServiceAction.PROMOTE and member.goal is Goal.PRIMARY:
+        member.run_as_replica()
+
+
+def _found(member: Member) -> ObservedState:
+    if not member.is_demoted:
+        return ObservedState.PROMOTED
+    is_started = member.local.seen.running or member.goal is Goal.REPLICA
+    return ObservedState.STARTED if is_started else ObservedState.STOPPED
+
+
+def _monitor(member: Member, active: bool) -> Result | None:
+    """Check the role. A member that has just been created also learns its role this way."""
+    seen = member.local.seen
+    if not active:
+        if member.goal is Goal.UNKNOWN:
+            member.run_as_replica()
+        return Result(True, ObservedState.STARTED)
+    if member.goal is Goal.UNKNOWN and (seen.ready or not seen.running):
+        member.resume_as_primary()
+    if member.goal not in (Goal.UNKNOWN, Goal.PRIMARY):
+        return Result(False, ObservedState.FAILED, member.failure)
+    return Result(True, ObservedState.PROMOTED) if seen.ready or member.is_restarting else None

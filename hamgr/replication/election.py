@@ -1,0 +1,131 @@
+"""Decides from the members' reports whether a node can be promoted safely (rules R4 to R6).
+
+A candidate applies these functions to the reports of the nodes that have promised its ballot.
+Replicas apply them to all current reports, to predict the outcome for their promotion scores.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from hamgr.model.types import NodeName, majority
+from hamgr.replication.history import Relation, relation
+from hamgr.replication.model import NO_POSITION, Loss, Mode, Policy, Position, Report, SyncSet
+
+
+class Verdict(NamedTuple):
+    """What stands between a node and its promotion."""
+
+    obstacle: str = ""
+    """Why the node cannot be promoted, or "" if it can."""
+    source: Report | None = None
+    """The member from which the node must first receive the rest of the log."""
+    loss: Loss = Loss.NONE
+
+
+def newest_sync_set(reports: Iterable[Report]) -> SyncSet | None:
+    """Return the newest sync set in the reports, or None if the database has not been set up."""
+    records = [report.sync_set for report in reports if report.sync_set is not None]
+    return max(records, key=lambda record: record.order, default=None)
+
+
+def has_majority(record: SyncSet, reports: Iterable[Report]) -> bool:
+    """Return whether the reports are certain to include the last committed sync set (rule R4).
+
+    A voter without a record may have lost its disk, so it counts only if all voters answer.
+    """
+    voters = [report for report in reports if report.node in record.voters]
+    informed = sum(report.sync_set is not None for report in voters)
+    return informed >= majority(record.voters) or len(voters) == len(record.voters)
+
+
+def has_every_commit(record: SyncSet, nodes: Collection[NodeName]) -> bool:
+    """Return whether one of these members is certain to have every acknowledged commit (rule R5).
+
+    Once they are detached, no earlier primary can get an acknowledgement either.
+    """
+    present = sum(member in nodes for member in record.members)
+    return record.primary in nodes or present >= max(1, len(record.members) - 1)
+
+
+def rank(report: Report) -> Position:
+    """Return a key that is greater for the member with the newer data."""
+    return report.position or NO_POSITION
+
+
+def judge(
+    policy: Policy,
+    own: Report,
+    peers: Sequence[Report],
+    *,
+    final: bool,
+    forced: bool = False,
+    unusable: Collection[NodeName] = (),
+) -> Verdict:
+    """Decide whether the node that reports `own` can be promoted.
+
+    With `final`, only the positions of detached members count. With `forced`, an operator has
+    accepted the loss of commits. The node has failed to receive the log of those in `unusable`.
+    """
+    reports = [own, *peers]
+    record = newest_sync_set(reports)
+    if record is None:
+        return Verdict(loss=Loss.ACCEPTED) if forced else _judge_setup(policy, own, peers)
+    known = [peer for peer in peers if peer.position and (peer.final or (peer.ready and not final))]
+    usable = [
+        peer
+        for peer in known
+        if rank(peer) <= rank(own) or (peer.node not in unusable and _can_follow(own, peer))
+    ]
+    best = max((own, *usable), key=rank)
+    source = None if best is own else best
+    if not has_majority(record, reports):
+        obstacle = f"fewer than {majority(record.voters)} of {', '.join(record.voters)} answer"
+    elif own.position is None:
+        obstacle = "its data is not known to be complete"
+    elif has_every_commit(record, [own.node, *(peer.node for peer in usable)]):
+        return Verdict(source=source)
+    elif has_every_commit(record, [own.node, *(peer.node for peer in known)]):
+        obstacle = f"{max(known, key=rank).node} has newer data that this node cannot receive"
+    elif policy.mode is Mode.ASYNCHRONOUS and _is_lag_acceptable(policy, record, best, reports):
+        return Verdict(source=source, loss=Loss.POSSIBLE)
+    else:
+        present = (own.node, *(peer.node for peer in known))
+        missing = " or ".join(member for member in record.members if member not in present)
+        obstacle = f"commits may exist only on {missing}"
+    return Verdict(source=source, loss=Loss.ACCEPTED) if forced else Verdict(obstacle)
+
+
+def _can_follow(own: Report, peer: Report) -> bool:
+    return peer.ready and relation(own.history, own.position, peer.history) is Relation.PREFIX
+
+
+def _is_lag_acceptable(
+    policy: Policy, record: SyncSet, best: Report, reports: Iterable[Report]
+) -> bool:
+    """Return whether `best` is within `maximum_lag` of the last primary's last known position."""
+    lost = max(report.primary_position for report in reports)
+    return (
+        lost.ballot == record.ballot == rank(best).ballot
+        and lost.offset - best.offset <= policy.maximum_lag
+    )
+
+
+def _judge_setup(policy: Policy, own: Report, peers: Sequence[Report]) -> Verdict:
+    """Decide whether the node's data, or an empty database, may become the cluster's (rule R6)."""
+    members = {report.node: report for report in (own, *peers) if report.node in policy.members}
+    missing = [
+        node
+        for node in policy.members
+        if node not in members
+        or not members[node].examined
+        or (members[node].system and not members[node].final)
+    ]
+    if missing:
+        return Verdict(f"waiting for {', '.join(missing)} to report what data exists")
+    used = [report for report in members.values() if report.system and not report.unused]
+    if len({report.system for report in used}) > 1:
+        return Verdict(f"{', '.join(report.node for report in used)} hold different databases")
+    newest = max(used, key=lambda report: (report.timeline, report.offset), default=own)
+    if used and (own not in used or (own.timeline, own.offset) < (newest.timeline, newest.offset)):
+        return Verdict(f"{newest.node} has the newest existing data")
+    return Verdict(loss=Loss.POSSIBLE)

@@ -1,0 +1,154 @@
+"""Makes a replica follow the primary, after a rewind or from a new copy if needed (rule R8)."""
+
+from hamgr.model.types import SECOND, Duration, Instant
+from hamgr.replication import history
+from hamgr.replication.history import Relation
+from hamgr.replication.local import LocalState
+from hamgr.replication.model import (
+    Action,
+    Data,
+    Fetch,
+    History,
+    Install,
+    Loss,
+    Report,
+    Rewind,
+    Stop,
+)
+
+STALL_TIMEOUT: Duration = 15 * SECOND
+"""How long a replica may fail to stream from a reachable primary before it is cloned again."""
+
+
+class Follower:
+    """The replica's part in the protocol."""
+
+    def __init__(self, local: LocalState) -> None:
+        self.reinitialize = False
+        """An operator has asked for a new copy."""
+        self.is_broken = False
+        """The data cannot follow the primary, so it needs a new copy."""
+        self._local = local
+        self._rebuild_from: Report | None = None
+        """The primary that is the source of the rewind or copy in progress."""
+        self._pending: Rewind | Install | None = None
+        """The action to perform once the server has stopped."""
+        self._progress = 0, 0
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether the server receives the newest branch from the primary that it may follow."""
+        local = self._local
+        return (
+            local.source is not None
+            and local.source[1] == local.stored.promised
+            and bool(local.stored.history)
+            and local.seen.streaming == local.stored.history[-1].timeline
+        )
+
+    def data_problem(self, now: Instant) -> str:
+        """Return why the local data must not be used or replaced without an operator, or ""."""
+        local = self._local
+        data, seen, expected = local.stored.data, local.seen, local.system(now)
+        if not local.examined or data is Data.REBUILDING or not expected:
+            return ""
+        if not seen.system:
+            return "" if data is Data.NEW else "the data is missing; is its file system mounted?"
+        if seen.system == expected or (data is Data.NEW and (seen.unused or not local.final)):
+            return ""
+        return f"the data has system identifier {seen.system}, but the cluster has {expected}"
+
+    def rebuild(self, now: Instant) -> Action | None:
+        """Return the next action that replaces or rewinds the data, or None if none is due."""
+        local, primary = self._local, self._local.primary(now)
+        source = self._rebuild_from
+        if self._pending is not None and source and source.promised == local.stored.promised:
+            if local.seen.running:
+                return Stop(clean=isinstance(self._pending, Rewind))
+            action, self._pending = self._pending, None
+            local.final = False
+            local.store(data=Data.REBUILDING)
+            return action
+        self._pending = None
+        if primary is None or not primary.serves_copies or not self._needs_copy(primary, now):
+            return None
+        # The copy must contain everything that this member has acknowledged.
+        if local.seen.running and not local.detached:
+            return local.detach()
+        self._rebuild_from = primary
+        return Fetch(primary.node)
+
+    def _needs_copy(self, primary: Report, now: Instant) -> bool:
+        local = self._local
+        if self.reinitialize:
+            return True
+        if self.data_problem(now):
+            return False
+        if self.is_broken or local.stored.data is Data.REBUILDING or not local.seen.system:
+            return True
+        return local.seen.system != primary.system and local.final
+
+    def follow(self, now: Instant) -> Action | None:
+        """Return the next action that connects the running server to the primary, if any."""
+        local, primary = self._local, self._local.primary(now)
+        seen = local.seen
+        if local.source is not None and local.source[1] == local.stored.promised:
+            if primary is not None and primary.node == local.source[0]:
+                self._watch(primary, now)
+                return None
+            if seen.streaming and primary is None:
+                return None  # Only the reports are missing, and commits may depend on this replica.
+        if not local.detached:
+            return local.detach()
+        if primary is None or seen.system != primary.system or self.is_broken:
+            return None
+        self._progress = seen.offset, now
+        if local.stored.data is Data.UNVERIFIED and local.stored.history == primary.history:
+            return local.follow(primary)
+        if local.stored.data is Data.UNVERIFIED and not seen.ready:
+            self.is_broken = history.is_ambiguous(local.stored.history, primary.history)
+            return None if self.is_broken else local.follow(primary)
+        return self._join(primary, now) if local.final else None
+
+    def _join(self, primary: Report, now: Instant) -> Action | None:
+        local = self._local
+        end = history.position(local.stored.history, local.seen.timeline, local.seen.offset)
+        relation = history.relation(local.history, end, primary.history)
+        if relation is Relation.PREFIX:
+            return local.follow(primary)
+        offset, loss = history.divergence(local.history, primary.history)
+        # Copies of one machine image share a system identifier and a timeline, but not their logs.
+        if relation is Relation.AMBIGUOUS or loss is Loss.ACCEPTED or not local.history:
+            self.is_broken = True
+        elif primary.serves_copies:
+            self._rebuild_from = primary
+            self._pending = Rewind(primary.node, offset if loss else None)
+        return self.rebuild(now)
+
+    def _watch(self, primary: Report, now: Instant) -> None:
+        """Accept rebuilt data once it streams, and give up on data that cannot stream."""
+        local = self._local
+        seen = local.seen
+        if self.is_streaming and seen.ready and local.stored.data is Data.UNVERIFIED:
+            local.store(data=Data.VALID)
+        if self.is_streaming or seen.offset != self._progress[0] or not seen.source_reachable:
+            self._progress = seen.offset, now
+        elif now - self._progress[1] > STALL_TIMEOUT and primary.serves_copies:
+            self.is_broken = True
+
+    def completed(self, action: Fetch | Rewind | Install) -> None:
+        """Record that a step of a rebuild has succeeded."""
+        source = self._rebuild_from
+        assert source is not None
+        if isinstance(action, Fetch):
+            self._pending = Install(keep=self._may_be_only_copy(source.system, source.history))
+        else:
+            self.reinitialize = self.is_broken = False
+            self._local.store(data=Data.UNVERIFIED, history=source.history)
+
+    def _may_be_only_copy(self, system: str, primary_history: History) -> bool:
+        """Return whether the local data may contain something that the primary lacks."""
+        local = self._local
+        if local.seen.system != system or not local.stored.history:
+            return not local.seen.unused
+        return history.divergence(local.stored.history, primary_history)[1] is not Loss.NONE

@@ -1,0 +1,153 @@
+"""What one node knows: its stored state, its own server, and the reports of its peers."""
+
+from msgspec.structs import replace
+
+from hamgr.model.types import SECOND, Duration, Instant, NodeName
+from hamgr.replication import election, history
+from hamgr.replication.model import (
+    NO_POSITION,
+    Action,
+    Ballot,
+    Data,
+    Detach,
+    Follow,
+    History,
+    Observation,
+    Policy,
+    Position,
+    Report,
+    State,
+    Stored,
+    SyncSet,
+)
+
+REPORT_INTERVAL: Duration = SECOND // 4
+"""The time between two reports of a node whose state does not change."""
+REPORT_LIFETIME: Duration = 2 * SECOND
+"""How long a report counts as current. Safety does not depend on this time."""
+
+
+def essentials(report: Report) -> Report:
+    """Return a report without its growing offsets. A change of the rest is sent at once."""
+    position = report.position and Position(report.position.ballot, 0)
+    return replace(report, offset=0, position=position, primary_position=NO_POSITION)
+
+
+class LocalState:
+    """The knowledge that the roles of a `Member` share."""
+
+    def __init__(self, node: NodeName, policy: Policy, stored: Stored) -> None:
+        self.node, self.policy, self.stored = node, policy, stored
+        self.seen = Observation()
+        self.examined = False
+        """Whether `seen` is an actual observation."""
+        self.source: tuple[NodeName, Ballot] | None = None
+        """The member that the server was last told to follow, and the promise at that time."""
+        self.detached = False
+        """Whether the server has been told to follow nobody."""
+        self.final = False
+        """Whether the server's log is known to have stopped growing (rule R2)."""
+        self.primary_position = NO_POSITION
+        self._reports: dict[NodeName, tuple[Report, Instant]] = {}
+
+    def store(self, **changes: object) -> None:
+        """Change fields of the stored state."""
+        self.stored = replace(self.stored, **changes)
+
+    def receive(self, report: Report, now: Instant) -> None:
+        """Remember a peer's report, and adopt its ballot and sync set if they are newer (R1)."""
+        self._reports[report.node] = report, now
+        self.primary_position = max(self.primary_position, report.primary_position)
+        if report.promised > self.stored.promised:
+            self.store(promised=report.promised)
+        offered, own = report.sync_set, self.stored.sync_set
+        if offered is not None and self.accepts(offered) and (not own or offered.order > own.order):
+            self.store(sync_set=offered)
+
+    def accepts(self, record: SyncSet) -> bool:
+        """Return whether storing the record is compatible with this node's promise."""
+        return record.ballot >= self.stored.promised
+
+    def observe(self, seen: Observation) -> None:
+        """Record an observation. A server that stops while it is detached keeps its position."""
+        before, self.examined = self.seen, True
+        if not seen.running:
+            self.source, self.detached = None, False
+            self.final = self.final and (seen.system, seen.timeline) == (
+                before.system,
+                before.timeline,
+            )
+            if self.final:
+                seen = replace(seen, offset=before.offset, unused=before.unused)
+        else:
+            self.final = self.detached and seen.ready and seen.settled and not seen.primary
+        self.seen = seen
+
+    def observe_stopped(self) -> None:
+        """Record that the server has been stopped."""
+        seen = self.seen
+        self.observe(Observation(system=seen.system, timeline=seen.timeline, problem=seen.problem))
+
+    def peers(self, now: Instant) -> list[Report]:
+        """Return the current reports of the other nodes."""
+        return [report for report, at in self._reports.values() if now - at < REPORT_LIFETIME]
+
+    def primary(self, now: Instant) -> Report | None:
+        """Return the report of the primary that this node may follow, if there is one."""
+        for report in self.peers(now):
+            if report.state is State.PRIMARY and report.promised == self.stored.promised:
+                return report
+        return None
+
+    def system(self, now: Instant) -> str:
+        """Return the system identifier of the cluster's database, or "" if there is none yet."""
+        record = self.stored.sync_set or election.newest_sync_set(self.peers(now))
+        return record.system if record is not None else ""
+
+    @property
+    def history(self) -> History:
+        """The branches that the local data knows of."""
+        return history.known_part(self.stored.history, self.seen.timeline)
+
+    @property
+    def position(self) -> Position | None:
+        """The end of the local log, or None if the data cannot be trusted (rule R3)."""
+        stored, seen = self.stored, self.seen
+        if stored.data is not Data.VALID or not stored.sync_set:
+            return None
+        if seen.system != stored.sync_set.system or not (seen.ready or self.final):
+            return None
+        return history.position(stored.history, seen.timeline, seen.offset)
+
+    def detach(self) -> Action | None:
+        """Return the action that detaches the server, or None if that has been done."""
+        return None if self.detached else Detach()
+
+    def follow(self, source: Report) -> Follow:
+        """Store the history of `source`, and return the action that follows it."""
+        self.store(history=source.history)
+        self.source = source.node, self.stored.promised
+        self.detached = self.final = False
+        return Follow(source.node)
+
+    def report(self, state: State, problem: str = "") -> Report:
+        """Return this node's report."""
+        seen, stored = self.seen, self.stored
+        return Report(
+            node=self.node,
+            state=state,
+            promised=stored.promised,
+            sync_set=stored.sync_set,
+            history=self.history,
+            system=seen.system,
+            unused=seen.unused,
+            ready=seen.ready,
+            timeline=seen.timeline,
+            offset=seen.offset,
+            position=self.position,
+            final=self.final,
+            examined=self.examined,
+            serves_copies=seen.serves_copies,
+            primary_position=self.primary_position,
+            problem=problem,
+        )

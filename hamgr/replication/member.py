@@ -1,0 +1,432 @@
+"""One node's state machine for one replicated database.
+
+The caller observes the server, passes the observation to `Member.decide`, performs the returned
+action, reports its result to `Member.completed`, and repeats. Reports of peers and commands may
+arrive at any time. After every call, the caller must write a changed `Member.stored` to disk before
+it sends `Member.report` or performs an action.
+"""
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+from hamgr.model.types import SECOND, Duration, Epoch, Instant, NodeName
+from hamgr.replication import election
+from hamgr.replication.follower import Follower
+from hamgr.replication.local import LocalState
+from hamgr.replication.model import (
+    Action,
+    Ballot,
+    Data,
+    Detach,
+    Fetch,
+    Follow,
+    Install,
+    Mode,
+    Observation,
+    Policy,
+    Position,
+    Promote,
+    Report,
+    Rewind,
+    SetStandbys,
+    Start,
+    State,
+    Stop,
+    Stored,
+    SyncSet,
+)
+from hamgr.replication.promotion import Promotion
+from hamgr.replication.sync_set import SyncSetManager
+
+RETRY: Duration = SECOND
+"""The pause after a failed action. It grows with each further failure, up to RETRY_MAX."""
+RETRY_MAX: Duration = 10 * SECOND
+STANDBY_WAIT: Duration = 2 * SECOND
+"""How long a new primary waits for a standby before it admits clients, whose commits then wait."""
+FORCE_LIFETIME: Duration = 120 * SECOND
+"""How long an operator's acceptance of data loss remains valid."""
+START_FAILURES_MAX = 3
+"""How often rewound data may fail to start before it is replaced by a new copy."""
+FULL_SCORE = 100
+LAG_STEP = 64 << 20
+"""A replica loses a point of its score for each this many bytes that it has yet to replay."""
+
+
+class Goal(Enum):
+    """The role that the engine wants the server to have."""
+
+    UNKNOWN = auto()
+    """No action has been requested since this process started. The server is left as it is."""
+    STOPPED = auto()
+    REPLICA = auto()
+    PRIMARY = auto()
+
+
+class Score(NamedTuple):
+    """A promotion score. If it is negative, `reason` says why."""
+
+    value: int
+    reason: str = ""
+
+
+class Member:
+    """Keeps the local server in the role that the engine wants, as far as that is safe."""
+
+    def __init__(self, node: NodeName, policy: Policy, stored: Stored) -> None:
+        self.local = LocalState(node, policy, stored)
+        self.goal = Goal.UNKNOWN
+        self.paused = False
+        """The group is in maintenance, so the server must not be touched."""
+        self.disk_error = ""
+        """Why `stored` cannot be written. The member then only stops the server when needed."""
+        self.failure = ""
+        """Why the last promotion failed, or why this node is no longer the primary."""
+        self.error = ""
+        """The error of the last action, until the server works again."""
+        self.action: Action | None = None
+        """The action in progress."""
+        self._follower = Follower(self.local)
+        self._promotion: Promotion | None = None
+        self._manager: SyncSetManager | None = None
+        self._ballot = stored.promised
+        """The ballot of `_promotion` or `_manager`."""
+        self._may_be_primary = False
+        self._stop_cleanly = False
+        self._restart = False
+        self._promoted_at: Instant = 0
+        self._forced_until: Instant = 0
+        self._retry_at: Instant = 0
+        self._failures = 0
+        self._unusable: set[NodeName] = set()
+        self._was_rewound = False
+
+    # Queries
+
+    @property
+    def stored(self) -> Stored:
+        """The state that must be on disk."""
+        return self.local.stored
+
+    @property
+    def is_primary(self) -> bool:
+        """Whether the server has been promoted under the current ballot."""
+        return self._manager is not None
+
+    @property
+    def is_restarting(self) -> bool:
+        """Whether a restart that an operator requested has yet to finish."""
+        return self._restart
+
+    @property
+    def is_reinitializing(self) -> bool:
+        """Whether a new copy that an operator requested has yet to be installed."""
+        return self._follower.reinitialize
+
+    @property
+    def is_demoted(self) -> bool:
+        """Whether the server is certain not to be a primary."""
+        return self.local.examined and not (self._may_be_primary or self.local.seen.primary)
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the server is certain not to run."""
+        return self.is_demoted and not self.local.seen.running and self.action is None
+
+    def is_serving(self, now: Instant) -> bool:
+        """Return whether the promotion is complete, so that clients may be admitted."""
+        seen = self.local.seen
+        if self._manager is None or not (seen.ready and seen.primary):
+            return False
+        standbys, start = self._manager.standbys, self.stored.history[-1].start
+        return (
+            standbys is None
+            or not standbys.names
+            or any(seen.flushed.get(name, 0) > start for name in standbys.names)
+            or now - self._promoted_at > STANDBY_WAIT
+        )
+
+    def is_obsolete(self, action: Action, now: Instant) -> bool:
+        """Return whether the action in progress should be aborted."""
+        if isinstance(action, Promote | SetStandbys):
+            return self.goal is not Goal.PRIMARY
+        if isinstance(action, Fetch):
+            return self.goal is not Goal.REPLICA or self.local.primary(now) is None
+        return isinstance(action, Rewind) and self.goal is Goal.STOPPED
+
+    def state(self) -> State:
+        """Return what this node is doing."""
+        local = self.local
+        if local.node not in local.policy.members:
+            return State.WITNESS
+        if self._manager is not None:
+            return State.PRIMARY
+        if isinstance(self.action, Fetch | Install):
+            return State.CLONING
+        if isinstance(self.action, Rewind):
+            return State.REWINDING
+        if self._promotion is not None:
+            return State.PROMOTING
+        if not local.seen.ready:
+            return State.STARTING if local.seen.running else State.STOPPED
+        return State.STREAMING if self._follower.is_streaming else State.WAITING
+
+    def report(self, now: Instant) -> Report:
+        """Return the report to send to the other nodes."""
+        return self.local.report(self.state(), self.problem(now))
+
+    def problem(self, now: Instant) -> str:
+        """Return the local fault that an operator should know of, or ""."""
+        problem = self.disk_error or self._follower.data_problem(now)
+        return problem or self.local.seen.problem or self.error
+
+    def score(self, now: Instant) -> Score:
+        """Return how suitable this node is as primary. Scores give no safety (rule R9)."""
+        local, state = self.local, self.state()
+        if problem := self.disk_error or local.seen.problem:
+            return Score(-1, problem)
+        if state is State.PRIMARY:
+            return Score(FULL_SCORE)
+        forced = now < self._forced_until
+        if local.node in local.policy.never_promote and not forced:
+            return Score(-1, "listed in never_promote")
+        is_empty = local.examined and not local.seen.system and not local.system(now)
+        if self._promotion is not None and self._promotion.is_complete:
+            return Score(FULL_SCORE)
+        if not (is_empty or local.seen.ready) or not self.is_demoted:
+            return Score(-1, self.problem(now) or f"the database is {state}")
+        if not forced and (problem := self._follower.data_problem(now)):
+            return Score(-1, problem)
+        own, peers = local.report(state), local.peers(now)
+        if primary := next((peer for peer in peers if peer.state is State.PRIMARY), None):
+            return self._score_as_successor(own, primary)
+        verdict = election.judge(
+            local.policy, own, peers, final=False, forced=forced, unusable=self._unusable
+        )
+        return Score(-1, verdict.obstacle) if verdict.obstacle else Score(FULL_SCORE)
+
+    def _score_as_successor(self, own: Report, primary: Report) -> Score:
+        policy, lag = self.local.policy, max(0, primary.offset - own.offset)
+        if own.position is None or primary.sync_set is None:
+            return Score(-1, f"the database is {own.state}")
+        if policy.mode is not Mode.ASYNCHRONOUS:
+            if own.node not in primary.sync_set.members:
+                return Score(-1, "not in the sync set")
+        elif lag > policy.maximum_lag:
+            return Score(-1, "the lag exceeds maximum_lag")
+        return Score(max(1, FULL_SCORE - lag // LAG_STEP))
+
+    # Commands
+
+    def run_as_replica(self, *, clean: bool = False) -> None:
+        """Start the server as a replica, or demote it. `clean` is for a planned demotion."""
+        self.failure = ""
+        self._step_down(Goal.REPLICA, clean)
+
+    def stop(self) -> None:
+        """Stop the server."""
+        self._step_down(Goal.STOPPED, clean=False)
+
+    def promote(self, epoch: Epoch, now: Instant) -> None:
+        """Begin a promotion. It ends when `is_serving` is true or `failure` is set."""
+        promised = self.stored.promised
+        self._step_down(Goal.REPLICA, clean=False)
+        if epoch < promised.epoch:
+            self.failure = f"epoch {epoch} has been superseded by epoch {promised.epoch}"
+            return
+        self._ballot = Ballot(epoch, promised.attempt + 1 if epoch == promised.epoch else 1)
+        self.local.store(promised=self._ballot)
+        self.goal, self.failure, self._retry_at = Goal.PRIMARY, "", 0
+        self._promotion = Promotion(self.local, self._ballot, now)
+        self._unusable = self._promotion.unusable
+
+    def resume_as_primary(self) -> None:
+        """Take charge of a primary that an earlier process promoted, unless it was superseded."""
+        stored, seen = self.stored, self.local.seen
+        record, position = stored.sync_set, self.local.position
+        if (
+            seen.primary
+            and record is not None
+            and position is not None
+            and (record.primary, record.ballot) == (self.local.node, stored.promised)
+            and position.ballot == stored.promised
+        ):
+            self.goal, self._ballot, self._may_be_primary = Goal.PRIMARY, stored.promised, True
+            self._manager = SyncSetManager(None)
+        else:
+            self._fail("the server is not the primary that hamgr promoted")
+
+    def accept_loss(self, now: Instant) -> str:
+        """Allow this node's promotion even if commits are lost. Return a refusal, or ""."""
+        local = self.local
+        peers, record = local.peers(now), self.stored.sync_set
+        if (
+            self.is_primary
+            and record
+            and not election.has_majority(record, [self.report(now), *peers])
+        ):
+            # Only a new promotion can replace the voters that keep the sync set from changing.
+            self._fail("an operator has accepted the loss of the other voters")
+        elif self.is_primary or any(peer.state is State.PRIMARY for peer in peers):
+            return "the database has a primary; use `hamgr switchover` to move it"
+        if not local.seen.ready:
+            return f"the database on {local.node} is {self.state()}, so it cannot be promoted"
+        if problem := self._follower.data_problem(now):
+            return problem
+        self._forced_until = now + FORCE_LIFETIME
+        return ""
+
+    def reinitialize(self, now: Instant) -> str:
+        """Replace the local data with a copy of the primary's. Return a refusal, or ""."""
+        if self.goal is not Goal.REPLICA:
+            return f"{self.local.node} is not running as a replica"
+        if self.local.primary(now) is None:
+            return "there is no primary to copy from"
+        self._follower.reinitialize, self._retry_at = True, 0
+        return ""
+
+    def restart(self) -> str:
+        """Restart the server in its current role. Return a refusal, or ""."""
+        if self.state() not in (State.PRIMARY, State.STREAMING, State.WAITING):
+            return f"the database on {self.local.node} is {self.state()}"
+        self._restart = self._stop_cleanly = True
+        return ""
+
+    # Events
+
+    def receive(self, report: Report, now: Instant) -> None:
+        """Handle a peer's report."""
+        self.local.receive(report, now)
+        if self.goal is Goal.PRIMARY and self.stored.promised > self._ballot:
+            self._fail(f"superseded by a promotion under epoch {self.stored.promised.epoch}")
+        if report.state is State.PRIMARY and report.promised == self.stored.promised:
+            self._forced_until = 0
+            self._unusable = set()
+
+    def decide(self, seen: Observation, now: Instant) -> Action | None:
+        """Handle an observation, and return the action to perform, if any."""
+        was_running = self.local.seen.running
+        self.local.observe(seen)
+        if not seen.running:
+            self._may_be_primary = False
+            if was_running and self.goal is not Goal.STOPPED:
+                self._note_failure(self.error or "the server has exited", now)
+        elif self.state() in (State.PRIMARY, State.STREAMING) or self.local.final:
+            self._failures = 0 if now > self._retry_at + RETRY_MAX else self._failures
+            self.error = self.error if now < self._retry_at else ""
+        if self.goal is not Goal.UNKNOWN and not self.paused:
+            self.action = self._next_action(now)
+        if isinstance(self.action, Promote):
+            self._may_be_primary = True
+        elif isinstance(self.action, Start):
+            self.local.final = False
+            self._may_be_primary = self.action.standbys is not None
+        return self.action
+
+    def completed(self, error: str, now: Instant) -> None:
+        """Handle the end of the action in progress. `error` is empty if it succeeded."""
+        action, self.action, local = self.action, None, self.local
+        if error:
+            self._note_failure(error, now)
+            if isinstance(action, Promote | Start) and self._may_be_primary:
+                self._fail(error)
+            elif isinstance(action, Follow):
+                local.source = None
+            return
+        match action:
+            case Start():
+                local.detached = action.standbys is None
+                self._restart = self._restart and self.is_primary
+            case Stop():
+                self._may_be_primary = self._stop_cleanly = False
+                local.observe_stopped()
+            case Detach():
+                local.source, local.detached = None, True
+            case Promote() if self._promotion is not None and self._promotion.is_complete:
+                self._promotion, self._manager = None, SyncSetManager(action.standbys)
+                self._promoted_at, self._forced_until = now, 0
+            case SetStandbys() if self._manager is not None:
+                self._manager.standbys = action.standbys
+            case Fetch() | Rewind() | Install():
+                self._follower.completed(action)
+                self._was_rewound, self._failures = isinstance(action, Rewind), 0
+                self.error = ""
+
+    # Decisions
+
+    def _next_action(self, now: Instant) -> Action | None:
+        seen = self.local.seen
+        if self.disk_error and self.goal is Goal.PRIMARY:
+            self._fail(self.disk_error)
+        if self._manager is not None:
+            action = self._act_as_primary(self._manager, now)
+            if self._manager is not None:
+                return action
+        if seen.running and (seen.primary or self._may_be_primary):
+            # A database that is being adopted is still in use, and has no successor to wait for.
+            return Stop(clean=self._stop_cleanly or self.stored.data is Data.NEW)
+        if self.goal is Goal.STOPPED or (self._restart and seen.running):
+            return Stop(clean=True) if seen.running else None
+        return None if self.disk_error else self._act_as_replica(now)
+
+    def _act_as_replica(self, now: Instant) -> Action | None:
+        local, follower, promotion = self.local, self._follower, self._promotion
+        seen, may_retry = local.seen, now >= self._retry_at
+        if promotion is None and may_retry and (action := follower.rebuild(now)):
+            return action
+        problem = follower.data_problem(now)
+        if local.stored.data is Data.REBUILDING or (local.system(now) and not seen.system):
+            problem = problem or "the node has no complete copy of the data"
+        if problem:
+            if promotion is not None:
+                self._fail(problem)
+            return local.detach() if seen.running and may_retry else None
+        if not seen.running and seen.system:
+            return Start() if may_retry else None
+        if promotion is None:
+            return follower.follow(now) if seen.running and may_retry else None
+        if (seen.system and not seen.ready) or not may_retry:
+            return None
+        action = promotion.decide(now, forced=now < self._forced_until)
+        if promotion.failure:
+            self._fail(promotion.failure)
+        return action
+
+    def _act_as_primary(self, manager: SyncSetManager, now: Instant) -> Action | None:
+        local = self.local
+        seen, record = local.seen, self.stored.sync_set
+        assert record is not None
+        if self._restart and manager.standbys is not None:
+            if not seen.running and not self._stop_cleanly and now >= self._retry_at:
+                return Start(manager.standbys)
+            if seen.running and self._stop_cleanly:
+                return Stop(clean=True)
+            self._restart = not seen.ready
+        if not seen.running:
+            self._fail(seen.problem or "the server has exited")
+        elif seen.ready and not (seen.primary and local.position):
+            self._fail("the server is no longer the primary that hamgr promoted")
+        if self._manager is None or not seen.ready:
+            return None
+        local.primary_position = Position(self._ballot, seen.offset)
+        reports = {report.node: report for report in (*local.peers(now), self.report(now))}
+        step = manager.decide(local.policy, record, seen, reports, now)
+        if isinstance(step, SyncSet):
+            local.store(sync_set=step)
+            return None
+        return step if now >= self._retry_at else None
+
+    def _note_failure(self, error: str, now: Instant) -> None:
+        self.error = error
+        self._failures += 1
+        self._retry_at = now + min(RETRY * (self._failures - 1), RETRY_MAX)
+        if self._was_rewound and self.stored.data is Data.UNVERIFIED:
+            self._follower.is_broken |= self._failures >= START_FAILURES_MAX
+
+    def _step_down(self, goal: Goal, clean: bool) -> None:
+        self._stop_cleanly = clean
+        self.goal, self._promotion, self._manager, self._restart = goal, None, None, False
+
+    def _fail(self, reason: str) -> None:
+        self.failure = reason
+        if self.goal is not Goal.STOPPED:
+            self._step_down(Goal.REPLICA, clean=False)

@@ -1,0 +1,264 @@
+"""The data of the replication protocol: stored state, reports, observations and actions."""
+
+from enum import IntEnum, StrEnum
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from hamgr.model.types import SECOND, Duration, Epoch, NodeName
+
+
+class Mode(StrEnum):
+    """When a primary acknowledges a commit."""
+
+    SYNCHRONOUS = "synchronous"
+    """After a replica has it. Without a working replica, the primary commits alone."""
+    STRICT = "strict"
+    """After a replica has it. Without a working replica, commits wait."""
+    ASYNCHRONOUS = "asynchronous"
+    """At once. A failover can lose commits."""
+
+
+class Policy(Struct, frozen=True, kw_only=True):
+    """The configuration of one replicated database."""
+
+    members: tuple[NodeName, ...]
+    """The nodes that have a copy of the data."""
+    voters: tuple[NodeName, ...]
+    """The nodes that store the sync set. They need not be members."""
+    mode: Mode = Mode.SYNCHRONOUS
+    never_promote: tuple[NodeName, ...] = ()
+    maximum_lag: int = 16 << 20
+    """In asynchronous mode, the number of log bytes that a failover may lose."""
+    replica_timeout: Duration = 5 * SECOND
+    """How long a replica may fail to replicate before it leaves the sync set."""
+
+
+class Ballot(NamedTuple):
+    """Identifies one attempt to become primary. A holder may need several under one epoch."""
+
+    epoch: Epoch
+    attempt: int
+
+
+NO_BALLOT = Ballot(0, 0)
+
+
+class Position(NamedTuple):
+    """The end of a member's log: the ballot that wrote the last byte, and its offset."""
+
+    ballot: Ballot
+    offset: int
+
+
+NO_POSITION = Position(NO_BALLOT, 0)
+
+
+class Loss(IntEnum):
+    """Whether a promotion may have discarded acknowledged commits."""
+
+    NONE = 0
+    POSSIBLE = 1
+    """A failover in asynchronous mode, or the adoption of existing data."""
+    ACCEPTED = 2
+    """An operator forced the promotion."""
+
+
+class Branch(NamedTuple):
+    """The part of a log that one primary wrote."""
+
+    ballot: Ballot
+    start: int
+    """The offset at which the primary was promoted."""
+    timeline: int
+    """The database's own number for the branch. Two ballots can choose the same number."""
+    loss: Loss = Loss.NONE
+
+
+History = tuple[Branch, ...]
+"""The branches of a log, oldest first."""
+
+
+class SyncSet(Struct, frozen=True, array_like=True):
+    """The members that hold the acknowledged commits. A majority of `voters` stores this record.
+
+    With two or more members, each acknowledged commit is on at least two of them.
+    """
+
+    ballot: Ballot
+    version: int
+    primary: NodeName
+    """The node that wrote the record. It had every acknowledged commit at that time."""
+    system: str
+    """The identifier that all copies of the database share."""
+    members: tuple[NodeName, ...]
+    voters: tuple[NodeName, ...]
+
+    @property
+    def order(self) -> tuple[Ballot, int]:
+        """A key that is greater for a newer record."""
+        return self.ballot, self.version
+
+
+class Data(StrEnum):
+    """The condition of a member's copy of the data."""
+
+    NEW = "new"
+    """The member has never been part of the database. It may have data from before."""
+    VALID = "valid"
+    REBUILDING = "rebuilding"
+    """A rewind or the installation of a copy has begun. The files are unusable until it ends."""
+    UNVERIFIED = "unverified"
+    """The data was rebuilt, and has not yet received the primary's log."""
+
+
+class Stored(Struct, frozen=True, kw_only=True):
+    """What a node keeps on disk, outside the database. It is written before it takes effect."""
+
+    promised: Ballot = NO_BALLOT
+    """The node accepts no sync set from a lower ballot, and stops receiving its log."""
+    sync_set: SyncSet | None = None
+    history: History = ()
+    data: Data = Data.NEW
+
+
+class Observation(Struct, frozen=True, kw_only=True):
+    """The state of the local database server, determined after the last action ended."""
+
+    system: str = ""
+    """The system identifier of the data, or "" if there is no data."""
+    running: bool = False
+    """A server process exists."""
+    ready: bool = False
+    """The server answers queries."""
+    primary: bool = False
+    """The server is not a replica, or was started by someone else and may not be one."""
+    timeline: int = 0
+    """The newest timeline that the data knows of."""
+    offset: int = 0
+    """The end of the log that a primary has flushed, or that a replica has replayed."""
+    settled: bool = False
+    """The replica has no source, cannot reconnect to one, and has replayed all of its log."""
+    streaming: int = 0
+    """The timeline that the replica is receiving, or 0."""
+    source_reachable: bool = False
+    """The replica is not streaming although its source accepts connections."""
+    unused: bool = False
+    """Nobody has stored anything in the database since it was created."""
+    flushed: dict[NodeName, int] = {}
+    """On a primary, the offset that each streaming replica has flushed."""
+    serves_copies: bool = False
+    """The primary can be the source of a rewind or a copy."""
+    problem: str = ""
+    """A local fault that makes the node unfit to be primary, such as a full disk."""
+
+
+class State(StrEnum):
+    """What a node is doing, as shown to operators."""
+
+    WITNESS = "witness"
+    STOPPED = "stopped"
+    STARTING = "starting"
+    WAITING = "waiting"
+    """The replica runs, but receives no log."""
+    STREAMING = "streaming"
+    REWINDING = "rewinding"
+    CLONING = "cloning"
+    PROMOTING = "promoting"
+    PRIMARY = "primary"
+
+
+class Report(Struct, frozen=True, kw_only=True, array_like=True):
+    """The state that each node sends to all others. Reports may be lost, repeated or delayed."""
+
+    node: NodeName
+    state: State
+    promised: Ballot
+    sync_set: SyncSet | None
+    history: History = ()
+    system: str = ""
+    unused: bool = False
+    ready: bool = False
+    timeline: int = 0
+    offset: int = 0
+    position: Position | None = None
+    """None if the data cannot be trusted to contain what the member has acknowledged."""
+    final: bool = False
+    """The member is detached, so `offset` grows only under `promised` or a later ballot."""
+    examined: bool = False
+    """`system` is known. It is not before the first observation."""
+    serves_copies: bool = False
+    primary_position: Position = NO_POSITION
+    """The highest position that any primary is known to have reached."""
+    problem: str = ""
+
+
+class Standbys(NamedTuple):
+    """The replicas of which one must flush a commit before the primary acknowledges it."""
+
+    names: tuple[NodeName, ...]
+    required: bool = True
+    """If false, the primary commits alone. If true and `names` is empty, commits wait."""
+
+
+class Create(Struct, frozen=True):
+    """Create an empty database."""
+
+
+class Start(Struct, frozen=True):
+    """Start the server as a replica without a source or, with `standbys`, restart a primary."""
+
+    standbys: Standbys | None = None
+
+
+class Stop(Struct, frozen=True):
+    """Stop the server. Commits that are waiting for a replica must not be acknowledged."""
+
+    clean: bool
+    """Send the rest of the log to the replicas, and leave data that needs no recovery."""
+
+
+class Detach(Struct, frozen=True):
+    """Remove the replica's source. `Observation.settled` reports when that has taken effect."""
+
+
+class Follow(Struct, frozen=True):
+    """Make the replica receive the log of another member."""
+
+    source: NodeName
+
+
+class Promote(Struct, frozen=True):
+    """Put `standbys` into effect, and then make the replica a primary on the next timeline."""
+
+    standbys: Standbys
+
+
+class SetStandbys(Struct, frozen=True):
+    """Change the primary's standbys. Succeeds only when the change applies to every commit."""
+
+    standbys: Standbys
+
+
+class Rewind(Struct, frozen=True):
+    """Undo the part of the stopped server's log that `source` does not have."""
+
+    source: NodeName
+    keep_from: int | None
+    """If set, first save the log from this offset, because it may hold acknowledged commits."""
+
+
+class Fetch(Struct, frozen=True):
+    """Copy the data of `source` to a staging area, without touching the local data."""
+
+    source: NodeName
+
+
+class Install(Struct, frozen=True):
+    """Replace the stopped server's data with the fetched copy."""
+
+    keep: bool
+    """Keep the old data under another name, because the copy may lack some of it."""
+
+
+Action = Create | Start | Stop | Detach | Follow | Promote | SetStandbys | Rewind | Fetch | Install

@@ -1,0 +1,120 @@
+"""Takes a detached replica through the steps of a promotion (rules R4 to R6)."""
+
+from msgspec.structs import replace
+
+from hamgr.model.types import SECOND, Duration, Instant, NodeName
+from hamgr.replication import election, history
+from hamgr.replication.local import LocalState
+from hamgr.replication.model import (
+    NO_BALLOT,
+    Action,
+    Ballot,
+    Branch,
+    Create,
+    Data,
+    Loss,
+    Mode,
+    Promote,
+    Report,
+    State,
+    SyncSet,
+)
+from hamgr.replication.sync_set import is_committed, standbys_for
+
+PATIENCE: Duration = 5 * SECOND
+"""How long a promotion may be impossible, or a catch-up make no progress, before it fails."""
+LOSS_WAIT: Duration = 3 * SECOND
+"""How long a promotion that may lose commits waits for the positions of reachable members."""
+
+
+class Promotion:
+    """One attempt of this node to become primary."""
+
+    def __init__(self, local: LocalState, ballot: Ballot, now: Instant) -> None:
+        self.ballot = ballot
+        self.failure = ""
+        """Why the attempt has failed, or ""."""
+        self.unusable: set[NodeName] = set()
+        """The members whose log this node has failed to receive."""
+        self.is_complete = False
+        """Whether the action that promotes the server has been issued."""
+        self._local = local
+        self._began = self._possible_at = now
+        self._goal: Report | None = None
+        """The member from which the server is catching up."""
+        self._progress = 0, now
+        self._loss = Loss.NONE
+
+    def decide(self, now: Instant, forced: bool) -> Action | None:
+        """Return the next action. The server answers queries, unless there is no data yet."""
+        local = self._local
+        if self._goal is not None and self._is_catching_up(self._goal, now):
+            return None
+        self._goal = None
+        if local.seen.system and not local.final:
+            return local.detach()
+        record = local.stored.sync_set
+        if record is None or record.ballot != self.ballot:
+            return self._elect(now, forced)
+        if not is_committed(record, [local.report(State.PROMOTING), *local.peers(now)]):
+            return None
+        branch = Branch(self.ballot, local.seen.offset, local.seen.timeline + 1, self._loss)
+        local.store(history=history.extend(local.stored.history, branch))
+        local.detached = local.final = False
+        self.is_complete = True
+        return Promote(standbys_for(local.policy, local.node, record.members))
+
+    def _is_catching_up(self, goal: Report, now: Instant) -> bool:
+        offset = self._local.seen.offset
+        if offset > self._progress[0]:
+            self._progress = offset, now
+        if now - self._progress[1] > PATIENCE:
+            self.unusable.add(goal.node)
+            return False
+        return offset < goal.offset and self._local.source is not None
+
+    def _elect(self, now: Instant, forced: bool) -> Action | None:
+        """Catch up with the newest data, and then store the sync set under the new ballot."""
+        local = self._local
+        own, peers = local.report(State.PROMOTING), local.peers(now)
+        promised = [peer for peer in peers if peer.promised == self.ballot]
+        verdict = election.judge(
+            local.policy, own, promised, final=True, forced=forced, unusable=self.unusable
+        )
+        if verdict.obstacle:
+            outlook = election.judge(local.policy, own, peers, final=False, unusable=self.unusable)
+            if not outlook.obstacle:
+                self._possible_at = now
+            elif now - self._possible_at > PATIENCE:
+                self.failure = outlook.obstacle
+            return None
+        is_awaited = any(peer not in promised or (peer.system and not peer.final) for peer in peers)
+        if verdict.loss and is_awaited and now - self._began < LOSS_WAIT:
+            return None
+        if verdict.source is not None:
+            self._goal, self._progress = verdict.source, (own.offset, now)
+            return local.follow(verdict.source)
+        if not own.system:
+            return Create()
+        self._loss = verdict.loss
+        if own.position is None:  # The data is adopted, so its past is unknown.
+            local.store(history=(Branch(NO_BALLOT, 0, own.timeline),))
+        local.store(sync_set=self._next_sync_set(own, promised, peers), data=Data.VALID)
+        return self.decide(now, forced)
+
+    def _next_sync_set(self, own: Report, promised: list[Report], peers: list[Report]) -> SyncSet:
+        policy, alone = self._local.policy, (own.node,)
+        previous = election.newest_sync_set((own, *promised))
+        record = SyncSet(self.ballot, 0, own.node, own.system, alone, policy.voters)
+        if self._loss is Loss.ACCEPTED:
+            present = (own.node, *(peer.node for peer in promised))
+            voters = tuple(node for node in policy.voters if node in present)
+            return replace(record, voters=voters or alone)
+        if previous is None:
+            return record
+        # With no other member left, waiting for `replica_timeout` would only prolong the outage.
+        has_standby = any(peer.node in previous.members and peer.position for peer in peers)
+        if self._loss or not (has_standby or policy.mode is Mode.STRICT):
+            return replace(record, voters=previous.voters)
+        members = tuple(sorted({*previous.members, own.node}))
+        return replace(record, members=members, voters=previous.voters)

@@ -1,0 +1,85 @@
+"""Describes the members of a replicated database for operators."""
+
+from collections.abc import Mapping
+
+from msgspec import Struct
+
+from hamgr.model.types import NodeName
+from hamgr.replication import election
+from hamgr.replication.model import Policy, Report, State
+
+ERROR = "error"
+"""The detail that holds an error of the driver's background work."""
+PENDING_RESTART = "pending_restart"
+"""The detail that lists the parameters whose new values need a restart."""
+OPERATION = "operation"
+"""The detail that names a restart or reinitialization that has been ordered and not finished."""
+
+
+class MemberSummary(Struct, frozen=True, kw_only=True):
+    """One member, as another node sees it."""
+
+    node: NodeName
+    state: State | None
+    """None if the member does not report."""
+    timeline: int = 0
+    lag: int | None = None
+    """The bytes of the primary's log that a replica has yet to replay."""
+    in_sync_set: bool = False
+    problem: str = ""
+    """Why the member does not work or does not replicate, or ""."""
+    details: dict[str, str] = {}
+    """Values that are specific to the driver, such as the progress of a clone."""
+
+
+class Summary(Struct, frozen=True, kw_only=True):
+    """A replicated database, as one node sees it."""
+
+    members: tuple[MemberSummary, ...] = ()
+    obstacle: str = ""
+    """Why no member can be promoted safely; "" if one can, or if there is a primary."""
+    newest: NodeName = ""
+    """With an `obstacle`, the reporting member that has the newest data, if there is any."""
+
+
+def summarize(
+    policy: Policy,
+    reports: Mapping[NodeName, Report],
+    details: Mapping[NodeName, dict[str, str]],
+) -> Summary:
+    """Summarize the current reports of all nodes, including the local one."""
+    primary = max(
+        (report for report in reports.values() if report.state is State.PRIMARY),
+        key=lambda report: report.promised,
+        default=None,
+    )
+    record = election.newest_sync_set(reports.values())
+    members = tuple(
+        MemberSummary(
+            node=node,
+            state=report.state if report else None,
+            timeline=report.timeline if report else 0,
+            lag=max(0, primary.offset - report.offset)
+            if primary and report and report is not primary and report.position
+            else None,
+            in_sync_set=record is not None and node in record.members,
+            problem=report.problem if report else "",
+            details=details.get(node, {}) if report else {},
+        )
+        for node in policy.members
+        for report in (reports.get(node),)
+    )
+    ready = [report for report in reports.values() if report.ready]
+    obstacles = {
+        report.node: election.judge(
+            policy, report, [peer for peer in reports.values() if peer is not report], final=False
+        ).obstacle
+        or ("it is listed in never_promote" if report.node in policy.never_promote else "")
+        for report in ready
+    }
+    if primary is not None or not ready or not all(obstacles.values()):
+        return Summary(members=members)
+    newest = max(
+        ready, key=lambda each: (election.rank(each), not each.unused, each.timeline, each.offset)
+    )
+    return Summary(members=members, obstacle=obstacles[newest.node], newest=newest.node)

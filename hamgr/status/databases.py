@@ -1,0 +1,25 @@
+"""The problems of replicated databases that concern the database as a whole."""
+
+from collections.abc import Iterator
+
+from hamgr.control import AgentStatus
+from hamgr.model.types import GroupName
+from hamgr.replication.summary import Summary
+from hamgr.status.model import Problem, ProblemCode, failed
+
+
+def database_problems(agent: AgentStatus, group: GroupName) -> Iterator[Problem]:
+    """Yield a problem for each database of the group in which no member can be promoted."""
+    for service, summary in agent.databases.get(group, {}).items():
+        if summary.obstacle:
+            message = no_candidate_message(group, service, summary)
+            yield failed(ProblemCode.NO_SAFE_CANDIDATE, message)
+
+
+def no_candidate_message(group: GroupName, service: str, summary: Summary) -> str:
+    """Say why a database has no primary, and how an operator can force one."""
+    return (
+        f"{group}/{service} has no safe candidate for promotion: {summary.obstacle}. Of the "
+        f"reachable nodes, {summary.newest} has the newest data. Bring the missing nodes back, or "
+        f"verify that they are down and run `hamgr database accept-loss {group}/{service} {summary.newest}`"
+    )

@@ -1,0 +1,355 @@
+"""A lab whose nodes run PostgreSQL with the configuration of etc/examples/postgresql.toml.
+
+    with running_cluster("demo") as cluster:
+        writer = cluster.write()
+        cluster.lab.crash(cluster.primary())
+        cluster.wait_writing(writer)
+        cluster.heal()
+        cluster.wait_replicating()
+        cluster.assert_nothing_lost()
+
+Each node has its own /var/lib/postgresql, /etc/postgresql, /var/log/postgresql and /run/postgresql.
+"""
+
+import itertools
+import json
+import logging
+import os
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+from hamgr.lab.lab import Lab
+from hamgr.lab.node import AGENT
+from hamgr.lab.spec import CLIENT, VIP, address
+from hamgr.model.types import MILLISECOND
+from tests.integration.lab.harness import running_lab
+from tests.integration.postgresql import writer as client
+from tests.integration.postgresql.writer import Commit, Writer
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+EXAMPLE = Path(__file__).parents[3] / "etc/examples/postgresql.toml"
+GROUP, SERVICE = "crm", "db"
+DATA_ROOT = "/var/lib/postgresql"
+PRIVATE_PATHS = (DATA_ROOT, "/etc/postgresql", "/var/log/postgresql", "/run/postgresql")
+DEBIAN_VERSION = 15
+NEWEST_PROGRAMS = Path("/opt/hamgr-test/postgresql-18/bin")
+"""The programs of PostgreSQL 18. The server's user must be able to read them."""
+AS_POSTGRES = ("setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups")
+WAIT_S = float(os.environ.get("HAMGR_TEST_WAIT_S", "120"))
+SMALL = 'parameters = { shared_buffers = "16MB", dynamic_shared_memory_type = "mmap" }\n'
+"""Keeps the servers small, and keeps a killed one from leaving files in the machine's /dev/shm."""
+
+
+def programs(version: int) -> Path:
+    """Return the directory of a version's programs. Debian 12 lacks 18, so conda-forge has it."""
+    if version == DEBIAN_VERSION:
+        return Path(f"/usr/lib/postgresql/{version}/bin")
+    if not NEWEST_PROGRAMS.exists():
+        assert shutil.which("micromamba"), f"install micromamba, or PostgreSQL in {NEWEST_PROGRAMS}"
+        create = ("create", "-qy", "-c", "conda-forge", "-p", NEWEST_PROGRAMS.parent)
+        subprocess.run(["micromamba", *create, f"postgresql={version}"], check=True)
+    return NEWEST_PROGRAMS
+
+
+def example(keys: str = SMALL, nodes: Iterable[str] = ("n1", "n2", "n3")) -> str:
+    """Return the shipped example with the lab's addresses, and further keys for the service."""
+    text = EXAMPLE.read_text().replace("10.0.0.", "10.77.1.")
+    return text.replace('["n1", "n2", "n3"]', json.dumps(list(nodes))) + keys
+
+
+class Cluster:
+    """Observes and disturbs the database of a lab. Faults of nodes and links are in `lab`."""
+
+    def __init__(self, lab: Lab, version: int, stack: ExitStack) -> None:
+        self.lab = lab
+        self.nodes = lab.spec.group_nodes
+        self.data = f"{DATA_ROOT}/{version}/main"
+        """The data directory, as each node sees it."""
+        self.programs = programs(version)
+        self.writers: list[Writer] = []
+        self._stack, self._numbers = stack, itertools.count(1)
+
+    def path(self, node: str, path: str = "") -> Path:
+        """Return where the test finds a node's file; by default its data directory."""
+        return self.lab.nodes[node].private.copy_of(path or self.data)
+
+    def start(self) -> None:
+        """Start the agents."""
+        for name in self.lab.spec.servers:
+            self.lab.nodes[name].wait_zookeeper()
+        for name in self.lab.spec.members:
+            self.lab.nodes[name].start_agent()
+        for name in self.lab.spec.members:
+            self.lab.nodes[name].wait_agent()
+
+    def boot(self, *names: str) -> None:
+        """Power nodes on, by default all that are off, and start their agents."""
+        names = names or tuple(self.lab.faults.off)
+        self.lab.boot(*names)
+        for name in names:
+            self.lab.nodes[name].start_agent()
+
+    def heal(self) -> None:
+        """Undo all faults of the lab, and start the agents that are not running."""
+        self.lab.heal()
+        for name in self.lab.spec.members:
+            self.lab.nodes[name].start_agent()
+
+    @contextmanager
+    def checked(self) -> Iterator[None]:
+        """After the block, heal the lab, and assert that it replicates and has lost nothing."""
+        self.wait_writing(self.writers[0])
+        began = time.monotonic_ns()
+        try:
+            yield
+        finally:
+            self.heal()
+        self.wait_replicating()
+        self.wait_writing(self.writers[0])
+        self.assert_nothing_lost()
+        log.info("longest gap between commits: %.3f s", self.writers[0].longest_gap_s(began))
+
+    # Observation
+
+    def summary(self, observer: str = "") -> dict[str, Any]:
+        """Return the database's summary on `observer`, or on the first node that has one."""
+        for name in [observer] if observer else self.lab.spec.members:
+            status = None if name in self.lab.faults.off else self.lab.nodes[name].status()
+            if summary := (status or {}).get("databases", {}).get(GROUP, {}).get(SERVICE):
+                return dict(summary)
+        return {"members": [], "obstacle": "", "newest": ""}
+
+    def member(self, node: str, observer: str = "") -> dict[str, Any]:
+        """Return a member's entry in the summary, by default in its own."""
+        members = self.summary(observer or node)["members"]
+        return next((dict(each) for each in members if each["node"] == node), {"details": {}})
+
+    def primary(self, other_than: str = "") -> str:
+        """Wait for a primary and return its node."""
+
+        def find() -> str:
+            candidates = (node for node in self.nodes if node != other_than)
+            return next((n for n in candidates if self.member(n).get("state") == "primary"), "")
+
+        return self.wait(find, "a primary")
+
+    def replicas(self) -> list[str]:
+        primary = self.primary()
+        return [node for node in self.nodes if node != primary]
+
+    def successor(self) -> str:
+        status = self.lab.nodes[self.primary()].status() or {}
+        return str((status["snapshot"]["plan"]["groups"][GROUP]["successor"] or {}).get("node", ""))
+
+    def sync_set(self) -> set[str]:
+        members = self.summary(self.primary())["members"]
+        return {member["node"] for member in members if member["in_sync_set"]}
+
+    def wait(self, condition: Callable[[], T], what: str, within_s: float = WAIT_S) -> T:
+        """Wait for a condition. On timeout, fail with the state and the logs of all nodes."""
+        deadline = time.monotonic() + within_s
+        while not (result := condition()):
+            assert time.monotonic() < deadline, f"waited {within_s:g} s for {what}\n{self.dump()}"
+            time.sleep(0.1)
+        return result
+
+    def wait_replicating(self, sync_set: Iterable[str] | None = None) -> None:
+        """Wait until all replicas stream, `sync_set` is the sync set, and a successor exists."""
+        expected = set(self.nodes if sync_set is None else sync_set)
+
+        def is_replicating() -> bool:
+            members = [self.member(node) for node in self.nodes]
+            states = sorted(str(member.get("state")) for member in members)
+            return states == ["primary"] + ["streaming"] * (len(self.nodes) - 1) and (
+                {member["node"] for member in members if member["in_sync_set"]} == expected
+            )
+
+        self.wait(is_replicating, "all members to replicate")
+        self.lab.wait_settled(WAIT_S)
+
+    def dump(self) -> str:
+        parts = []
+        for name, node in self.lab.nodes.items():
+            parts += [f"{name}: {self.summary(name)}", node.tail(AGENT)]
+            for file in self.server_logs(name):
+                parts += [f"{file}:", *file.read_text(errors="replace").splitlines()[-12:]]
+        return "\n".join(parts)
+
+    def server_logs(self, node: str) -> list[Path]:
+        debian = self.path(node, "/var/log/postgresql").glob("*.log")
+        return [*debian, *self.path(node).parent.glob("*.log")]
+
+    def sql(self, node: str, *statements: str, database: str = "postgres") -> list[str]:
+        """Run statements as the superuser on a node, and return the rows. Raises LabError."""
+        commands = (part for statement in statements for part in ("-c", statement))
+        psql = (str(self.programs / "psql"), "-XAtq", "-h", "/run/postgresql", "-d", database)
+        argv = [*AS_POSTGRES, "env", "-C", "/", *psql, "-v", "ON_ERROR_STOP=1", *commands]
+        return self.lab.output(node, argv).splitlines()
+
+    def hamgr(self, node: str, *arguments: str) -> str:
+        """Run a command that must succeed, and return its output."""
+        result = self.lab.hamgr(node, *arguments)
+        assert result.returncode == 0, f"{result.stdout}{result.stderr}\n{self.dump()}"
+        return result.stdout
+
+    def status(self, node: str) -> dict[str, Any]:
+        """Return the output of `hamgr status --json`."""
+        return dict(json.loads(self.lab.hamgr(node, "status", "--json").stdout))
+
+    def apply(self, old: str, new: str) -> None:
+        """Replace a text in the configuration, and apply it."""
+        node = self.primary()
+        file = self.lab.nodes[node].configuration
+        assert old in file.read_text()
+        file.write_text(file.read_text().replace(old, new))
+        self.hamgr(node, "config", "apply", "--yes")
+
+    # Clients
+
+    def create_schema(self, node: str = "") -> None:
+        """Create the role, database and table for `write`, by default on the primary."""
+        node = node or self.primary()
+        self.sql(
+            node,
+            f"CREATE ROLE {client.USER} LOGIN PASSWORD '{client.PASSWORD}'",
+            f"CREATE DATABASE {client.DATABASE} OWNER {client.USER}",
+        )
+        self.sql(node, f"SET ROLE {client.USER}", client.SCHEMA, database=client.DATABASE)
+
+    def write(self, node: str = "", host: str = CLIENT, per_second: float = 50) -> Writer:
+        """Start a client on `host` that writes to the VIP, or to the address of `node`."""
+        record = self.lab.directory / f"writer-{next(self._numbers)}"
+        command = Writer.command(address(node, 1) if node else VIP, record, per_second)
+        writer = Writer(self.lab.command_on(host, command), record)
+        self._stack.callback(writer.stop)
+        self.writers.append(writer)
+        return writer
+
+    def wait_writing(self, writer: Writer) -> None:
+        """Wait until a write that is sent from now on has been acknowledged."""
+        since = time.monotonic_ns()
+        self.wait(lambda: writer.has_written_since(since), "an acknowledged write")
+
+    def commits(self) -> list[Commit]:
+        return [commit for writer in self.writers for commit in writer.commits()]
+
+    def lost(self) -> list[Commit]:
+        """Return the acknowledged commits that the primary does not have."""
+        commits = self.commits()
+        rows = set(self.sql(self.primary(), "SELECT * FROM ledger", database=client.DATABASE))
+        return [commit for commit in commits if f"{commit.writer}|{commit.number}" not in rows]
+
+    def assert_nothing_lost(self) -> None:
+        assert self.commits()
+        assert self.lost() == [], self.dump()
+        assert client.by_former_primaries(self.commits()) == [], self.dump()
+
+    # Faults of the database
+
+    def postmaster(self, node: str) -> int:
+        return int((self.path(node) / "postmaster.pid").read_text().split()[0])
+
+    def kill_server(self, node: str) -> None:
+        os.kill(self.postmaster(node), signal.SIGKILL)
+
+    def worker(self, node: str) -> int:
+        """Return the process ID of the driver's worker."""
+        return next(
+            pid
+            for pid in self.lab.nodes[node].cgroup.below(AGENT).pids()
+            if "PostgresqlHandler" in Path(f"/proc/{pid}/cmdline").read_text()
+        )
+
+    def fill_disk(self, node: str) -> Path:
+        """Fill the data disk of a cluster that has `disk_mb`. Remove the returned file to undo."""
+        disk = self.path(node, DATA_ROOT)
+        assert disk.is_mount()
+        with suppress(OSError), open(disk / "ballast", "wb", buffering=0) as ballast:
+            while ballast.write(bytes(1 << 20)):
+                pass
+        return disk / "ballast"
+
+
+@contextmanager
+def prepared_cluster(
+    purpose: str,
+    groups: str = "",
+    *,
+    version: int = DEBIAN_VERSION,
+    disk_mb: int = 0,
+    interval_ms: int = 200,
+    **options: Any,
+) -> Iterator[Cluster]:
+    """Yield a cluster whose agents have not been started.
+
+    With Debian's version, each node has the empty cluster that the package creates. With another,
+    the nodes have no data, and `groups` must name the directories (see `newest_keys`). `disk_mb`
+    limits the size of the data disks. `options` are further fields of `LabSpec`.
+    """
+    with ExitStack() as stack:
+        lab = stack.enter_context(
+            running_lab(
+                purpose,
+                custom_groups=groups or example(),
+                private_paths=PRIVATE_PATHS,
+                agents=False,
+                interval=interval_ms * MILLISECOND,
+                **options,
+            )
+        )
+        cluster = Cluster(lab, version, stack)
+        stack.callback(_save_logs, cluster)
+        for node in cluster.nodes:
+            shutil.chown(cluster.path(node, "/run/postgresql"), "postgres", "postgres")
+            if disk_mb:
+                disk = cluster.path(node, DATA_ROOT)
+                size = f"size={disk_mb}m,mode=755,uid=postgres,gid=postgres"
+                subprocess.run(["mount", "-t", "tmpfs", "-o", size, "tmpfs", disk], check=True)
+                stack.callback(subprocess.run, ["umount", "--lazy", disk], check=True)
+            if version == DEBIAN_VERSION:
+                lab.output(node, ["pg_createcluster", str(version), "main", "--", "--no-sync"])
+        stack.callback(_remove_shared_memory, cluster)
+        yield cluster
+
+
+@contextmanager
+def running_cluster(
+    purpose: str, groups: str = "", sync_set: Iterable[str] | None = None, **options: Any
+) -> Iterator[Cluster]:
+    """Yield a cluster that replicates and has the writer's table. See `prepared_cluster`."""
+    with prepared_cluster(purpose, groups, **options) as cluster:
+        cluster.start()
+        cluster.primary()
+        cluster.wait_replicating(sync_set)
+        cluster.create_schema()
+        yield cluster
+
+
+def newest_keys() -> str:
+    """Return the service's keys for PostgreSQL 18, which does not use Debian's layout here."""
+    return f'bin_directory = "{NEWEST_PROGRAMS}"\ndata_directory = "{DATA_ROOT}/18/main"\n{SMALL}'
+
+
+def _remove_shared_memory(cluster: Cluster) -> None:
+    """Remove the System V segments that the servers would leave behind when the lab kills them."""
+    for node in cluster.nodes:
+        with suppress(OSError, IndexError):
+            line = (cluster.path(node) / "postmaster.pid").read_text().split("\n")[6]
+            subprocess.run(["ipcrm", "-m", line.split()[1]], check=False)
+
+
+def _save_logs(cluster: Cluster) -> None:
+    """Copy the logs to the directory in HAMGR_TEST_LOGS, if that is set."""
+    if target := os.environ.get("HAMGR_TEST_LOGS"):
+        Path(target).mkdir(parents=True, exist_ok=True)
+        for name, node in cluster.lab.nodes.items():
+            for file in filter(Path.exists, (node.log(AGENT), *cluster.server_logs(name))):
+                shutil.copy(file, Path(target, f"{cluster.lab.spec.name}-{name}-{file.name}"))

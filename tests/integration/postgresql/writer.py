@@ -1,0 +1,102 @@
+"""A client that inserts numbered rows and records each acknowledged one.
+
+Run it as a program inside a lab. `Writer` starts it and reads its record.
+"""
+
+import itertools
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import psycopg
+
+from hamgr.model.types import SECOND, Instant
+
+USER, PASSWORD, DATABASE = "crm", "crm", "crm"
+SCHEMA = "CREATE TABLE ledger (writer text, number bigint, PRIMARY KEY (writer, number))"
+_INSERT = (
+    "INSERT INTO ledger VALUES (%s, %s) RETURNING left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+)
+
+
+class Commit(NamedTuple):
+    """An acknowledged insert. Times are on the machine's monotonic clock."""
+
+    writer: str
+    number: int
+    sent: Instant
+    acknowledged: Instant
+    timeline: int
+
+
+def conninfo(address: str) -> str:
+    """Return a connection string with the timeouts that a client needs to notice a failover."""
+    return (
+        f"host={address} user={USER} password={PASSWORD} dbname={DATABASE} connect_timeout=2 "
+        "tcp_user_timeout=500 keepalives_idle=1 keepalives_interval=1 keepalives_count=1"
+    )
+
+
+class Writer:
+    """A running client. `command` is `Writer.command`, wrapped to run on some host."""
+
+    def __init__(self, command: Sequence[str], record: Path) -> None:
+        self._record = record
+        record.touch()
+        self._process = subprocess.Popen(command, cwd=Path(__file__).parents[3])
+
+    @staticmethod
+    def command(address: str, record: Path, per_second: float = 50) -> list[str]:
+        return [sys.executable, "-m", __spec__.name, address, str(record), str(per_second)]
+
+    def commits(self) -> list[Commit]:
+        lines = self._record.read_text().split("\n")[:-1]
+        return [Commit(self._record.name, *map(int, line.split())) for line in lines]
+
+    def has_written_since(self, since: Instant) -> bool:
+        return any(commit.sent > since for commit in self.commits()[-1:])
+
+    def longest_gap_s(self, since: Instant = 0) -> float:
+        """Return the longest time between two acknowledgements that ended after `since`."""
+        times = [commit.acknowledged for commit in self.commits()]
+        gaps = [end - start for start, end in itertools.pairwise(times) if end > since]
+        return max(gaps, default=0) / SECOND
+
+    def stop(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+
+def by_former_primaries(commits: Iterable[Commit]) -> list[Commit]:
+    """Return the commits that were sent after a later timeline had acknowledged one."""
+    commits = list(commits)
+    first: dict[int, Instant] = {}
+    for commit in sorted(commits, key=lambda each: each.acknowledged):
+        first.setdefault(commit.timeline, commit.acknowledged)
+    return [
+        commit
+        for commit in commits
+        if any(timeline > commit.timeline and at < commit.sent for timeline, at in first.items())
+    ]
+
+
+def main(address: str, record: Path, per_second: float) -> None:
+    numbers = itertools.count(1)
+    with open(record, "a", buffering=1) as output:
+        while True:
+            try:
+                with psycopg.connect(conninfo(address), autocommit=True) as connection:
+                    for number in numbers:
+                        sent = time.monotonic_ns()
+                        [(timeline,)] = connection.execute(_INSERT, (record.name, number))
+                        output.write(f"{number} {sent} {time.monotonic_ns()} {int(timeline, 16)}\n")
+                        time.sleep(1 / per_second)
+            except psycopg.Error:
+                time.sleep(1 / per_second)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], Path(sys.argv[2]), float(sys.argv[3]))

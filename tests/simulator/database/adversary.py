@@ -1,0 +1,176 @@
+"""Tests the replication protocol against an engine that gives no help.
+
+The adversary promotes any member at any time, does not tell the former holder, and breaks links
+between reports and replication independently. No commit may be lost all the same. Afterwards it
+behaves like the real engine, and the database must recover without an operator.
+"""
+
+import itertools
+import random
+
+from msgspec.structs import replace
+
+from hamgr.model.types import NEVER, SECOND, NodeName
+from hamgr.replication.member import Goal
+from hamgr.replication.model import Mode, Policy
+from tests.simulator.database.server import Violation
+from tests.simulator.database.site import TICK, Site
+
+FAULT_TICKS = 1200
+RECOVERY_TICKS = 120 * SECOND // TICK
+SHAPES = (
+    Policy(members=("n1", "n2", "n3"), voters=("n1", "n2", "n3")),
+    Policy(members=("n1", "n2"), voters=("n1", "n2", "n3")),
+    Policy(members=("n1", "n2", "n3"), voters=("n1", "n2", "n3")),
+    Policy(members=("n1", "n2", "n3", "n4"), voters=("n1", "n2", "n3"), never_promote=("n4",)),
+    Policy(members=("n1", "n2", "n3", "n4"), voters=("n1", "n2", "n3", "n4", "n5")),
+)
+
+
+def policy_for(seed: int) -> Policy:
+    """Return one of the shapes, in synchronous or strict mode."""
+    mode = Mode.STRICT if seed % 4 == 3 else Mode.SYNCHRONOUS
+    return replace(SHAPES[seed % len(SHAPES)], mode=mode, replica_timeout=SECOND * (1 + seed % 3))
+
+
+class Adversary:
+    """One run. The result depends only on the seed and the policy."""
+
+    def __init__(self, seed: int, policy: Policy | None = None) -> None:
+        self.rng = random.Random(f"adversary/{seed}")
+        self.now, self._epoch = SECOND, 0
+        self._until: dict[tuple[str, ...], int] = {}
+        """When each fault ends."""
+        self.site = Site(
+            policy or policy_for(seed),
+            self.rng,
+            lambda a, b: not (self._has("log", a, b) or self._has("log", b, a)),
+            lambda a, b: not self._has("reports", a, b),
+        )
+        self.trace: list[str] = []
+
+    def run(self) -> tuple[str, str]:
+        """Return the kind and description of the violation, or ("", "")."""
+        try:
+            if obstacle := self.recover():
+                return "no setup", obstacle
+            rate = self.rng.choice((0.02, 0.05, 0.1))
+            for _ in range(FAULT_TICKS):
+                if self.rng.random() < rate:
+                    self._inject()
+                if self.rng.random() < 0.1:
+                    self._promote_if_needed()
+                self.tick()
+            self.heal()
+            if obstacle := self.recover():
+                return "no recovery", obstacle
+        except Violation as violation:
+            return violation.args[0], violation.args[1]
+        return "", ""
+
+    def cut(self, channel: str, sender: NodeName, receiver: NodeName) -> None:
+        """Break the channel "reports" or "log" between two nodes until `heal`."""
+        self._until[channel, sender, receiver] = NEVER
+
+    def switch_off(self, name: NodeName) -> None:
+        self._until["off", name] = NEVER
+        self.site.power_off(name)
+
+    def heal(self) -> None:
+        self._until.clear()
+
+    def wait(self, seconds: float) -> None:
+        for _ in range(int(seconds * SECOND / TICK)):
+            self.tick()
+
+    def _has(self, *fault: str) -> bool:
+        return self._until.get(fault, 0) > self.now
+
+    def tick(self) -> None:
+        self.now += TICK
+        for name, node in self.site.nodes.items():
+            if self._has("off", name):
+                continue
+            if node.member is None and not self._has("no worker", name):
+                self._start_worker(name)
+            if node.server is not None:
+                node.server.lags = self._has("lag", name)
+            self.site.tick(name, self.now, worker=not self._has("frozen", name))
+
+    def _start_worker(self, name: NodeName) -> None:
+        member, server = self.site.start_worker(name), self.site.nodes[name].server
+        if server is None:
+            return
+        member.decide(server.observe(), self.now)
+        if server.primary and self.rng.random() < 0.7:
+            member.resume_as_primary()
+        else:
+            member.run_as_replica()
+
+    def recover(self) -> str:
+        """Act like the engine until all members replicate. Return the obstacle, or ""."""
+        for _ in range(RECOVERY_TICKS):
+            self._promote_if_needed()
+            before = len(self.site.ledger.acknowledged)
+            self.tick()
+            if not self.site.obstacle() and len(self.site.ledger.acknowledged) > before:
+                return ""
+        return self.site.obstacle() or "no commit is acknowledged"
+
+    def _promote_if_needed(self) -> None:
+        members = {name: self.site.nodes[name].member for name in self.site.policy.members}
+        running = {name: member for name, member in members.items() if member is not None}
+        if all(member.goal is not Goal.PRIMARY for member in running.values()):
+            eligible = [name for name, each in running.items() if each.score(self.now).value >= 0]
+            if eligible:
+                self.promote(self.rng.choice(eligible))
+
+    def promote(self, name: NodeName) -> None:
+        member = self.site.nodes[name].member
+        if member and name in self.site.servers and name not in self.site.policy.never_promote:
+            self._epoch += 1
+            self.trace.append(f"{self.now / SECOND:.2f} promote {name} epoch {self._epoch}")
+            member.promote(self._epoch, self.now)
+
+    def _inject(self) -> None:
+        rng, site = self.rng, self.site
+        primaries = [name for name, server in site.servers.items() if server.primary]
+        name = rng.choice(primaries if primaries and rng.random() < 0.4 else list(site.nodes))
+        others = [other for other in site.nodes if other != name]
+        until = self.now + int(rng.choice((0.2, 1, 3, 8)) * rng.uniform(0.5, 1.5) * SECOND)
+        kind = rng.choice(
+            ("off", "no worker", "frozen", "lag", "lag", "log", "reports", "isolate", "deaf")
+            + ("promote", "promote", "kill", "operate", "failover", "failover")
+        )
+        self.trace.append(f"{self.now / SECOND:.2f} {kind} {name} until {until / SECOND:.2f}")
+        faults: list[tuple[str, ...]] = [(kind, name)]
+        if kind in ("log", "reports"):
+            faults = [(kind, name, rng.choice(others))]
+        elif kind in ("isolate", "deaf", "failover"):
+            links = [(other, name) for other in others]
+            links += [(name, other) for other in others if kind != "deaf"]
+            channels = (
+                ("reports", "log") if kind == "isolate" or rng.random() < 0.5 else ("reports",)
+            )
+            faults = [(each, *link) for each, link in itertools.product(channels, links)]
+        self._until |= dict.fromkeys(faults, until)
+        self._act(kind, name, others)
+
+    def _act(self, kind: str, name: NodeName, others: list[NodeName]) -> None:
+        site, member = self.site, self.site.nodes[name].member
+        if kind == "off":
+            site.power_off(name)
+        elif kind == "no worker":
+            site.kill_worker(name)
+        elif kind in ("promote", "failover"):
+            self.promote(name if kind == "promote" else self.rng.choice(others))
+        elif kind == "kill" and name in site.servers:
+            site.servers[name].kill()
+        elif kind == "operate" and member is not None and name in site.servers:
+            self.rng.choice(
+                (
+                    member.restart,
+                    lambda: member.reinitialize(self.now),
+                    lambda: member.run_as_replica(clean=True),
+                )
+            )()

@@ -1,0 +1,102 @@
+"""Deliberate bugs in the replication protocol, which the adversary must turn into lost commits."""
+
+from collections.abc import Callable, Collection
+from contextlib import ExitStack
+from typing import Any
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from hamgr.model.types import NodeName
+from hamgr.replication import election, history, sync_set
+from hamgr.replication.local import LocalState
+from hamgr.replication.model import NO_BALLOT, Observation, Position, Report, Stored, SyncSet
+
+UNSAFE = ("lost commit", "two primaries", "damaged data")
+
+
+def position_read_before_detach(stack: ExitStack) -> None:
+    """A member reports its position as final while it may still receive and acknowledge."""
+    observe = LocalState.observe
+
+    def mutated(self: LocalState, seen: Observation) -> None:
+        observe(self, replace(seen, settled=True))
+
+    stack.enter_context(patch.object(LocalState, "observe", mutated))
+
+
+def detach_forgotten_at_restart(stack: ExitStack) -> None:
+    """A restarted member has forgotten its promise, and follows a replaced primary again."""
+    initialize = LocalState.__init__
+
+    def mutated(self: LocalState, node: NodeName, policy: Any, stored: Stored) -> None:
+        initialize(self, node, policy, replace(stored, promised=NO_BALLOT))
+
+    stack.enter_context(patch.object(LocalState, "__init__", mutated))
+
+
+def offset_compared_without_epoch(stack: ExitStack) -> None:
+    """The longest log wins, even if it ends on an abandoned branch."""
+
+    def mutated(report: Report) -> Position:
+        return Position(NO_BALLOT, report.offset)
+
+    stack.enter_context(patch.object(election, "rank", mutated))
+
+
+def sync_set_changed_in_wrong_order(stack: ExitStack) -> None:
+    """The record changes first where the setting should, and the other way round."""
+    needs_barrier = sync_set.needs_barrier
+
+    def mutated(current: Collection[NodeName], target: Collection[NodeName]) -> bool:
+        return current != target and not needs_barrier(current, target)
+
+    stack.enter_context(patch.object(sync_set, "needs_barrier", mutated))
+
+
+def barrier_skipped(stack: ExitStack) -> None:
+    """The record changes before a listed standby has the earlier commits."""
+    stack.enter_context(
+        patch.object(sync_set.SyncSetManager, "_has_passed_barrier", lambda *_: True)
+    )
+
+
+def too_few_members_detached(stack: ExitStack) -> None:
+    """Any member of the sync set may be promoted alone."""
+
+    def mutated(record: SyncSet, nodes: Collection[NodeName]) -> bool:
+        return any(member in nodes for member in record.members)
+
+    stack.enter_context(patch.object(election, "has_every_commit", mutated))
+
+
+def sync_set_read_from_minority(stack: ExitStack) -> None:
+    """A candidate trusts its own copy of the sync set."""
+    stack.enter_context(patch.object(election, "has_majority", lambda *_: True))
+    stack.enter_context(patch("hamgr.replication.promotion.is_committed", lambda *_: True))
+
+
+def sync_set_used_before_commit(stack: ExitStack) -> None:
+    """The primary commits alone before a majority has stored that it does."""
+    stack.enter_context(patch.object(sync_set, "is_committed", lambda *_: True))
+
+
+def ambiguous_timeline_rewound(stack: ExitStack) -> None:
+    """A member is rewound although another ballot has used the number of its timeline."""
+    stack.enter_context(patch.object(history, "is_ambiguous", lambda *_: False))
+
+
+MUTANTS: dict[str, Callable[[ExitStack], None]] = {
+    mutant.__name__.replace("_", "-"): mutant
+    for mutant in (
+        position_read_before_detach,
+        detach_forgotten_at_restart,
+        offset_compared_without_epoch,
+        sync_set_changed_in_wrong_order,
+        barrier_skipped,
+        too_few_members_detached,
+        sync_set_read_from_minority,
+        sync_set_used_before_commit,
+        ambiguous_timeline_rewound,
+    )
+}

@@ -1,0 +1,251 @@
+"""A model of a database server with log shipping, with the behaviour that endangers a failover.
+
+Like PostgreSQL, it knows timelines only by number, applies a new source or setting with a delay,
+replays later than it flushes, serves its log to other replicas, and is unusable after an
+interrupted rewind. An offset is a number of log records.
+"""
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from hamgr.model.types import NodeName
+from hamgr.replication import model
+from hamgr.replication.model import Action, Observation, Standbys
+
+
+class Record(NamedTuple):
+    timeline: int
+    id: int
+
+
+class Violation(Exception):
+    """The arguments are the kind of violation and a description."""
+
+
+@dataclass
+class Data:
+    system: str
+    log: list[Record]
+    timeline: int = 1
+    """The newest timeline whose history file the data has."""
+    consistent_at: int = 0
+    """The server answers no query before it has replayed this far."""
+    is_damaged: bool = False
+
+    def copy(self) -> "Data":
+        return Data(self.system, list(self.log), self.timeline, len(self.log))
+
+
+@dataclass
+class Ledger:
+    """Checks every acknowledgement against every promotion."""
+
+    acknowledged: set[Record] = field(default_factory=set)
+    promotions: int = 0
+    inherited: frozenset[Record] = frozenset()
+    """The log with which the newest primary was promoted."""
+    records: int = 0
+    tolerates_loss: bool = False
+
+    def new_record(self, timeline: int) -> Record:
+        self.records += 1
+        return Record(timeline, self.records)
+
+    def promote(self, node: NodeName, log: list[Record]) -> int:
+        self.promotions, self.inherited = self.promotions + 1, frozenset(log)
+        if not self.tolerates_loss and (lost := self.acknowledged - self.inherited):
+            raise Violation("lost commit", f"{node} is promoted without {len(lost)} commits")
+        return self.promotions
+
+    def acknowledge(self, node: NodeName, promotion: int, record: Record) -> None:
+        if promotion != self.promotions and record not in self.inherited:
+            raise Violation("two primaries", f"{node} commits although it has been replaced")
+        self.acknowledged.add(record)
+
+
+class Server:
+    """One node's server. `tick` advances it by one step."""
+
+    def __init__(
+        self,
+        node: NodeName,
+        servers: dict[NodeName, "Server"],
+        ledger: Ledger,
+        rng: random.Random,
+        is_connected: Callable[[NodeName, NodeName], bool],
+    ) -> None:
+        self.node = node
+        self.data: Data | None = None
+        self.lags = False
+        """Whether the replica receives nothing for now."""
+        self._servers, self._ledger, self._rng = servers, ledger, rng
+        self._is_connected = is_connected
+        self._staging: Data | None = None
+        self._promotion = 0
+        self.kill()
+
+    def kill(self) -> None:
+        self.running = self.primary = False
+        self._source = self._configured_source = ""
+        self._standbys = Standbys(())
+        self._replayed = self._streaming = 0
+        self._waiting: list[int] = []
+        self._flushed: dict[NodeName, int] = {}
+
+    @property
+    def ready(self) -> bool:
+        data = self.data
+        return self.running and data is not None and self._replayed >= data.consistent_at
+
+    def observe(self) -> Observation:
+        data = self.data
+        if data is None:
+            return Observation()
+        return Observation(
+            system=data.system,
+            running=self.running,
+            ready=self.ready,
+            primary=self.primary,
+            timeline=data.timeline,
+            offset=self._replayed,
+            settled=not (self._source or self.primary) and self._replayed == len(data.log),
+            streaming=self._streaming,
+            source_reachable=self._reaches(self._source) and not (self._streaming or self.lags),
+            unused=len(data.log) == 1,
+            flushed=dict(self._flushed),
+            serves_copies=self.primary,
+        )
+
+    def tick(self) -> None:
+        data = self.data
+        if not self.running or data is None:
+            return
+        if self.primary:
+            self._commit(data)
+            return
+        if self._rng.random() < 0.4:
+            self._source = self._configured_source
+        self._receive(data)
+        if self._rng.random() < 0.7:
+            self._replayed = min(len(data.log), self._replayed + 50)
+
+    def _commit(self, data: Data) -> None:
+        if len(self._waiting) < 200:
+            self._append(data)
+            self._waiting.append(len(data.log))
+        self._flushed = {
+            node: offset
+            for node, offset in self._flushed.items()
+            if self._servers[node].streams_from(self.node) and self._reaches(node)
+        }
+        standbys = self._standbys
+        flushed = max((self._flushed.get(name, 0) for name in standbys.names), default=0)
+        while self._waiting and (not standbys.required or self._waiting[0] <= flushed):
+            record = data.log[self._waiting.pop(0) - 1]
+            self._ledger.acknowledge(self.node, self._promotion, record)
+
+    def _append(self, data: Data) -> None:
+        data.log.append(self._ledger.new_record(data.timeline))
+        self._replayed = len(data.log)
+
+    def streams_from(self, node: NodeName) -> bool:
+        return self._source == node and bool(self._streaming)
+
+    def _reaches(self, node: NodeName) -> bool:
+        return bool(node) and self._servers[node].ready and self._is_connected(self.node, node)
+
+    def _receive(self, data: Data) -> None:
+        self._streaming = 0
+        if not self._reaches(self._source):
+            return
+        source = self._servers[self._source]
+        theirs, end = source.data, len(data.log)
+        assert theirs is not None
+        if theirs.system != data.system or theirs.timeline < data.timeline:
+            return
+        data.timeline = theirs.timeline
+        if end > len(theirs.log) or theirs.log[end - 1].timeline != data.log[-1].timeline:
+            return
+        if theirs.log[end - 1] != data.log[-1]:
+            return  # The next record's link to its predecessor does not match.
+        if not self.lags:
+            data.log += theirs.log[end : end + self._rng.randint(0, 40)]
+        self._streaming = data.log[-1].timeline
+        if source.primary:
+            source._flushed[self.node] = len(data.log)
+
+    def begin(self, action: Action) -> None:
+        """Apply the part of an action that remains if it is interrupted."""
+        if isinstance(action, model.Rewind) and self.data is not None:
+            self.data.is_damaged = True
+        elif isinstance(action, model.Install) and self._rng.random() < 0.5:
+            self.data = None
+
+    def finish(self, action: Action) -> str:
+        """Complete an action. Return its error, or ""."""
+        match action:
+            case model.Create():
+                self.data = Data(f"system-{self.node}", [self._ledger.new_record(1)])
+            case model.Start():
+                self._start(action.standbys)
+            case model.Stop():
+                self._stop(action.clean)
+            case model.Install():
+                self.data, self._staging = self._staging, None
+            case model.Fetch() | model.Rewind():
+                return self._copy(action)
+            case _:
+                return self._reconfigure(action) if self.running else "the server is down"
+        return ""
+
+    def _start(self, standbys: Standbys | None) -> None:
+        assert self.data is not None and not self.running
+        if self.data.is_damaged:
+            raise Violation("damaged data", f"{self.node} starts after an interrupted rewind")
+        self.running, self._replayed = True, max(1, len(self.data.log) - 100)
+        self.data.consistent_at = max(self.data.consistent_at, self._replayed + 1) - 1
+        if standbys is not None:
+            self.primary, self._standbys, self._replayed = True, standbys, len(self.data.log)
+
+    def _stop(self, clean: bool) -> None:
+        if clean and self.primary and self.data is not None:
+            self._append(self.data)
+            for server in self._servers.values():
+                if server.streams_from(self.node) and server.data is not None:
+                    server._receive(server.data)
+        self.kill()
+
+    def _copy(self, action: model.Fetch | model.Rewind) -> str:
+        theirs = self._servers[action.source].data
+        if theirs is None or not self._reaches(action.source):
+            return "cannot connect"
+        if isinstance(action, model.Fetch):
+            self._staging = theirs.copy()
+            return ""
+        data = self.data
+        assert data is not None and not self.running
+        pairs = zip(data.log, theirs.log, strict=False)
+        common = sum(own.timeline == other.timeline for own, other in pairs)
+        if theirs.log[:common] != data.log[:common]:
+            raise Violation("damaged data", f"{self.node} is rewound across an ambiguous timeline")
+        self.data = Data(data.system, data.log[:common], theirs.timeline, len(theirs.log))
+        return ""
+
+    def _reconfigure(
+        self, action: model.Detach | model.Follow | model.Promote | model.SetStandbys
+    ) -> str:
+        data = self.data
+        assert data is not None
+        if isinstance(action, model.Detach | model.Follow):
+            self._configured_source = action.source if isinstance(action, model.Follow) else ""
+            self._source = self._configured_source or self._source
+            return ""
+        self._standbys = action.standbys
+        if isinstance(action, model.Promote):
+            self._promotion = self._ledger.promote(self.node, data.log)
+            self.primary, self._source, self._streaming = True, "", 0
+            data.timeline += 1
+            self._append(data)
+        return ""

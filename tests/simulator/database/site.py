@@ -1,0 +1,113 @@
+"""The simulated workers and servers of one replicated database. The workers run the real protocol."""
+
+import random
+from collections.abc import Callable
+
+from hamgr.model.types import MILLISECOND, Duration, Instant, NodeName
+from hamgr.replication.local import REPORT_INTERVAL, essentials
+from hamgr.replication.member import Member
+from hamgr.replication.model import Data as DataState
+from hamgr.replication.model import Fetch, Mode, Policy, Report, Rewind, State, Stored
+from tests.simulator.database.server import Data, Ledger, Server
+
+TICK: Duration = 50 * MILLISECOND
+Link = Callable[[NodeName, NodeName], bool]
+
+
+class Node:
+    """One node's worker process, its state file, and its server if it is a member."""
+
+    def __init__(self, name: NodeName, server: Server | None) -> None:
+        self.name, self.server = name, server
+        self.disk = Stored()
+        self.member: Member | None = None
+        """None while no worker runs."""
+        self.inbox: list[tuple[Instant, Report]] = []
+        self.busy_ticks = 0
+        self.sent: tuple[Report | None, Instant] = None, 0
+
+
+class Site:
+    """Advances all nodes in steps of TICK."""
+
+    def __init__(self, policy: Policy, rng: random.Random, replicates: Link, reports: Link) -> None:
+        """`replicates` and `reports` say whether a connection works and a datagram arrives."""
+        self.policy, self.ledger, self._rng, self._reports = policy, Ledger(), rng, reports
+        self.servers: dict[NodeName, Server] = {}
+        for name in policy.members:
+            self.servers[name] = server = Server(name, self.servers, self.ledger, rng, replicates)
+            if rng.random() < 0.7:  # The empty database that a package installs.
+                server.data = Data(f"package-{rng.randrange(2)}", [self.ledger.new_record(1)])
+        names = dict.fromkeys((*policy.members, *policy.voters))
+        self.nodes = {name: Node(name, self.servers.get(name)) for name in names}
+
+    def start_worker(self, name: NodeName) -> Member:
+        node = self.nodes[name]
+        node.member = Member(name, self.policy, node.disk)
+        node.inbox, node.sent = [], (None, 0)
+        return node.member
+
+    def kill_worker(self, name: NodeName) -> None:
+        self.nodes[name].member = None
+
+    def power_off(self, name: NodeName) -> None:
+        self.kill_worker(name)
+        if name in self.servers:
+            self.servers[name].kill()
+
+    def tick(self, name: NodeName, now: Instant, *, worker: bool = True) -> None:
+        """Advance one node. Without `worker`, its worker is frozen. Raises Violation."""
+        node = self.nodes[name]
+        if node.server is not None:
+            node.server.tick()
+        member = node.member
+        if member is None or not worker:
+            return
+        due = [report for at, report in node.inbox if at <= now]
+        node.inbox = [(at, report) for at, report in node.inbox if at > now]
+        for report in due:
+            member.receive(report, now)
+        if node.server is not None:
+            self._control(node, member, node.server, now)
+        node.disk = member.stored
+        self._send(node, member.report(now), now)
+
+    def _control(self, node: Node, member: Member, server: Server, now: Instant) -> None:
+        if (action := member.action) is not None:
+            if member.is_obsolete(action, now):
+                if not isinstance(action, Rewind) and self._rng.random() < 0.5:
+                    server.finish(action)
+                member.completed("interrupted", now)
+            elif node.busy_ticks:
+                node.busy_ticks -= 1
+            else:
+                member.completed(server.finish(action), now)
+        if member.action is None and (action := member.decide(server.observe(), now)):
+            server.begin(action)
+            node.busy_ticks = self._rng.randint(0, 10 if isinstance(action, Fetch | Rewind) else 1)
+
+    def _send(self, node: Node, report: Report, now: Instant) -> None:
+        if essentials(report) == node.sent[0] and now - node.sent[1] < REPORT_INTERVAL:
+            return
+        node.sent = essentials(report), now
+        for peer in self.nodes.values():
+            if peer is not node and peer.member and self._reports(node.name, peer.name):
+                delay = TICK * (self._rng.randint(1, 60) if self._rng.random() < 0.005 else 0)
+                peer.inbox.append((now + delay, report))
+
+    def obstacle(self) -> str:
+        """Return why the database is not fully replicating, or ""."""
+        members = {name: self.nodes[name].member for name in self.policy.members}
+        states = {name: member and member.state() for name, member in members.items()}
+        primaries = [name for name, state in states.items() if state is State.PRIMARY]
+        if len(primaries) != 1 or not set(states.values()) <= {State.PRIMARY, State.STREAMING}:
+            return f"the states are {states}"
+        record = self.nodes[primaries[0]].disk.sync_set
+        expected = {*self.policy.members} - {*self.policy.never_promote}
+        if self.policy.mode is Mode.ASYNCHRONOUS:
+            expected = {*primaries}
+        if record is None or set(record.members) != expected:
+            return f"the sync set is {record}"
+        if any(self.nodes[name].disk.data is not DataState.VALID for name in members):
+            return "a member's data is not verified"
+        return ""

@@ -1,0 +1,194 @@
+"""Tests the parts of the PostgreSQL driver that need no server."""
+
+import getpass
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.config.load import ParseResult, parse
+from hamgr.drivers.postgresql import checks, layout
+from hamgr.drivers.postgresql.configuration import Configuration, Role, standby_names
+from hamgr.drivers.postgresql.driver import PostgresqlDriver
+from hamgr.drivers.postgresql.layout import LayoutError, find_layout, read_parameter
+from hamgr.drivers.postgresql.settings import PostgresqlSettings
+from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.replicated.store import SLOT_BYTES, StateFile
+from hamgr.drivers.replicated.transport import Envelope, seal, unseal
+from hamgr.drivers.settings import ServiceConfig
+from hamgr.model.types import SECOND
+from hamgr.replication.model import Ballot, Policy, Report, Standbys, State, Stored
+
+EXAMPLE = (Path(__file__).parents[3] / "etc/examples/postgresql.toml").read_text()
+NODES = '[cluster]\nname = "crm"\nzookeeper = ["10.0.0.11:2181"]\nkey_file = "/key"\n' + "".join(
+    f'[node.n{number}]\naddresses = ["10.0.0.1{number}"]\n' for number in (1, 2, 3)
+)
+
+
+def reading(keys: str = "") -> ParseResult:
+    return parse(NODES + EXAMPLE + keys)
+
+
+@pytest.mark.parametrize(
+    ("mode", "wait"), [("synchronous", 0), ("strict", 0), ("asynchronous", SECOND)]
+)
+def test_successor_waits_only_if_a_lone_primary_can_commit(mode: str, wait: int) -> None:
+    result = reading(f'replication = "{mode}"')
+    assert result.config is not None
+    assert result.config.stop_within("crm") == wait
+    assert not [issue for issue in result.warnings if "crm" in issue.key]
+
+
+def test_parameters_may_have_any_scalar_type() -> None:
+    assert not reading('parameters = { a = "1MB", b = 1, c = 1.1, d = true }').errors
+
+
+def test_other_services_of_the_group_are_still_waited_for() -> None:
+    config = reading(
+        '[[group.crm.service]]\nname = "a"\ndriver = "systemd"\nunit = "a.service"'
+    ).config
+    assert config is not None
+    assert config.stop_within("crm") >= 30 * SECOND
+
+
+@pytest.mark.parametrize(
+    ("keys", "key"),
+    [
+        ('replication = "on"', "replication"),
+        ('maximum_lag = "much"', "maximum_lag"),
+        ('never_promote = ["n9"]', "never_promote"),
+        ('replication = "strict"\nnever_promote = ["n2", "n3"]', "never_promote"),
+        ('data_directory = "data"', "data_directory"),
+        ('user = "root"', "user"),
+        ('parameters = { synchronous_standby_names = "" }', "synchronous_standby_names"),
+        ('parameters = { synchronous_commit = "local" }', "synchronous_commit"),
+        ('parameters = { work_mem = "1\\nfsync = off" }', "work_mem"),
+    ],
+)
+def test_unsafe_or_invalid_setting_is_rejected(keys: str, key: str) -> None:
+    [error] = reading(keys).errors
+    assert error.key.endswith(key)
+
+
+def test_two_voters_are_rejected() -> None:
+    text = NODES.partition("[node.n3]")[0] + EXAMPLE.replace(', "n3"', "")
+    assert any(error.key.endswith("driver") for error in parse(text).errors)
+
+
+@pytest.fixture
+def debian(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A machine with the programs of versions 15 and 17, and a cluster of version 15."""
+    for name in ("PROGRAMS", "CONFIG", "DATA", "LOGS"):
+        monkeypatch.setattr(layout, f"DEBIAN_{name}", tmp_path / name.lower())
+    for version in (15, 17):
+        (programs := tmp_path / f"programs/{version}/bin").mkdir(parents=True)
+        for program in ("postgres", *checks.PROGRAMS):
+            (programs / program).touch()
+    for directory in ("config/15/main", "data/15/main", "run"):
+        (tmp_path / directory).mkdir(parents=True)
+    config = tmp_path / "config/15/main"
+    (config / "postgresql.conf").write_text(f"data_directory = '{tmp_path}/data/15/main' # x\n")
+    (config / "pg_hba.conf").write_text("local all all peer\n")
+    (config / "start.conf").write_text("# manual\n\nauto\n")
+    return tmp_path
+
+
+def settings_for(debian: Path) -> PostgresqlSettings:
+    return PostgresqlSettings(socket_directory=str(debian / "run"), user=getpass.getuser())
+
+
+def configuration(settings: PostgresqlSettings) -> Configuration:
+    configure = Configure(
+        cluster="crm",
+        name="crm.db",
+        node="n1",
+        policy=Policy(members=("n1", "N-2"), voters=()),
+        addresses={"n1": ("10.0.0.11",), "N-2": ("fd00::2",)},
+        port=5432,
+        keys=(b"key",),
+        state_file="",
+        cgroup="",
+        paused=False,
+        settings=PostgresqlDriver.worker_settings(settings),
+    )
+    return Configuration(find_layout(settings), configure)
+
+
+def test_existing_cluster_determines_the_version(debian: Path) -> None:
+    found = find_layout(PostgresqlSettings())
+    assert (found.bin, found.config) == (debian / "programs/15/bin", debian / "config/15/main")
+    other = find_layout(PostgresqlSettings(cluster="other"))
+    assert other.data == other.config == debian / "data/17/other"
+    (debian / "config/17/main").mkdir(parents=True)
+    with pytest.raises(LayoutError):
+        find_layout(PostgresqlSettings())
+
+
+def test_generated_files_keep_the_lines_of_the_operator(debian: Path) -> None:
+    automatic = debian / "data/15/main/postgresql.auto.conf"
+    automatic.write_text("work_mem = '1MB'\nSynchronous_Standby_Names = ''\n")
+    settings = settings_for(debian)
+    assert configuration(replace(settings, pg_hba=("host old all all reject",))).write()
+    files = configuration(replace(settings, pg_hba=("host new all all reject",)))
+    assert files.write()
+    assert not files.write()
+    rules = (debian / "config/15/main/pg_hba.conf").read_text()
+    assert rules.endswith("local all all peer\n")
+    assert ("host new" in rules, "host old" in rules, "fd00::2/128" in rules) == (True, False, True)
+    assert automatic.read_text() == "work_mem = '1MB'\n"
+
+
+def test_only_a_primary_that_needs_no_standby_has_an_empty_setting(debian: Path) -> None:
+    assert standby_names(Standbys((), required=False)) == ""
+    assert standby_names(Standbys(("N-2",))) == 'ANY 1 ("hamgr_n_2")'
+    files = configuration(settings_for(debian))
+    for role in (Role(), Role("N-2"), Role(standbys=Standbys(()))):
+        files.role = role
+        files.write()
+        assert read_parameter(files.file, "synchronous_standby_names")
+        assert configuration(settings_for(debian)).role == role
+
+
+def test_doctor_reports_autostart_and_parameters_that_prevent_a_rewind(debian: Path) -> None:
+    settings = settings_for(debian)
+    service = ServiceConfig(group="crm", name="db", driver="postgresql", settings=settings)
+
+    def keys() -> list[str]:
+        return [each.key for each in checks.diagnose(service) if each.key != "driver"]
+
+    assert keys() == ["cluster"]
+    assert configuration(settings).disable_autostart()
+    assert keys() == []
+    (debian / "data/15/main/postgresql.auto.conf").write_text("full_page_writes = 'off'\n")
+    assert keys() == ["parameters"]
+
+
+def test_interrupted_write_leaves_the_previous_state(tmp_path: Path) -> None:
+    path = tmp_path / "state/db"
+    file = StateFile(path)
+    with pytest.raises(BlockingIOError):
+        StateFile(path)
+    for epoch in (1, 2):
+        file.write(Stored(promised=Ballot(epoch, 1)))
+    file.close()
+
+    def promised() -> int:
+        reopened = StateFile(path)
+        reopened.close()
+        return reopened.stored.promised.epoch
+
+    assert promised() == 2
+    path.write_bytes(b"torn" + path.read_bytes()[4:])
+    assert promised() == 1
+    path.write_bytes(bytes(2 * SLOT_BYTES))
+    with pytest.raises(OSError, match="damaged"):
+        promised()
+
+
+def test_report_needs_one_of_the_keys() -> None:
+    report = Report(node="n1", state=State.PRIMARY, promised=Ballot(3, 1), sync_set=None)
+    envelope = Envelope("run", 1, report, {}, "ticket", (), ("", ""))
+    datagram = seal(envelope, b"old")
+    assert unseal(datagram, (b"new", b"old")) == (envelope, b"old")
+    assert unseal(datagram, (b"new",)) is None
+    assert unseal(datagram.replace(b"n1", b"n2"), (b"old",)) is None

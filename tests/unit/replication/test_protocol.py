@@ -1,0 +1,340 @@
+"""Tests the replication protocol on simulated servers, in chosen situations and at random."""
+
+from contextlib import ExitStack
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.model.types import SECOND
+from hamgr.replication.member import Member
+from hamgr.replication.model import Data, Loss, Mode, Policy, SetStandbys, State, Stored
+from hamgr.replication.summary import Summary, summarize
+from hamgr.simulation.scenario import Fault, Scenario
+from tests.simulator.database import server
+from tests.simulator.database.adversary import SHAPES, Adversary
+from tests.simulator.database.mutants import MUTANTS, UNSAFE
+from tests.simulator.database.server import Violation
+from tests.simulator.database.world import DatabaseWorld, database_scenario
+
+THREE, WITNESSED, _, REMOTE, _ = SHAPES
+
+
+def member(run: Adversary, name: str) -> Member:
+    found = run.site.nodes[name].member
+    assert found is not None
+    return found
+
+
+def started(policy: Policy = THREE) -> Adversary:
+    """Return a replicating database whose primary is n1."""
+    run = Adversary(1, policy)
+    run.wait(3)
+    run.promote("n1")
+    assert run.recover() == ""
+    assert member(run, "n1").is_primary
+    return run
+
+
+def commits_during(run: Adversary, seconds: float) -> int:
+    before = len(run.site.ledger.acknowledged)
+    run.wait(seconds)
+    return len(run.site.ledger.acknowledged) - before
+
+
+def isolate(run: Adversary, name: str) -> None:
+    for other in run.site.nodes.keys() - {name}:
+        run.cut("log", name, other)
+        run.cut("reports", name, other)
+        run.cut("reports", other, name)
+
+
+def summary(run: Adversary, name: str) -> Summary:
+    own = member(run, name)
+    reports = {each.node: each for each in (*own.local.peers(run.now), own.report(run.now))}
+    return summarize(run.site.policy, reports, {})
+
+
+def test_lagging_successor_catches_up_before_its_promotion() -> None:
+    run = started()
+    run.cut("log", "n1", "n2")
+    assert commits_during(run, 2)
+    run.switch_off("n1")
+    run.promote("n2")
+    assert commits_during(run, 3)
+
+
+@pytest.mark.parametrize("policy", [THREE, WITNESSED])
+def test_isolated_primary_never_commits_alone(policy: Policy) -> None:
+    run = started(policy)
+    isolate(run, "n1")
+    run.wait(1)
+    assert commits_during(run, 20) == 0
+    run.promote("n2")
+    assert commits_during(run, 3)
+    run.heal()
+    assert run.recover() == ""
+
+
+@pytest.mark.parametrize(("mode", "commits"), [(Mode.SYNCHRONOUS, True), (Mode.STRICT, False)])
+def test_primary_without_replicas_commits_only_in_synchronous_mode(
+    mode: Mode, commits: bool
+) -> None:
+    run = started(replace(WITNESSED, mode=mode))
+    run.switch_off("n2")
+    run.wait(8)
+    assert bool(commits_during(run, 2)) is commits
+
+
+def test_outdated_replica_needs_an_operator_and_the_lost_branch_is_kept() -> None:
+    run = started(WITNESSED)
+    run.switch_off("n2")
+    run.wait(10)
+    run.heal()
+    run.switch_off("n1")
+    run.wait(5)
+    assert member(run, "n2").score(run.now).value < 0
+    assert summary(run, "n3").newest == "n2"
+    run.promote("n2")
+    assert commits_during(run, 10) == 0
+    assert member(run, "n2").failure
+
+    assert member(run, "n2").accept_loss(run.now) == ""
+    run.site.ledger.acknowledged.clear()
+    run.promote("n2")
+    assert commits_during(run, 5)
+    assert member(run, "n2").stored.history[-1].loss is Loss.ACCEPTED
+    run.heal()
+    actions = set()
+    while run.site.obstacle():
+        run.tick()
+        actions.add(repr(member(run, "n1").action))
+    assert "Install(keep=True)" in actions
+
+
+def test_loss_cannot_be_accepted_while_there_is_a_primary() -> None:
+    run = started()
+    assert member(run, "n2").accept_loss(run.now)
+
+
+def test_one_of_three_members_cannot_be_promoted_but_any_two_can() -> None:
+    run = started()
+    for name in ("n1", "n2", "n3"):
+        run.switch_off(name)
+    run.heal()
+    run.switch_off("n1")
+    run.switch_off("n3")
+    run.wait(5)
+    assert member(run, "n2").score(run.now).value < 0
+    run.heal()
+    run.switch_off("n1")
+    run.wait(3)
+    run.promote("n2")
+    assert commits_during(run, 3)
+
+
+def test_remote_replica_streams_but_is_neither_synchronous_nor_eligible() -> None:
+    run = started(REMOTE)
+    remote = summary(run, "n1").members[3]
+    assert (remote.state, remote.in_sync_set) == (State.STREAMING, False)
+    run.switch_off("n1")
+    run.wait(3)
+    assert member(run, "n4").score(run.now).value < 0 < member(run, "n2").score(run.now).value
+
+
+@pytest.mark.parametrize(("maximum_lag", "is_eligible"), [(1000, True), (10, False)])
+def test_asynchronous_failover_loses_at_most_maximum_lag(
+    maximum_lag: int, is_eligible: bool
+) -> None:
+    run = started(replace(WITNESSED, mode=Mode.ASYNCHRONOUS, maximum_lag=maximum_lag))
+    run.cut("log", "n1", "n2")
+    run.wait(3)
+    run.switch_off("n1")
+    run.wait(3)
+    assert (member(run, "n2").score(run.now).value > 0) is is_eligible
+    run.promote("n2")
+    if is_eligible:
+        with pytest.raises(Violation, match="lost commit"):
+            run.wait(5)
+    else:
+        assert commits_during(run, 10) == 0
+
+
+def with_existing_data(**systems: str) -> Adversary:
+    run = Adversary(1, THREE)
+    for name, system in systems.items():
+        log = [server.Record(1, -number) for number in range(5)]
+        run.site.servers[name].data = server.Data(system, log)
+    run.wait(3)
+    return run
+
+
+def test_existing_database_is_adopted_instead_of_the_empty_ones() -> None:
+    run = with_existing_data(n3="old")
+    assert run.recover() == ""
+    assert {each.data and each.data.system for each in run.site.servers.values()} == {"old"}
+
+
+def test_two_existing_databases_are_left_to_the_operator() -> None:
+    run = with_existing_data(n1="one", n3="other")
+    assert all(member(run, name).score(run.now).value < 0 for name in THREE.members)
+    assert member(run, "n3").accept_loss(run.now) == ""
+    run.promote("n3")
+    run.wait(10)
+    assert member(run, "n1").problem(run.now)
+    assert run.site.servers["n1"].observe().system == "one"
+    assert member(run, "n1").reinitialize(run.now) == ""
+    assert run.recover() == ""
+
+
+def test_missing_data_is_not_replaced_without_an_operator() -> None:
+    run = started()
+    run.site.power_off("n2")
+    run.site.servers["n2"].data = None
+    run.wait(30)
+    assert run.site.servers["n2"].data is None
+    assert member(run, "n2").problem(run.now)
+
+
+def test_member_that_lost_its_state_does_not_count_until_it_has_rejoined() -> None:
+    run = started()
+    run.switch_off("n1")
+    run.site.power_off("n2")
+    run.site.nodes["n2"].disk = Stored()
+    run.wait(3)
+    assert all(member(run, name).score(run.now).value < 0 for name in ("n2", "n3"))
+    run.heal()
+    assert run.recover() == ""
+    assert member(run, "n2").stored.data is Data.VALID
+
+
+def test_voters_follow_the_configuration() -> None:
+    run = started(replace(THREE, voters=("n1", "n2", "n3", "n4", "n5")))
+    for voters in (("n1", "n2", "n4"), ("n1", "n3", "n5")):
+        for name in run.site.nodes:
+            member(run, name).local.policy = replace(THREE, voters=voters)
+        run.wait(5)
+        record = member(run, "n2").stored.sync_set
+        assert record is not None
+        assert set(record.voters) == set(voters)
+
+
+def restart_detached_member() -> None:
+    """n3 restarts and then hears only of the former primary, which still runs."""
+    run = started()
+    for name in ("n2", "n3"):
+        run.cut("reports", name, "n1")
+    run.promote("n2")
+    run.wait(2)
+    run.cut("reports", "n2", "n3")
+    run.site.power_off("n3")
+    run.wait(10)
+
+
+def promote_longer_abandoned_branch() -> None:
+    """n1 has more log than n3, but n3 has commits of a later epoch."""
+    run = started()
+    isolate(run, "n1")
+    run.wait(8)
+    run.promote("n2")
+    run.wait(2)
+    run.heal()
+    run.switch_off("n2")
+    run.wait(1)
+    run.promote("n1")
+    run.wait(10)
+
+
+def lose_primary_while_replica_joins() -> None:
+    """The primary has committed alone, and fails as soon as n2 is in the sync set."""
+    run = started(WITNESSED)
+    run.switch_off("n2")
+    run.wait(10)
+    run.heal()
+    primary = member(run, "n1")
+    while not isinstance(primary.action, SetStandbys):
+        run.tick()
+    run.cut("log", "n1", "n2")
+    run.wait(1)
+    run.switch_off("n1")
+    run.promote("n2")
+    run.wait(3)
+
+
+def promote_replica_that_missed_a_change() -> None:
+    """n2 is alone, and does not know that it has left the sync set."""
+    run = started(WITNESSED)
+    isolate(run, "n2")
+    run.wait(10)
+    run.promote("n2")
+    run.wait(10)
+
+
+SITUATIONS = {
+    "detach-forgotten-at-restart": restart_detached_member,
+    "offset-compared-without-epoch": promote_longer_abandoned_branch,
+    "barrier-skipped": lose_primary_while_replica_joins,
+    "sync-set-read-from-minority": promote_replica_that_missed_a_change,
+}
+
+
+@pytest.mark.parametrize("name", SITUATIONS)
+def test_situation_is_safe_only_without_its_mutant(name: str) -> None:
+    SITUATIONS[name]()
+    with ExitStack() as stack, pytest.raises(Violation):
+        MUTANTS[name](stack)
+        SITUATIONS[name]()
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("name", [name for name in MUTANTS if name not in SITUATIONS])
+def test_adversary_detects_mutant(name: str) -> None:
+    with ExitStack() as stack:
+        MUTANTS[name](stack)
+        assert any(Adversary(seed).run()[0] in UNSAFE for seed in range(100))
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_adversary_causes_no_loss_and_the_database_recovers(seed: int) -> None:
+    assert Adversary(seed).run() == ("", "")
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_database_survives_random_faults_under_the_engine(seed: int) -> None:
+    world = DatabaseWorld(database_scenario(seed))
+    assert world.run().violations == ()
+
+
+def violations_with_frozen_holder(mode: Mode, stop_within: int) -> list[str]:
+    """The holder's agent freezes and its node is isolated, so only the deadman can act."""
+    faults = (
+        Fault(at=12 * SECOND, kind="stall_agent", target="holder", duration=6 * SECOND),
+        Fault(at=12 * SECOND, kind="isolate", target="holder", duration=6 * SECOND),
+    )
+    scenario = Scenario(seed=1, groups=("replicas",), faults=faults, ensemble_inside=False)
+    world = DatabaseWorld(scenario, mode, stop_within)
+    world.site.ledger.tolerates_loss = mode is Mode.ASYNCHRONOUS
+    kinds = [violation.kind for violation in world.run().violations]
+    assert world.site.ledger.promotions >= 2
+    return kinds
+
+
+def test_successor_need_not_wait_in_synchronous_mode() -> None:
+    assert violations_with_frozen_holder(Mode.SYNCHRONOUS, 0) == []
+
+
+def test_successor_must_wait_in_asynchronous_mode() -> None:
+    assert violations_with_frozen_holder(Mode.ASYNCHRONOUS, 0) == ["two primaries"]
+    assert violations_with_frozen_holder(Mode.ASYNCHRONOUS, SECOND) == []
+
+
+def test_operator_lets_a_primary_continue_without_the_other_voters() -> None:
+    run = started()
+    run.switch_off("n2")
+    run.switch_off("n3")
+    run.wait(10)
+    assert commits_during(run, 1) == 0
+    assert member(run, "n1").accept_loss(run.now) == ""
+    run.promote("n1")
+    assert commits_during(run, 5)
+    run.heal()
+    assert run.recover() == ""
