@@ -11,6 +11,7 @@ from hamgr.replication.model import (
     History,
     Install,
     Loss,
+    Observation,
     Report,
     Rewind,
     Stop,
@@ -145,6 +146,7 @@ class Follower:
         else:
             self.reinitialize = self.is_broken = False
             self._local.store(data=Data.UNVERIFIED, history=source.history)
+            self._local.seen = Observation(system=source.system)
 
     def _may_be_only_copy(self, system: str, primary_history: History) -> bool:
         """Return whether the local data may contain something that the primary lacks."""

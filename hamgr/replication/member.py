@@ -9,6 +9,8 @@ it sends `Member.report` or performs an action.
 from enum import Enum, auto
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from hamgr.model.types import SECOND, Duration, Epoch, Instant, NodeName
 from hamgr.replication import election
 from hamgr.replication.follower import Follower
@@ -344,6 +346,8 @@ class Member:
             case Promote() if self._promotion is not None and self._promotion.is_complete:
                 self._promotion, self._manager = None, SyncSetManager(action.standbys)
                 self._promoted_at, self._forced_until = now, 0
+                # Replicas store the history of the first report, so it must have the new branch.
+                local.seen = replace(local.seen, timeline=self.stored.history[-1].timeline)
             case SetStandbys() if self._manager is not None:
                 self._manager.standbys = action.standbys
             case Fetch() | Rewind() | Install():

@@ -113,7 +113,9 @@ class Promotion:
         if previous is None:
             return record
         # With no other member left, waiting for `replica_timeout` would only prolong the outage.
-        has_standby = any(peer.node in previous.members and peer.position for peer in peers)
+        # The last report of a primary that has just failed is still current.
+        alive = [peer for peer in peers if peer in promised or peer.node != previous.primary]
+        has_standby = any(peer.node in previous.members and peer.position for peer in alive)
         if self._loss or not (has_standby or policy.mode is Mode.STRICT):
             return replace(record, voters=previous.voters)
         members = tuple(sorted({*previous.members, own.node}))

@@ -82,6 +82,8 @@ class Site:
                 node.busy_ticks -= 1
             else:
                 member.completed(server.finish(action), now)
+                if self._rng.random() < 0.5:
+                    return  # The worker reports before its next observation.
         if member.action is None and (action := member.decide(server.observe(), now)):
             server.begin(action)
             node.busy_ticks = self._rng.randint(0, 10 if isinstance(action, Fetch | Rewind) else 1)

@@ -338,3 +338,10 @@ def test_operator_lets_a_primary_continue_without_the_other_voters() -> None:
     assert commits_during(run, 5)
     run.heal()
     assert run.recover() == ""
+
+
+def test_last_member_commits_alone_without_waiting_for_the_failed_primary() -> None:
+    run = started(WITNESSED)
+    run.switch_off("n1")
+    run.promote("n2")
+    assert commits_during(run, 2)
