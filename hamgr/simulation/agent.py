@@ -275,6 +275,8 @@ class SimulatedAgent:
         self._due = now
         self._handle(Tick(), now)
         self.report_conditions()
+        for event in host.services.reports.values():
+            self.post(event)
 
     def report_conditions(self) -> None:
         """Post the changed conditions, including those of groups that the engine lacks so far."""
@@ -323,7 +325,7 @@ class SimulatedAgent:
             fx.CancelService: self._cancel_service,
             fx.RunDevice: self._run_device,
             fx.CancelDevice: self._cancel_device,
-            fx.NotifyReplicas: lambda _: None,
+            fx.NotifyReplicas: lambda effect: self.host.services.notify(effect),
             fx.Log: self._report,
             fx.BeginNewIncarnation: self._new_incarnation,
             fx.Exit: self._exit,

@@ -1,6 +1,6 @@
 """The functions that inject and undo each kind of fault, listed by name in `KINDS`."""
 
-from hamgr.model.events import ServiceChanged
+from hamgr.model.events import AttributeChanged, ServiceChanged, ServiceScored
 from hamgr.model.types import MILLISECOND, SECOND, NodeName, ObservedState
 from hamgr.simulation.disk import Disk
 from hamgr.simulation.duplicates import start_duplicate
@@ -359,6 +359,33 @@ def _carrier_lost(context: FaultContext, fault: Fault, target: NodeName, peer: N
     return lambda: set_carrier(True)
 
 
+def _report(host: Host, key: object, event: AttributeChanged | ServiceScored) -> None:
+    host.services.reports[key] = event
+    if host.agent is not None:
+        host.agent.in_process(host.agent.post, event)
+
+
+def _replica_lags(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    """Make the node's promotable services report a negative promotion score."""
+    host = _host(context, target)
+
+    def set_score(score: int) -> None:
+        for group in context.world.spec.groups:
+            for name in (service.name for service in group.services if service.promotable):
+                event = ServiceScored(group=group.name, service=name, score=score)
+                _report(host, (group.name, name), event)
+
+    set_score(-1)
+    return lambda: set_score(0)
+
+
+def _unhealthy(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    """Set a health attribute of the node to red."""
+    host, name = _host(context, target), "#health-simulated"
+    _report(host, name, AttributeChanged(name=name, value="red"))
+    return lambda: _report(host, name, AttributeChanged(name=name, value=None))
+
+
 def _address_fails(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
     """Make the kernel refuse to add or renew VIPs, so that those that it has expire."""
     kernel = _host(context, target).kernel
@@ -438,6 +465,8 @@ KINDS: dict[str, Inject] = {
     "fence_false_failure": _device_failure("false_failure"),
     "disk_full": _disk_full,
     "carrier_lost": _carrier_lost,
+    "replica_lags": _replica_lags,
+    "unhealthy": _unhealthy,
     "address_fails": _address_fails,
     "address_removed": _address_removed,
 }

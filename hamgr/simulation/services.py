@@ -3,7 +3,8 @@
 import random
 from collections.abc import Callable
 
-from hamgr.model.effects import RunService
+from hamgr.model.effects import NotifyReplicas, RunService
+from hamgr.model.events import AttributeChanged, ServiceScored
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
     MILLISECOND,
@@ -74,6 +75,10 @@ class Services:
         """The services that have crashed or failed an action since they were last started."""
         self.since: dict[Key, Instant] = {}
         """The last time at which each service changed its role or became indeterminate."""
+        self.reports: dict[object, AttributeChanged | ServiceScored] = {}
+        """The latest event for each score and attribute. A new engine receives them again."""
+        self.primaries: dict[GroupName, NotifyReplicas] = {}
+        """The last promotion of which the replicas of each group were notified."""
         self._scheduler = scheduler
         self._rng = rng
         self._changed = changed
@@ -143,6 +148,11 @@ class Services:
             ok = self._rng.random() >= self._failure_rate(effect.action)
             reason = "" if ok else "exit status 1"
         self._scheduler.after(return_at, self._when_awake, self._finish, number, ok, reason)
+
+    def notify(self, effect: NotifyReplicas) -> None:
+        """Point the group's replicas at a new primary."""
+        if effect.action == "promote":
+            self.primaries[effect.group] = effect
 
     def register(self, group: GroupSpec) -> None:
         """Register the group's services. They stay registered if removed from the configuration."""

@@ -4,6 +4,7 @@ Run it as a program inside a lab. `Writer` starts it and reads its record.
 """
 
 import itertools
+import socket
 import subprocess
 import sys
 import time
@@ -88,13 +89,15 @@ def main(address: str, record: Path, per_second: float) -> None:
     with open(record, "a", buffering=1) as output:
         while True:
             try:
+                # libpq would wait a second for a lost SYN, which would count as an outage.
+                socket.create_connection((address, 5432), timeout=0.05).close()
                 with psycopg.connect(conninfo(address), autocommit=True) as connection:
                     for number in numbers:
                         sent = time.monotonic_ns()
                         [(timeline,)] = connection.execute(_INSERT, (record.name, number))
                         output.write(f"{number} {sent} {time.monotonic_ns()} {int(timeline, 16)}\n")
                         time.sleep(1 / per_second)
-            except psycopg.Error:
+            except (psycopg.Error, OSError):
                 time.sleep(1 / per_second)
 
 

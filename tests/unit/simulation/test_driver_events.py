@@ -1,0 +1,34 @@
+"""Tests that promotion scores, node attributes and replica notifications reach a simulated run."""
+
+import pytest
+
+from hamgr.model.types import SECOND
+from hamgr.simulation.scenario import Fault, Scenario
+from hamgr.simulation.world import World
+
+
+def run(*faults: Fault) -> tuple[World, str]:
+    """Run a replicated group without violations. Return the world and the final holder."""
+    world = World(Scenario(seed=3, groups=("replicas",), faults=faults, ensemble_inside=False))
+    assert world.run().violations == ()
+    [holder] = [host.name for host in world.hosts.values() if host.serving("g1")]
+    return world, holder
+
+
+CRASH = Fault(at=14 * SECOND, kind="crash", target="n1")
+
+
+@pytest.mark.parametrize("kind", ["replica_lags", "unhealthy"])
+@pytest.mark.parametrize(("unfit", "other"), [("n2", "n3"), ("n3", "n2")])
+def test_unfit_node_is_not_promoted_even_after_its_agent_restarts(
+    kind: str, unfit: str, other: str
+) -> None:
+    restart = Fault(at=5 * SECOND, kind="restart_agent", target=unfit)
+    _, holder = run(Fault(at=4 * SECOND, kind=kind, target=unfit), restart, CRASH)
+    assert holder == other
+
+
+def test_replicas_are_notified_of_the_new_primary() -> None:
+    world, holder = run(CRASH)
+    replicas = [host for host in world.hosts.values() if host.name != holder]
+    assert [host.services.primaries["g1"].node for host in replicas] == [holder] * 2
