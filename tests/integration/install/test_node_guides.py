@@ -3,6 +3,7 @@
 import json
 import shutil
 from collections.abc import Iterable, Iterator
+from datetime import timedelta
 
 import pytest
 import tomli_w
@@ -10,7 +11,7 @@ import tomli_w
 from hamgr.doctor.registry import CHECKS, name_of
 from hamgr.lab import secured
 from hamgr.lab.netns import run
-from hamgr.provision import files, zookeeper
+from hamgr.provision import certificates, files, zookeeper
 from tests.integration.install import guide
 from tests.integration.install.cluster import VIP, Cluster, status
 from tests.integration.install.nodes import Node, Site, fresh_nodes, wait_for
@@ -34,17 +35,6 @@ ABOUT_OWN_FILES = {
     "units enabled",
     "nonlocal bind",
 }
-EXPIRE = f"""/opt/hamgr/bin/python3 - <<END
-import socket
-from datetime import timedelta
-from pathlib import Path
-from hamgr.provision import files, node
-changes = files.Changes(Path("/"))
-node.renew(changes, socket.gethostname(), node.installed(changes)[1], timedelta(days=-1))
-list(changes.write())
-END
-systemctl restart {zookeeper.UNIT}
-"""
 
 
 @pytest.fixture(scope="module")
@@ -110,6 +100,14 @@ def switch_over(site: Site, target: str) -> None:
     Cluster(site).wait_healthy()
 
 
+def expire_certificate(node: Node) -> None:
+    """Make the node and its server use a certificate that expired yesterday."""
+    issuer = certificates.KeyPair(node.read(files.CA_KEY), node.read(files.CA_CERTIFICATE))
+    expired = certificates.issue(issuer, node.name, [node.address], timedelta(days=-1))
+    node.write(files.NODE_IDENTITY, expired.combined, files.PRIVATE)
+    node.run(f"systemctl restart {zookeeper.UNIT}")
+
+
 def test_certificates_are_renewed_without_moving_the_group(site: Site) -> None:
     create(site)
     assert site.each(complaints) == [[], [], []]
@@ -136,8 +134,9 @@ def test_certificates_are_renewed_without_moving_the_group(site: Site) -> None:
 def test_a_cluster_recovers_from_expired_certificates(site: Site) -> None:
     create(site)
     before = placement(site["n1"])
-    site.each(lambda node: node.run(EXPIRE))
-    assert status(site["n1"])["health"] != "healthy" and vip_owners(site) == [before[0]]
+    site.each(expire_certificate)
+    wait_for(lambda: status(site["n1"])["health"] != "healthy", "the loss of ZooKeeper")
+    assert vip_owners(site) == [before[0]]
     statuses = [node.attempt("hamgr certificate renew").returncode for node in site.nodes]
     assert statuses[0] == 3 and set(statuses) <= {0, 3}
     Cluster(site).wait_healthy()
