@@ -20,7 +20,12 @@ def shell(script: str) -> str:
 
 def http_server(name: str, bind: str, port: int, first: str) -> str:
     """Return the keys of a server whose start returns before it listens."""
-    serve = f"exec {sys.executable} -I -S -m http.server -b {bind} {port}"
+    # `python -m http.server` would first wait for a reverse DNS lookup.
+    program = (
+        "import http.server as h, socketserver as s; s.TCPServer.allow_reuse_address = True; "
+        f's.ThreadingTCPServer(("{bind}", {port}), h.SimpleHTTPRequestHandler).serve_forever()'
+    )
+    serve = f"exec {sys.executable} -I -S -c '{program}'"
     start = f"echo fine >{name}.txt; ({first}; {serve}) >/dev/null 2>&1 & echo $! >{name}.pid"
     stop = f"ip -o addr >{name}.stopped-with; kill $(cat {name}.pid); rm -f {name}.pid"
     return f'name = "{name}"\nstart = {shell(start)}\nstop = {shell(stop)}\nstart_timeout = "60s"'
@@ -96,7 +101,11 @@ def other(lab: Lab, node: str) -> str:
 def routes(lab: Lab, node: str) -> dict[str, tuple[str, str]]:
     """Return the gateway and source address of each route."""
     listed = json.loads(lab.output(node, ["ip", "-j", "route"]))
-    return {route["dst"]: (route.get("gateway", ""), route.get("prefsrc", "")) for route in listed}
+    return {
+        route["dst"]: (route.get("gateway", ""), route.get("prefsrc", ""))
+        for route in listed
+        if "metric" not in route  # hamgr's route to the VIP's subnet
+    }
 
 
 def own_routes(node: str) -> dict[str, tuple[str, str]]:
