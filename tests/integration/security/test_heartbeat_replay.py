@@ -93,7 +93,14 @@ def test_raising_the_failure_timeout_soon_after_a_start_ends_no_lease():
         for name in lab.spec.members:
             lab.start_agent(name)
         lab.wait_status(lambda snapshot: snapshot["lease"] == "online", "are not online", 60)
-        before = lab.nodes["n1"].status()["snapshot"]["members"]
+
+        def online_records() -> dict | None:
+            # wait_status skips an agent that is still starting, and n1 reads the records later.
+            records = lab.nodes["n1"].status()["snapshot"]["members"]
+            online = {name for name, record in records.items() if record["state"] == "online"}
+            return records if online == set(lab.spec.members) else None
+
+        before = wait_until(online_records, "n1 has read that all members are online")
 
         longer = '[heartbeat]\nfailure_timeout = "40s"\n'
         path.write_text(path.read_text().replace("[heartbeat]\n", longer))
