@@ -380,6 +380,8 @@ class Member:
         problem = follower.data_problem(now)
         if local.stored.data is Data.REBUILDING or (local.system(now) and not seen.system):
             problem = problem or "the node has no complete copy of the data"
+        if promotion is not None and local.stored.data is Data.UNVERIFIED and not seen.ready:
+            problem = problem or "the rebuilt data needs a primary to become consistent"
         if problem:
             if promotion is not None:
                 self._fail(problem)

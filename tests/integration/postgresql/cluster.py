@@ -313,7 +313,7 @@ def prepared_cluster(
                 disk = cluster.path(node, DATA_ROOT)
                 size = f"size={disk_mb}m,mode=755,uid=postgres,gid=postgres"
                 subprocess.run(["mount", "-t", "tmpfs", "-o", size, "tmpfs", disk], check=True)
-                stack.callback(subprocess.run, ["umount", "--lazy", disk], check=True)
+                stack.callback(subprocess.check_call, ["umount", "--lazy", str(disk)])
             if version == DEBIAN_VERSION:
                 lab.output(node, ["pg_createcluster", str(version), "main", "--", "--no-sync"])
         stack.callback(_remove_shared_memory, cluster)

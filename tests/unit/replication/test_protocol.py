@@ -293,7 +293,7 @@ def test_adversary_detects_mutant(name: str) -> None:
         assert any(Adversary(seed).run()[0] in UNSAFE for seed in range(100))
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", [*range(10), 65, 174])
 def test_adversary_causes_no_loss_and_the_database_recovers(seed: int) -> None:
     assert Adversary(seed).run() == ("", "")
 
