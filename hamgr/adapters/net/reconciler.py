@@ -184,7 +184,8 @@ class Reconciler:
         self._protect_routes()
         present = self._copies(names, self.model.vip_addresses)
         error = self._remove_copies(names) if present else ""
-        self.kernel.destroy_sockets({(copy.packed, copy.ifindex) for copy in present})
+        removed = {(copy.packed, copy.ifindex) for copy in present}
+        self.kernel.destroy_sockets(removed | self._absent_vips(groups))
         _, route_error = self.kernel.remove(Steps(routes=tuple(self._leftover_routes(groups))))
         if route_error:
             logger.warning("%s", route_error)
@@ -424,6 +425,21 @@ class Reconciler:
     ) -> list[InterfaceAddress]:
         owners = ((address, self.model.owner(address)) for address in addresses)
         return [address for address, group in owners if group and group.name in names]
+
+    def _absent_vips(self, groups: Sequence[VipGroup]) -> set[tuple[bytes, int]]:
+        """Return the VIPs that are on no interface, with the index of their own interface or 0.
+
+        Such a VIP can still have connections, because the deadman and the kernel remove only the
+        address. The connections of an equal address on another interface are not hamgr's.
+        """
+        present = {address.packed for address in self.model.vip_addresses}
+        bindings = self.model.bindings
+        return {
+            (vip.packed, bindings[vip].device if vip in bindings else 0)
+            for group in groups
+            for vip in group.network.vips
+            if vip.packed not in present
+        }
 
     def _leftover_routes(self, groups: Sequence[VipGroup]) -> Iterable[Step]:
         """Yield the removal of the groups' routes and rules, whichever interface they are on."""

@@ -31,13 +31,14 @@ def deletion(cidr: str, interface: str) -> bytes:
     """Return an RTM_DELADDR request that asks for an acknowledgement, as pyroute2 does."""
     address = ipaddress.ip_interface(cidr)
     raw = address.ip.packed
-    attribute = struct.pack("=HH", 4 + len(raw), 2) + raw
+    # IFA_ADDRESS and IFA_LOCAL. Without the former, any prefix length would match.
+    attributes = b"".join(struct.pack("=HH", 4 + len(raw), kind) + raw for kind in (1, 2))
     family = socket.AF_INET if address.version == 4 else socket.AF_INET6
     body = (
         struct.pack(
             "=BBBBI", family, address.network.prefixlen, 0, 0, socket.if_nametoindex(interface)
         )
-        + attribute
+        + attributes
     )
     return struct.pack("=IHHII", 16 + len(body), 21, 0x5, 7, 0) + body
 

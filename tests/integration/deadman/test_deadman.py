@@ -202,7 +202,7 @@ def test_deadman_exits_with_agent_when_no_group_is_armed(node, agents):
 def test_close_removes_armed_vips_immediately(node, armed):
     armed.call("deadline", 600_000, False)
     armed.call("close")
-    assert "verified" in armed.wait("closed")["closed"]
+    assert "removal verified" in armed.wait("closed")["closed"]
     assert not node.holds(V4)
 
 
@@ -226,14 +226,31 @@ def test_sigint_and_sighup_are_ignored(node, armed):
 # Verification of the removal
 
 
-def test_vip_with_other_prefix_and_interface_is_removed(node, agents):
+def test_vip_with_other_prefix_is_removed_without_the_rest_of_its_subnet(node, agents):
     agent = agents(f"crm={V4}@eth0")
     agent.call("deadline", 60_000, False)
-    node.add("10.99.0.100/25", "lo")
+    secondary = "10.99.0.101/25"
+    node.add("10.99.0.100/25")
+    node.add(secondary)
     agent.call("arm", "crm")
     agent.call("deadline", 50, False)
     node.removed_at(V4)
-    assert "verified" in wait_for_removal_report(agent)
+    assert "removal verified" in wait_for_removal_report(agent)
+    assert not node.holds(V4)
+    assert node.holds(secondary)
+
+
+def test_equal_address_on_another_interface_is_kept(node, agents):
+    """A VIP is identified by address and interface. A real server of a balancer has it on lo."""
+    agent = agents(f"crm={V4}@eth0")
+    agent.call("deadline", 60_000, False)
+    node.add(V4)
+    node.add("10.99.0.100/32", "lo")
+    agent.call("arm", "crm")
+    agent.call("deadline", 50, False)
+    assert "removal verified" in wait_for_removal_report(agent)
+    assert "10.99.0.100" not in node.ip("node", "address show dev eth0")
+    assert "10.99.0.100" in node.ip("node", "address show dev lo")
 
 
 def test_removal_is_verified_when_interface_was_deleted(node, agents):
@@ -243,7 +260,7 @@ def test_removal_is_verified_when_interface_was_deleted(node, agents):
     node.add(V4)
     node.ip("node", "link del eth0")
     agent.call("deadline", 10, False)
-    assert "verified" in wait_for_removal_report(agent)
+    assert "removal verified" in wait_for_removal_report(agent)
 
 
 def wait_for_removal_report(agent: Agent) -> str:
@@ -265,7 +282,7 @@ def test_hundreds_of_vips_are_removed_together(node, agents):
         ["ip", "-n", node.namespace("node"), "-batch", "-"], input=batch, text=True, check=True
     )
     agent.call("deadline", 10, False)
-    assert "verified" in wait_for_removal_report(agent)
+    assert "removal verified" in wait_for_removal_report(agent)
     assert "10.97." not in node.ip("node", "address show")
 
 

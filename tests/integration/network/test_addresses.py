@@ -161,7 +161,10 @@ def test_removal_keeps_node_address_and_other_vips(lan):
     assert lan.has("a", lan.address("a"))
     lan.ip("a", f"address del {lan.address('a')}/24 dev eth0")
     lan.ip("a", f"address add {lan.address('a')}/24 dev eth0")
-    assert lan.has("a", third[0]) and a.no_events(within_s=0.3)
+    assert lan.has("a", third[0])
+    # The idle group cannot start without the node address, so it reports the gap if it sees it.
+    events = {(event["event"], event["group"]) for event in a.events(within_s=0.3)}
+    assert events <= {("ConditionChanged", "g")}
 
 
 def test_vip_adds_subnet_route_on_interface_without_address(lan):

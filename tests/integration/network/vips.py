@@ -1,6 +1,7 @@
 """Test-side control of a vip_host.py process."""
 
 import asyncio
+import contextlib
 import functools
 import json
 import os
@@ -9,6 +10,7 @@ import signal
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -89,6 +91,12 @@ class VipHost:
             assert event["event"] != "exit"
             if event["event"] == name and {key: event[key] for key in facts} == facts:
                 return event
+
+    def events(self, within_s: float) -> Iterator[dict[str, Any]]:
+        """Yield events until none arrives within the given time."""
+        with contextlib.suppress(queue.Empty):
+            while True:
+                yield self._events.get(timeout=within_s)
 
     def no_events(self, within_s: float) -> bool:
         """Assert that no event arrives within the given time, and return True."""
