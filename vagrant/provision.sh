@@ -6,7 +6,7 @@
 set -euo pipefail
 export DEBIAN_FRONTEND=noninteractive
 SOURCE=/usr/src/hamgr
-WORK=/root/hamgr-lab
+WORK=~root/hamgr-lab
 # With libvirt, the machines boot in parallel, and the first one may have to build the package.
 WAIT_S=3600
 

@@ -111,7 +111,8 @@ class PeerStatusExchange:
 
     async def _fetch_part(self, node: NodeName, request: _Request) -> _Part:
         key = (node, request.transfer, request.index)
-        part = self._awaited[key] = asyncio.get_running_loop().create_future()
+        part: asyncio.Future[_Part] = asyncio.get_running_loop().create_future()
+        self._awaited[key] = part
         try:
             while not part.done():
                 self._send(node, msgpack.encode(request), None)

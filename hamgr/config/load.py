@@ -84,10 +84,15 @@ def _table(value: Struct, defaults: bool) -> dict[str, Any]:
     table = {
         info.encode_name: _plain(item, defaults)
         for info in structs.fields(value)
-        if (item := getattr(value, info.name)) is not None and (defaults or item != _default(info))
+        if _is_set(item := getattr(value, info.name)) and (defaults or item != _default(info))
     }
     inlined: dict[str, Any] = table.pop(getattr(value, "INLINE", ""), {})
     return table | inlined
+
+
+def _is_set(value: object) -> bool:
+    """Return False for the values that stand for an omitted key, which TOML cannot express."""
+    return bool(value) if isinstance(value, LinkName) else value is not None
 
 
 def _default(info: structs.FieldInfo) -> Any:

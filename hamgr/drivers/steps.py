@@ -137,7 +137,8 @@ class ActionSteps:
         remaining = int((deadline - time.monotonic()) * SECOND)
         if remaining < effect.timeout - SECOND // 2:
             effect = replace(effect, timeout=max(remaining, SECOND // 10))
-        answered = self._answers[effect.run] = asyncio.get_running_loop().create_future()
+        answered: asyncio.Future[ServiceAnswered] = asyncio.get_running_loop().create_future()
+        self._answers[effect.run] = answered
         self._run_driver(effect)
         return await answered
 

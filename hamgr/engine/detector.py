@@ -79,6 +79,7 @@ class Peer:
         "foreign",
         "handshake",
         "handshake_at",
+        "heard_at",
         "heartbeat",
         "is_ackable",
         "joined",
@@ -103,6 +104,8 @@ class Peer:
         """Identifies the newest regular heartbeat. Both the ack and the timeout refer to it."""
         self.last_seen_at: Instant | None = None
         """When the newest regular heartbeat arrived."""
+        self.heard_at: Instant | None = None
+        """Like `last_seen_at`, but kept when the peer's machine reboots. Used only for the log."""
         self.first_seen_at: Instant = 0
         """When this node, as a voter, first received the peer's current incarnation."""
         self.is_ackable = False
@@ -349,7 +352,7 @@ class FailureDetector:
             self._restart_timeout(peer, heartbeat, now)
 
     def _restart_timeout(self, peer: Peer, heartbeat: Heartbeat, now: Instant) -> None:
-        peer.last_seen_at = now
+        peer.last_seen_at = peer.heard_at = now
         peer.echo = Echo(heartbeat.incarnation, heartbeat.generation, heartbeat.sent, False)
         peer.suspect_at = now + self._timeout_for(heartbeat)
 

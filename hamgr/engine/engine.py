@@ -540,8 +540,8 @@ class Engine:
             member = self.view.members.get(suspicion.node)
             if member is not None and member.record.state is MemberState.LEFT:
                 continue
-            last_seen_at = detector.peers[suspicion.node].last_seen_at
-            silence = now - (last_seen_at if last_seen_at is not None else self.view.started)
+            heard_at = detector.peers[suspicion.node].heard_at
+            silence = now - (heard_at if heard_at is not None else self.view.started)
             effects.append(
                 self._report(
                     Code.SUSPECTED(

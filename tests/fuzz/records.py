@@ -55,7 +55,7 @@ TEXTS = (
 )
 INTEGERS = (*NUMBERS, COUNTER_LIMIT - 1, COUNTER_LIMIT - 2, 10**9)
 GRANT = {"node": "n2", "incarnation": 1, "generation": 1, "epoch": 3}
-OBJECTS = (
+OBJECTS: tuple[object, ...] = (
     None,
     True,
     1.5,
@@ -110,7 +110,10 @@ class RecordVictim(Victim):
         pending: Any = Future()
         self._adapter._rejections._removal = pending  # There is no event loop for a removal task.
         self._adapter._rejections._may_log = lambda: False  # type: ignore[method-assign]
-        self._owners = {ATTRIBUTES: Node("n1"), FENCE_TESTS: FenceTestRecords({"n2": ""})}
+        self._owners: dict[str, Node | FenceTestRecords] = {
+            ATTRIBUTES: Node("n1"),
+            FENCE_TESTS: FenceTestRecords({"n2": ""}),
+        }
         self._results = Counter[str]()
 
     def counters(self) -> Counter[str]:

@@ -9,7 +9,8 @@ from pathlib import Path
 
 from hamgr.adapters.fence.device import AGENTS, Device
 from hamgr.adapters.fence.metadata import Metadata, MetadataError, parse
-from hamgr.adapters.fence.output import NOT_INSTALLED, masked
+from hamgr.adapters.fence.output import NOT_INSTALLED
+from hamgr.adapters.process.masking import masked
 
 WITHIN_S = 20.0
 """Time limit for one query. Most fence agents answer in 0.2 s on an idle machine."""

@@ -194,8 +194,8 @@ def _route_interface(
     route: Route, bindings: Mapping[Vip, Binding], state: NetworkState
 ) -> int | str:
     """Return the index of a route's interface, or the reason why the route cannot be added."""
-    sources = (*bindings, *state.node_addresses)
-    if route.source and all(route.source != source.packed for source in sources):
+    sources = [vip.packed for vip in bindings] + [own.packed for own in state.node_addresses]
+    if route.source and route.source not in sources:
         return f"this node does not have the source address {text_of(route.source)}"
     named = state.named(route.interface) if route.interface else None
     if route.interface and named is None:

@@ -18,10 +18,25 @@ def masked(text: str, secrets: tuple[str, ...]) -> str:
         {form for secret in secrets if secret for form in _forms(secret)}, key=len, reverse=True
     )
     if forms and len(text.encode()) >= _TAIL_FULL:
-        text = text[len(forms[0]) :]  # The truncated text may begin with the end of a secret.
+        text = text[_safe_start(text, forms) :]
     for form in forms:
         text = text.replace(form, MASK)
     return text
+
+
+def _safe_start(text: str, forms: list[str]) -> int:
+    """Return how much to drop from a truncated text, which may begin with the end of a secret.
+
+    The position is never inside a complete secret, whose remainder would not be recognized.
+    """
+    start = max(len(form.encode()) for form in forms)
+    while ends := [
+        found + len(form)
+        for form in forms
+        if (found := text.find(form, start - len(form) + 1, start + len(form) - 1)) >= 0
+    ]:
+        start = max(ends)
+    return start
 
 
 def _forms(secret: str) -> tuple[str, ...]:

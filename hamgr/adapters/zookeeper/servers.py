@@ -102,16 +102,17 @@ class ServerList:
         while True:
             try:
                 found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-                break
             except (OSError, UnicodeError) as error:
                 with self._lock:
                     self._errors[name] = getattr(error, "strerror", None) or str(error)
+            else:
+                with self._lock:
+                    self._ips[name] = tuple(dict.fromkeys(str(entry[4][0]) for entry in found))
+                    self._errors.pop(name, None)
+                    del self._lookups[name]
+                return
             if self._closed.wait(LOOKUP_RETRY_S):
                 return
-        with self._lock:
-            self._ips[name] = tuple(dict.fromkeys(str(entry[4][0]) for entry in found))
-            self._errors.pop(name, None)
-            del self._lookups[name]
 
 
 Dialed = tuple[Address, Future[socket.socket]]

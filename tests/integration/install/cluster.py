@@ -63,10 +63,10 @@ class Cluster:
     def create(self, configuration: str) -> None:
         """Run `hamgr init` and `hamgr join`. The timing tolerates a busy machine."""
         first, *others = self.site.nodes
-        first.write("/root/crm.toml", configuration)
+        first.write("crm.toml", configuration)
         first.run("hamgr init --from-file crm.toml --timing virtual-machine")
         for node in others:
-            node.write("/root/hamgr.bundle", first.read("/root/hamgr.bundle"), 0o600)
+            node.write("hamgr.bundle", first.read("hamgr.bundle"), 0o600)
         self.site.each(lambda node: node.run("hamgr join hamgr.bundle"), others)
 
     def wait_healthy(self, *tolerated: str) -> None:

@@ -109,15 +109,19 @@ class Node:
 
     def write(self, path: str, text: str, mode: int = 0o644) -> None:
         """Create a file on the node's disk."""
-        file = self.root / path.lstrip("/")
+        file = self._file(path)
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
         file.chmod(mode)
 
     def read(self, path: str) -> str:
         """Return the content of a file on the node's disk, or "" if it does not exist."""
-        file = self.root / path.lstrip("/")
+        file = self._file(path)
         return file.read_text() if file.exists() else ""
+
+    def _file(self, path: str) -> Path:
+        """Locate a file of the node. A relative path starts in the directory of `run`."""
+        return self.root / Path("/root", path).relative_to("/")
 
     def command(self, *argv: str) -> list[str]:
         """Return the host command that runs a program as root on the node. Raises LabError."""

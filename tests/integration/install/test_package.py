@@ -37,7 +37,7 @@ def node(request):
 
 
 def init(node, configuration):
-    node.write("/root/crm.toml", configuration)
+    node.write("crm.toml", configuration)
     node.run("hamgr init --from-file crm.toml --timing virtual-machine --no-start")
 
 
@@ -61,7 +61,7 @@ def test_installation_sets_up_the_system_and_starts_nothing(node):
 
 def test_modules_are_complete_and_byte_compiled(node):
     node.write(
-        "/root/imports.py",
+        "imports.py",
         "import importlib, pkgutil, hamgr\n"
         "for module in pkgutil.walk_packages(hamgr.__path__, 'hamgr.'):\n"
         "    importlib.import_module(module.name)\n",

@@ -53,7 +53,7 @@ def test_agent_and_deadman_run_from_a_virtual_environment():
         provide_sources(site, node)
         for command in guide.commands("install-with-pip.md"):
             node.run(command.text)
-        node.write("/root/crm.toml", CONFIGURATION)
+        node.write("crm.toml", CONFIGURATION)
         node.run("hamgr init --from-file crm.toml --timing virtual-machine")
         wait_for(lambda: status(node)["health"] == "healthy", "a healthy node")
         assert "deadman" in status(node)["groups"][0]["guarded_by"] and node.has_address(VIP)

@@ -85,6 +85,6 @@ def _configure(tree: Path) -> None:
     for name, text in files.items():
         (tree / name).parent.mkdir(parents=True, exist_ok=True)
         (tree / name).write_text(text)
-    run("chroot", str(tree), "chown", "-R", "vagrant:", "/home/vagrant")
+    run("chroot", str(tree), "sh", "-c", "chown -R vagrant: ~vagrant")
     run("systemctl", f"--root={tree}", "enable", "systemd-networkd")
     run("systemctl", f"--root={tree}", "mask", *MASKED_UNITS)

@@ -8,8 +8,11 @@ from pathlib import Path
 import pytest
 
 from hamgr.adapters.fence.devices import ABORTED
-from hamgr.adapters.process.masking import MASK
+from hamgr.adapters.process.client import SUMMARY_CHARS_MAX
+from hamgr.adapters.process.masking import MASK, masked
+from hamgr.adapters.process.runner import TAIL_MAX
 from hamgr.model.events import DeviceAnswered
+from hamgr.model.reasons import CUT_MARK
 from hamgr.model.types import MILLISECOND, SECOND, Power
 from tests.unit.adapters.fencing import (
     Asked,
@@ -158,7 +161,14 @@ def test_secret_at_the_start_of_truncated_output_is_hidden() -> None:
         "tr '\\0' a; exit 1"
     )
     answer = once(scripted(script, secrets={"password": FixedSecret(SECRET)}))
-    assert answer.reason == "exit status 1: " + "a" * 300
+    assert answer.reason == "exit status 1: " + CUT_MARK + "a" * (SUMMARY_CHARS_MAX - len(CUT_MARK))
+
+
+@pytest.mark.parametrize("offset", range(-len(SECRET), 3 * len(SECRET)))
+def test_no_part_of_a_secret_near_the_start_of_truncated_output_is_shown(offset: int) -> None:
+    """Blank lines are omitted from a summary, so the start of the output can appear in it."""
+    start = " " * offset + SECRET[max(0, -offset) :]
+    assert masked(start.ljust(TAIL_MAX, "\n"), (SECRET,)).strip() in ("", MASK)
 
 
 def test_no_secret_appears_in_arguments_or_environment(tmp_path: Path) -> None:

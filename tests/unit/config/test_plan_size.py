@@ -20,9 +20,9 @@ def test_a_thousand_groups_fit_into_one_plan() -> None:
 
 
 def test_oversized_plan_is_refused_with_a_group_count_that_fits() -> None:
-    found = parse(changed() + groups(2999)).errors
+    found = parse(changed() + groups(1999)).errors
     assert [error.key for error in found] == ["group"]
-    assert "3000" in found[0].text
+    assert "2000" in found[0].text
     fit = int(found[0].text.partition("; use ")[2].split()[0])
-    assert 1000 < fit < 3000
+    assert 1000 < fit < 2000
     assert parse(changed() + groups(fit - 1)).errors == ()

@@ -40,7 +40,12 @@ def with_hook(directory: Path, scenario: Callable[[Run], Awaitable[None]]) -> No
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("hamgr.adapters.process.cgroup.mount_point", lambda: None)
             manager = DriverManager(
-                "n1", drivers_config(config), events.put_nowait, attributes, directory
+                "n1",
+                drivers_config(config),
+                events.put_nowait,
+                attributes,
+                directory,
+                directory / "run",
             )
 
         async def run(action: str) -> ServiceAnswered:

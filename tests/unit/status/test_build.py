@@ -44,6 +44,7 @@ def test_json_schema() -> None:
         "probe": {
             "sent": True,
             "reason": "",
+            "needs_root": False,
             "replies": [{"mac": "02:00:00:00:00:01", "node": "n1"}],
         },
     }
