@@ -47,7 +47,7 @@ rm /tmp/lab_key
 if [[ $1 == init ]]; then
     [[ -e /tmp/hamgr.deb ]] || build_package
     mv /tmp/hamgr.deb .
-    ssh-keygen -y -f lab_key >/root/.ssh/authorized_keys
+    ssh-keygen -y -f lab_key >>/root/.ssh/authorized_keys
     install_package
     hamgr "$@"
 else

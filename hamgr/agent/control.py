@@ -10,6 +10,7 @@ import asyncio
 import grp
 import logging
 import os
+import socket
 import struct
 import time
 from collections.abc import Awaitable, Callable
@@ -59,9 +60,11 @@ WATCH_MS_MIN = 100
 PROGRESS_MAX = 100
 """Maximum number of progress messages queued for a slow client. Further ones are dropped."""
 
+ACCEPT_RETRY_S = 1.0
 STATUS_LOAD_MAX = 0.05
 """The share of the agent's time that all clients of the status socket together can use."""
-STATUS_PAUSE_MIN_S = 0.005
+STATUS_PAUSE_MIN_S = 0.01
+"""The shortest time between two connections or commands on the status socket."""
 
 logger = logging.getLogger("hamgr.control")
 
@@ -125,40 +128,59 @@ class ControlServer:
     """Accepts connections on the control socket and passes commands to their handlers."""
 
     socket_name = SOCKET
+    line_bytes_max = LINE_BYTES_MAX
+    idle_timeout_s: float | None = None
 
     def __init__(
         self, run_dir: Path, handlers: ControlHandlers, write_timeout_s: float = WRITE_TIMEOUT_S
     ) -> None:
         self._path, self._handlers = run_dir / self.socket_name, handlers
         self._write_timeout_s = write_timeout_s
-        self._server: asyncio.Server | None = None
+        self._listener: asyncio.Task[None] | None = None
         self._clients: set[asyncio.Task[None]] = set()
 
     async def start(self) -> None:
         """Start listening. Raises OSError if the socket cannot be created."""
         self._path.unlink(missing_ok=True)
-        umask = os.umask(0o177)
+        listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         try:
-            self._server = await asyncio.start_unix_server(
-                self._accept, self._path, limit=LINE_BYTES_MAX
-            )
-        finally:
-            os.umask(umask)
+            os.fchmod(listener.fileno(), 0o600)  # Linux gives this mode to the file.
+            listener.bind(str(self._path))
+            listener.listen()
+        except OSError:
+            listener.close()
+            raise
+        self._listener = asyncio.create_task(self._listen(listener))
+        self._listener.add_done_callback(lambda _: listener.close())
 
     async def close(self) -> None:
         """Stop listening and disconnect all clients."""
-        if self._server is None:
+        if self._listener is None:
             return
-        self._server.close()
+        self._listener.cancel()
         self._path.unlink(missing_ok=True)
         for client in list(self._clients):
             client.cancel()
-        await asyncio.gather(*self._clients, return_exceptions=True)
+        await asyncio.gather(self._listener, *self._clients, return_exceptions=True)
+
+    async def _listen(self, listener: socket.socket) -> None:
+        """Accept one connection at a time. asyncio's server would accept a flood in one step."""
+        while True:
+            await self._throttle()
+            try:
+                connection, _ = await asyncio.get_running_loop().sock_accept(listener)
+                streams = await asyncio.open_unix_connection(
+                    sock=connection, limit=self.line_bytes_max
+                )
+            except OSError as error:
+                logger.warning("cannot accept a connection on %s: %s", self._path, error)
+                await asyncio.sleep(ACCEPT_RETRY_S)
+                continue
+            task = asyncio.create_task(self._accept(*streams))
+            self._clients.add(task)
+            task.add_done_callback(self._clients.discard)
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None, "asyncio runs each connection handler in a task"
-        self._clients.add(task)
         client = _Client(writer, self._write_timeout_s)
         try:
             if len(self._clients) > CLIENTS_MAX:
@@ -175,7 +197,6 @@ class ControlServer:
             logger.exception("internal error while handling a command on the control socket")
             client.must_abort = True
         finally:
-            self._clients.discard(task)
             if client.must_abort:
                 writer.transport.abort()
             else:
@@ -184,10 +205,11 @@ class ControlServer:
     async def _serve(self, reader: asyncio.StreamReader, client: _Client) -> None:
         while True:
             try:
-                line = await reader.readline()
+                async with asyncio.timeout(self.idle_timeout_s):
+                    line = await reader.readline()
             except ValueError:
                 await client.send_error(
-                    ErrorCode.BAD_COMMAND, f"the command is longer than {LINE_BYTES_MAX} bytes"
+                    ErrorCode.BAD_COMMAND, f"the command is longer than {self.line_bytes_max} bytes"
                 )
                 return
             if not line:
@@ -195,7 +217,7 @@ class ControlServer:
             await self._throttle()
             try:
                 command = msgspec.json.decode(line, type=ControlCommand)
-            except msgspec.DecodeError as error:
+            except (msgspec.DecodeError, RecursionError, UnicodeError) as error:
                 await client.send_error(ErrorCode.BAD_COMMAND, f"invalid command: {error}")
                 continue
             try:
@@ -204,7 +226,7 @@ class ControlServer:
                 await client.send_error(error.code, str(error))
 
     async def _throttle(self) -> None:
-        """Wait until the next command may run. Root's commands run at once."""
+        """Wait until the next connection or command is due. Root does not wait."""
 
     async def _execute(
         self, command: ControlCommand, reader: asyncio.StreamReader, client: _Client
@@ -306,6 +328,8 @@ class StatusServer(ControlServer):
     """Serves the read-only commands to the members of STATUS_GROUP, at a limited rate."""
 
     socket_name = STATUS_SOCKET
+    line_bytes_max = 4096
+    idle_timeout_s = 30.0
 
     def __init__(self, run_dir: Path, handlers: ControlHandlers) -> None:
         super().__init__(run_dir, handlers)

@@ -186,7 +186,7 @@ def init(
             text, config = setup.installed(changes)
         local = host.local_node(config, wanted)
         in_place = from_file is not None and from_file.resolve() == own_file.resolve()
-        setup.found(changes, local, text, config, in_place=in_place)
+        setup.create_cluster(changes, local, text, config, in_place=in_place)
         bundle = bundles.collect(changes, changes.require(files.CONFIG), config)
         bundles.check_destination(destination)
         if ensemble is not None and not no_start and root == _SYSTEM_ROOT:
@@ -242,7 +242,8 @@ def bundle(file: Path, run_dir: Path, root: Path) -> None:
     """Write a bundle for `hamgr join` to FILE, which defaults to hamgr.bundle.
 
     Any node can write it. It contains the applied configuration, the cluster key, the key of
-    the cluster's CA, and the secrets for ZooKeeper and the fence devices. Delete it after use.
+    the cluster's CA, and the secrets for ZooKeeper, fence devices and services. Delete it after
+    use.
 
     Exit status: 0 written; 1 failed.
     """
@@ -289,6 +290,8 @@ def renew(days: int, no_restart: bool, wanted: str | None, root: Path) -> None:
     with _refusals():
         _, config = setup.installed(changes)
         local = host.local_node(config, wanted)
+        if root == _SYSTEM_ROOT:
+            host.check_addresses(config, local)
         setup.renew(changes, local, config, timedelta(days=days))
         server = None if no_restart or root != _SYSTEM_ROOT else zookeeper.server_id(config, local)
         if server:
@@ -381,8 +384,7 @@ def _existing_ensemble(
     for key, (path, mode) in _ACCESS_FILES.items():
         if key in given:
             text = files.read_text(Path(given[key]))
-            # A certificate's file may also contain its key.
-            changes.create(path, text, PRIVATE if "PRIVATE KEY" in text else mode)
+            changes.create(path, text, mode)
             if changes.read(path) != text:
                 raise ProvisionError(
                     f"{changes.locate(path)} exists and differs from {given[key]}, so nothing "

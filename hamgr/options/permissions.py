@@ -40,9 +40,16 @@ def unsafe_path(path: str) -> str:
 
 def unsafe_command(argv: Sequence[str]) -> str:
     """Like `unsafe_path`, for a program and for the script that an interpreter is given."""
-    is_interpreter = _INTERPRETER.fullmatch(os.path.basename(argv[0]))
-    files = (word for word in argv[: 2 if is_interpreter else 1] if word.startswith("/"))
-    return next(filter(None, map(unsafe_path, files)), "")
+    program, *arguments = argv
+    operands = [word for word in arguments if not word.startswith("-") and "=" not in word]
+    problem = unsafe_path(program) if program.startswith("/") else ""
+    name = os.path.basename(program)
+    if problem or not operands:
+        return problem
+    if name == "env":
+        return unsafe_command(arguments[arguments.index(operands[0]) :])
+    is_script = _INTERPRETER.fullmatch(name) and operands[0].startswith("/") and "-c" not in argv
+    return unsafe_path(operands[0]) if is_script else ""
 
 
 def _components(path: str) -> Iterator[tuple[str, os.stat_result]]:

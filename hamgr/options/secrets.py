@@ -79,17 +79,22 @@ PASSWORD_LENGTH_MIN = 16
 
 
 def read_password(path: str | Path) -> str:
-    """Return the ZooKeeper password stored in a file. Raises SecretFileError.
-
-    Only printable ASCII is accepted, because implementations of RFC 2831 disagree on other
-    encodings. Double quotes and backslashes are rejected because the server's JAAS file would need
-    them escaped.
-    """
+    """Return the ZooKeeper password stored in a file. Raises SecretFileError."""
     raw = read_private(
         path,
         f"create it with `(umask 077; openssl rand -hex 24 > {path})`, set the same "
         "password on the ZooKeeper servers, and copy the file to the other nodes",
     )
+    return parse_password(path, raw)
+
+
+def parse_password(path: str | Path, raw: bytes) -> str:
+    """Return the password in the content of the file `path`. Raises SecretFileError.
+
+    Only printable ASCII is accepted, because implementations of RFC 2831 disagree on other
+    encodings. Double quotes and backslashes are rejected because the server's JAAS file would need
+    them escaped.
+    """
     lines = raw.split(b"\n")
     text = lines[0].decode("ascii", "replace")
     if not text or any(lines[1:]):

@@ -68,12 +68,19 @@ class Changes:
     def create(self, path: str, text: str, mode: int) -> None:
         """Add a file unless it exists."""
         if self.read(path) is None:
-            self.pending[path] = File(text, mode)
+            self.replace(path, text, mode)
 
     def replace(self, path: str, text: str, mode: int) -> None:
         """Add a file, or change its content."""
         if self.read(path) != text:
-            self.pending[path] = File(text, mode)
+            # A certificate's file may also contain its key.
+            self.pending[path] = File(text, PRIVATE if "PRIVATE KEY" in text else mode)
+
+    def require_private(self, path: str) -> None:
+        """Raise ProvisionError if other users can access an existing secret file."""
+        location = self.locate(path)
+        if path not in self.pending and location.stat().st_mode & 0o077:
+            raise ProvisionError(f"other users can access {location}; run chmod 600 {location}")
 
     def write(self) -> Iterator[Path]:
         """Write the pending files, and yield the location of each. Raises ProvisionError."""
@@ -97,7 +104,7 @@ def read_text(location: Path) -> str:
     except OSError as error:
         raise ProvisionError(f"{location}: cannot be read: {_cause(error)}") from None
     except UnicodeDecodeError:
-        raise ProvisionError(f"{location}: is not text in UTF-8; check the file name") from None
+        raise ProvisionError(f"{location}: is not UTF-8 text; check the file name") from None
 
 
 def write_file(location: Path, file: File) -> None:

@@ -55,13 +55,7 @@ def check(config: Config, node: NodeName) -> None:
         raise ProvisionError("only root can start the units; run this command as root")
     if not Path("/run/systemd/system").is_dir():
         raise ProvisionError("systemd is not running; use --no-start to write only the files")
-    local = local_node_addresses(config)
-    for address in config.node[node].addresses:
-        if address not in local:
-            raise ProvisionError(
-                f"this machine does not have {address}, the address of node {node}; correct the "
-                "address, or configure the network first"
-            )
+    check_addresses(config, node)
     if (other := local_node(config, None)) != node:
         raise ProvisionError(
             f"the agent would run as {other}, because that is this machine's host name; change "
@@ -74,6 +68,17 @@ def check(config: Config, node: NodeName) -> None:
             )
     if number := zookeeper.server_id(config, node):
         _check_server(config.cluster.zookeeper[number - 1])
+
+
+def check_addresses(config: Config, node: NodeName) -> None:
+    """Verify that this machine has all addresses of the node."""
+    local = local_node_addresses(config)
+    for address in config.node[node].addresses:
+        if address not in local:
+            raise ProvisionError(
+                f"this machine does not have {address}, the address of node {node}; correct the "
+                "address, or configure the network first"
+            )
 
 
 def _check_server(server: Server) -> None:

@@ -1,21 +1,21 @@
-"""Decides which files a node needs when it founds or joins a cluster, or renews its certificate.
+"""Decides which files a node needs when it creates or joins a cluster, or renews its certificate.
 
 The functions only add to a `Changes` object, so an error leaves the machine untouched. They raise
 ProvisionError.
 
 Every node keeps the key of the cluster's CA and issues its own certificate. No node is therefore
-special, and no node's private key is ever copied. The CA key gives an attacker nothing that the
-cluster key beside it does not give.
+special, and no node's private key is ever copied. SECURITY.md describes the cost of a leak.
 """
 
 import secrets
+import tomllib
 from datetime import timedelta
 
 from hamgr.config.keys import KEY_BYTES_MIN, parse_keys
 from hamgr.config.load import digest
 from hamgr.config.schema import Config
 from hamgr.model.types import NodeName
-from hamgr.options.secrets import SecretFileError
+from hamgr.options.secrets import SecretFileError, parse_password
 from hamgr.provision import certificates, files, zookeeper
 from hamgr.provision.bundle import Bundle, required_files, shared_files
 from hamgr.provision.document import validated
@@ -34,7 +34,9 @@ def installed(node: Changes) -> tuple[str, Config]:
     return text, validated(text, str(node.locate(files.CONFIG)))
 
 
-def found(node: Changes, name: NodeName, text: str, config: Config, *, in_place: bool) -> None:
+def create_cluster(
+    node: Changes, name: NodeName, text: str, config: Config, *, in_place: bool
+) -> None:
     """Add the files of the first node, creating the secrets that do not exist yet.
 
     `in_place` means that `text` is the completed form of the node's own configuration file.
@@ -47,7 +49,7 @@ def found(node: Changes, name: NodeName, text: str, config: Config, *, in_place:
             f"apply`; {_START_OVER}"
         )
     # A new secret on a node that has been set up would differ from that of its peers.
-    if is_new or in_place and node.read(files.NODE_IDENTITY) is None:
+    if is_new or (in_place and not _has_been_set_up(node, config)):
         _create_secrets(node, config)
     _add_local_files(node, name, config)
     (node.replace if in_place else node.create)(files.CONFIG, text, PUBLIC)
@@ -62,12 +64,16 @@ def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Confi
     key_file = config.cluster.key_file
     offered, own = _keys(key_file, bundle.files[key_file]), node.read(key_file)
     authority = bundle.files.get(files.CA_KEY)
-    if (own is not None and offered.isdisjoint(_keys(key_file, own))) or (
-        authority is not None and node.read(files.CA_KEY) not in (None, authority)
-    ):
+    if authority is not None and node.read(files.CA_KEY) not in (None, authority):
         raise ProvisionError(
-            "this machine has other keys than the bundle, so nothing was changed; either the "
-            f"bundle is outdated, or the machine belongs to another cluster; {_START_OVER}"
+            "this machine belongs to another cluster than the bundle, so nothing was changed; "
+            f"{_START_OVER}"
+        )
+    if own is not None and not offered <= _keys(key_file, own):
+        raise ProvisionError(
+            f"{node.locate(key_file)} lacks a key of the bundle, so nothing was changed; if the "
+            "key has been rotated and the bundle is the newer one, delete that file and repeat "
+            "this command; otherwise create a current bundle with `hamgr bundle`"
         )
     for path, mode in shared_files(config).items():
         if path in bundle.files:
@@ -99,6 +105,13 @@ def renew(node: Changes, name: NodeName, config: Config, lifetime: timedelta) ->
     node.replace(files.NODE_IDENTITY, identity.combined, PRIVATE)
 
 
+def _has_been_set_up(node: Changes, config: Config) -> bool:
+    """Return whether the configuration file belongs to a cluster that already has secrets."""
+    if zookeeper.is_managed(config):
+        return node.read(files.NODE_IDENTITY) is not None
+    return "key_file" in tomllib.loads(node.require(files.CONFIG)).get("cluster", {})
+
+
 def _create_secrets(node: Changes, config: Config) -> None:
     node.create(config.cluster.key_file, secrets.token_hex(KEY_BYTES_MIN) + "\n", PRIVATE)
     if zookeeper.is_managed(config):
@@ -110,8 +123,10 @@ def _create_secrets(node: Changes, config: Config) -> None:
 
 def _add_local_files(node: Changes, name: NodeName, config: Config) -> None:
     """Add the files that differ between nodes. They follow from the shared ones."""
-    for path in required_files(config):
+    for path, mode in required_files(config).items():
         node.require(path)
+        if mode == PRIVATE:
+            node.require_private(path)
     _keys(config.cluster.key_file, node.require(config.cluster.key_file))
     if not zookeeper.is_managed(config):
         return
@@ -141,7 +156,10 @@ def _add_server(node: Changes, config: Config, number: int) -> None:
             f"this machine is ZooKeeper server {former}, but cluster.zookeeper lists it in "
             f"position {number}; restore the order of that list"
         )
-    password = node.require(access.password_file).strip()
+    try:
+        password = parse_password(access.password_file, node.require(access.password_file).encode())
+    except SecretFileError as error:
+        raise ProvisionError(str(error)) from None
     node.replace(files.JAAS, zookeeper.jaas(access.user, password), PRIVATE)
     node.replace(files.ZOO_CFG, zookeeper.zoo_cfg(config, number, node.read(files.ZOO_CFG)), PUBLIC)
 

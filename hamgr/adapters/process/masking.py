@@ -1,6 +1,7 @@
 """Removes secrets from the output of commands."""
 
 import base64
+import json
 import re
 import shlex
 from urllib.parse import quote, quote_plus
@@ -44,6 +45,7 @@ def _forms(secret: str) -> tuple[str, ...]:
         secret,
         shlex.quote(secret),
         repr(secret)[1:-1],
+        json.dumps(secret)[1:-1],
         quote(secret),
         quote(secret, ""),
         quote_plus(secret),

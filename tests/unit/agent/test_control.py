@@ -383,3 +383,25 @@ def test_status_socket_answers_queries_and_refuses_everything_else(tmp_path: Pat
 
     asyncio.run(scenario())
     assert stops == []
+
+
+def test_status_socket_accepts_a_flood_gradually_and_survives_deep_nesting(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        server = StatusServer(tmp_path, handlers())
+        await server.start()
+        async with Client(tmp_path, STATUS_SOCKET) as client:
+            nested = b'{"x":' + b"[" * 4000
+            assert (await client.call(nested))["code"] == ErrorCode.BAD_COMMAND
+            assert (await client.call(b"x" * 5000))["code"] == ErrorCode.BAD_COMMAND
+        monkeypatch.setattr(module, "STATUS_PAUSE_MIN_S", 3600)
+        flood = [await Client(tmp_path, STATUS_SOCKET).__aenter__() for _ in range(2 * CLIENTS_MAX)]
+        # A server that accepted them all would have refused the last one by now.
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(flood[-1].answer(), 0.2)
+        for client in flood:
+            client.writer.close()
+        await server.close()
+
+    asyncio.run(scenario())

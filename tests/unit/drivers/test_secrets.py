@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from hamgr.adapters.process.masking import masked
 from hamgr.attributes.persistence import AttributeFile
 from hamgr.attributes.replication import SharedAttributes
 from hamgr.config.load import parse
@@ -131,3 +132,9 @@ def test_locations_of_secrets_are_accepted() -> None:
 def test_value_in_place_of_a_location_is_rejected() -> None:
     (error,) = parse(f'{OCF}secrets = {{ passwd = "{SECRET}" }}\n').errors
     assert SECRET not in error.text
+
+
+@pytest.mark.parametrize("position", range(0, 40, 3))
+def test_no_part_of_a_secret_survives_in_long_output(position: int) -> None:
+    text = masked("a" * position + SECRET + "x" * 5000, (SECRET,))
+    assert set(text) <= set("ax*")

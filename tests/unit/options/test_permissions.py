@@ -50,6 +50,9 @@ def test_link_loop_ends(tmp_path: Path) -> None:
 def test_script_of_an_interpreter_counts_but_other_arguments_do_not(script: Path) -> None:
     script.chmod(0o666)
     assert unsafe_command(["/bin/sh", str(script)])
+    assert unsafe_command(["/bin/sh", "-e", str(script)])
+    assert unsafe_command(["/usr/bin/env", "A=1", str(script)])
+    assert unsafe_command(["/usr/bin/env", "python3", "-u", str(script)])
     assert not unsafe_command(["/bin/cat", str(script)])
 
 

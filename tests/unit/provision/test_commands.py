@@ -292,3 +292,38 @@ def test_a_weakened_zoo_cfg_is_detected(line: str) -> None:
     text = at("n1", files.ZOO_CFG).read_text()
     assert zookeeper.weak_settings(f"{text}# {line}\n") == []
     assert zookeeper.weak_settings(f"{text}{line}\n") == [line.partition("=")[0].strip()]
+
+
+def test_a_lost_key_is_not_reinvented_with_an_existing_ensemble() -> None:
+    run("n1", "init", *CLUSTER, "--zookeeper", "10.0.0.9:2181")
+    at("n1", files.CLUSTER_KEY).unlink()
+    run("n1", "init", "--from-file", str(at("n1", files.CONFIG)), status=1)
+    assert not at("n1", files.CLUSTER_KEY).exists()
+
+
+def test_a_certificate_file_that_contains_a_key_stays_private_on_a_joining_node() -> None:
+    authority = certificates.authority(certificates.new_key())
+    Path("ca.pem").write_text(authority.certificate)
+    Path("both.pem").touch(mode=0o600)
+    Path("both.pem").write_text(certificates.issue(authority, "client", ["10.0.0.11"]).combined)
+    access = ["--zookeeper-ca=ca.pem", "--zookeeper-cert=both.pem", "--zookeeper-key=both.pem"]
+    run("n1", "init", *CLUSTER, "--zookeeper", "10.0.0.9:2281", *access)
+    run("n2", "join", "hamgr.bundle")
+    assert stat.S_IMODE(at("n2", files.EXTERNAL_CERTIFICATE).stat().st_mode) == 0o600
+
+
+def test_a_node_that_missed_a_key_rotation_rejoins_after_deleting_its_key() -> None:
+    three_nodes()
+    key = at("n1", files.CLUSTER_KEY)
+    key.write_text("ab" * 32 + "\n" + key.read_text())
+    run("n1", "bundle")
+    run("n2", "join", "hamgr.bundle", status=1)
+    at("n2", files.CLUSTER_KEY).unlink()
+    run("n2", "join", "hamgr.bundle")
+    assert at("n2", files.CLUSTER_KEY).read_text() == key.read_text()
+
+
+def test_an_exposed_secret_is_reported() -> None:
+    run("n1", "init", *CLUSTER)
+    at("n1", files.CA_KEY).chmod(0o644)
+    run("n1", "init", status=1)
