@@ -9,7 +9,7 @@ import re
 import stat
 from collections.abc import Iterator, Sequence
 
-_INTERPRETER = re.compile(r"(ba|da|z)?sh|python[\d.]*|perl|ruby")
+_INTERPRETER = re.compile(r"(ba|da|z)?sh|python[\d.]*|perl|ruby|env")
 _SYMLINKS_MAX = 40
 """The kernel's limit (path_resolution(7))."""
 # The owner of hamgr's own code can already run anything as root. Trusting that user permits
@@ -39,17 +39,20 @@ def unsafe_path(path: str) -> str:
 
 
 def unsafe_command(argv: Sequence[str]) -> str:
-    """Like `unsafe_path`, for a program and for the script that an interpreter is given."""
+    """Like `unsafe_path`, for a program and for the file that an interpreter or env(1) runs.
+
+    That file is taken to be the first absolute path among the arguments.
+    """
     program, *arguments = argv
-    operands = [word for word in arguments if not word.startswith("-") and "=" not in word]
     problem = unsafe_path(program) if program.startswith("/") else ""
-    name = os.path.basename(program)
-    if problem or not operands:
+    if problem or not _INTERPRETER.fullmatch(os.path.basename(program)):
         return problem
-    if name == "env":
-        return unsafe_command(arguments[arguments.index(operands[0]) :])
-    is_script = _INTERPRETER.fullmatch(name) and operands[0].startswith("/") and "-c" not in argv
-    return unsafe_path(operands[0]) if is_script else ""
+    for index, word in enumerate(arguments):
+        if word == "-c":  # The next argument is code, not a file.
+            break
+        if word.startswith("/"):
+            return unsafe_command(arguments[index:])
+    return ""
 
 
 def _components(path: str) -> Iterator[tuple[str, os.stat_result]]:

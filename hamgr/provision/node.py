@@ -61,6 +61,12 @@ def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Confi
         raise ProvisionError(
             f"the bundle lacks {', '.join(sorted(missing))}; create a new one with `hamgr bundle`"
         )
+    kept = config if node.read(files.CONFIG) is None else installed(node)[1]
+    if kept.cluster.name != config.cluster.name or name not in kept.node:
+        raise ProvisionError(
+            f"{node.locate(files.CONFIG)} does not describe node {name} of cluster "
+            f"{config.cluster.name}, so nothing was changed; {_START_OVER}"
+        )
     key_file = config.cluster.key_file
     offered, own = _keys(key_file, bundle.files[key_file]), node.read(key_file)
     authority = bundle.files.get(files.CA_KEY)
@@ -72,23 +78,15 @@ def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Confi
     if own is not None and not offered <= _keys(key_file, own):
         raise ProvisionError(
             f"{node.locate(key_file)} lacks a key of the bundle, so nothing was changed; if the "
-            "key has been rotated and the bundle is the newer one, delete that file and repeat "
-            "this command; otherwise create a current bundle with `hamgr bundle`"
+            "key has been rotated and the bundle is the newer one, move that file away and "
+            "repeat this command; otherwise create a current bundle with `hamgr bundle`"
         )
     for path, mode in shared_files(config).items():
         if path in bundle.files:
             node.create(path, bundle.files[path], mode)
-    if node.read(files.CONFIG) is not None:
-        kept = installed(node)[1]
-        if kept.cluster.name != config.cluster.name or name not in kept.node:
-            raise ProvisionError(
-                f"{node.locate(files.CONFIG)} does not describe node {name} of cluster "
-                f"{config.cluster.name}, so nothing was changed; {_START_OVER}"
-            )
-        config = kept
-    _add_local_files(node, name, config)
+    _add_local_files(node, name, kept)
     node.create(files.CONFIG, bundle.configuration, PUBLIC)
-    return config
+    return kept
 
 
 def renew(node: Changes, name: NodeName, config: Config, lifetime: timedelta) -> None:

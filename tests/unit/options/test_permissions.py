@@ -53,6 +53,9 @@ def test_script_of_an_interpreter_counts_but_other_arguments_do_not(script: Path
     assert unsafe_command(["/bin/sh", "-e", str(script)])
     assert unsafe_command(["/usr/bin/env", "A=1", str(script)])
     assert unsafe_command(["/usr/bin/env", "python3", "-u", str(script)])
+    assert unsafe_command(["/bin/sh", str(script), "-c", "file"])
+    assert unsafe_command(["/bin/bash", "-eo", "pipefail", str(script)])
+    assert unsafe_command(["/usr/bin/env", "-u", "A", "/bin/sh", str(script)])
     assert not unsafe_command(["/bin/cat", str(script)])
 
 
