@@ -79,7 +79,6 @@ class Peer:
         "foreign",
         "handshake",
         "handshake_at",
-        "heard_at",
         "heartbeat",
         "is_ackable",
         "joined",
@@ -89,6 +88,7 @@ class Peer:
         "node",
         "reassembler",
         "rings",
+        "silent_since",
         "suspect_at",
         "suspected",
         "suspicions",
@@ -104,7 +104,7 @@ class Peer:
         """Identifies the newest regular heartbeat. Both the ack and the timeout refer to it."""
         self.last_seen_at: Instant | None = None
         """When the newest regular heartbeat arrived."""
-        self.heard_at: Instant | None = None
+        self.silent_since: Instant | None = None
         """Like `last_seen_at`, but kept when the peer's machine reboots. Used only for the log."""
         self.first_seen_at: Instant = 0
         """When this node, as a voter, first received the peer's current incarnation."""
@@ -352,7 +352,7 @@ class FailureDetector:
             self._restart_timeout(peer, heartbeat, now)
 
     def _restart_timeout(self, peer: Peer, heartbeat: Heartbeat, now: Instant) -> None:
-        peer.last_seen_at = peer.heard_at = now
+        peer.last_seen_at = peer.silent_since = now
         peer.echo = Echo(heartbeat.incarnation, heartbeat.generation, heartbeat.sent, False)
         peer.suspect_at = now + self._timeout_for(heartbeat)
 

@@ -540,8 +540,8 @@ class Engine:
             member = self.view.members.get(suspicion.node)
             if member is not None and member.record.state is MemberState.LEFT:
                 continue
-            heard_at = detector.peers[suspicion.node].heard_at
-            silence = now - (heard_at if heard_at is not None else self.view.started)
+            silent_since = detector.peers[suspicion.node].silent_since
+            silence = now - (silent_since if silent_since is not None else self.view.started)
             effects.append(
                 self._report(
                     Code.SUSPECTED(

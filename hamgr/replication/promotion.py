@@ -21,7 +21,7 @@ from hamgr.replication.model import (
 )
 from hamgr.replication.sync_set import is_committed, standbys_for
 
-PATIENCE: Duration = 5 * SECOND
+WAIT_MAX: Duration = 5 * SECOND
 """How long a promotion may be impossible, or a catch-up make no progress, before it fails."""
 LOSS_WAIT: Duration = 3 * SECOND
 """How long a promotion that may lose commits waits for the positions of reachable members."""
@@ -68,7 +68,7 @@ class Promotion:
         offset = self._local.seen.offset
         if offset > self._progress[0]:
             self._progress = offset, now
-        if now - self._progress[1] > PATIENCE:
+        if now - self._progress[1] > WAIT_MAX:
             self.unusable.add(goal.node)
             return False
         return offset < goal.offset and self._local.source is not None
@@ -85,7 +85,7 @@ class Promotion:
             outlook = election.judge(local.policy, own, peers, final=False, unusable=self.unusable)
             if not outlook.obstacle:
                 self._possible_at = now
-            elif now - self._possible_at > PATIENCE:
+            elif now - self._possible_at > WAIT_MAX:
                 self.failure = outlook.obstacle
             return None
         is_awaited = any(peer not in promised or (peer.system and not peer.final) for peer in peers)

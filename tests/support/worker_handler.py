@@ -16,7 +16,7 @@ class Do(Struct):
     argument: str = ""
 
 
-class Said(Struct):
+class Notice(Struct):
     text: str
 
 
@@ -37,7 +37,7 @@ class Obedient(Handler):
                 try:
                     await asyncio.Event().wait()
                 finally:
-                    self.push(Said("cancelled"))
+                    self.push(Notice("cancelled"))
             case "touch":
                 await run_blocking(Path(request.argument).touch)
             case "log":

@@ -15,7 +15,7 @@ from hamgr.adapters.process.worker import (
     WorkerLostError,
     WorkerTimeoutError,
 )
-from tests.support.worker_handler import Do, Said
+from tests.support.worker_handler import Do, Notice
 
 LONG = 60
 
@@ -23,7 +23,7 @@ LONG = 60
 @asynccontextmanager
 async def running(handler="tests.support.worker_handler:Obedient", **options):
     runner = CommandRunner()
-    worker = Worker(runner, "test", handler, event_type=Said, **options)
+    worker = Worker(runner, "test", handler, event_type=Notice, **options)
     try:
         yield worker, runner
     finally:
@@ -50,9 +50,9 @@ def test_stuck_and_failing_requests_do_not_affect_others(caplog):
             with pytest.raises(RequestFailedError, match="no such table"):
                 await worker.call(Do("raise", "no such table"), int, LONG)
             with pytest.raises(RequestFailedError):
-                await worker.call(Do("pid"), Said, LONG)
+                await worker.call(Do("pid"), Notice, LONG)
             waiting.cancel()
-            assert await events.get() == Said("cancelled")
+            assert await events.get() == Notice("cancelled")
             assert await worker.call(Do("pid"), int, LONG) == pid
         assert not is_alive(pid)
 

@@ -19,12 +19,12 @@ CRASH = Fault(at=14 * SECOND, kind="crash", target="n1")
 
 
 @pytest.mark.parametrize("kind", ["replica_lags", "unhealthy"])
-@pytest.mark.parametrize(("unfit", "other"), [("n2", "n3"), ("n3", "n2")])
+@pytest.mark.parametrize(("ineligible", "other"), [("n2", "n3"), ("n3", "n2")])
 def test_unfit_node_is_not_promoted_even_after_its_agent_restarts(
-    kind: str, unfit: str, other: str
+    kind: str, ineligible: str, other: str
 ) -> None:
-    restart = Fault(at=5 * SECOND, kind="restart_agent", target=unfit)
-    _, holder = run(Fault(at=4 * SECOND, kind=kind, target=unfit), restart, CRASH)
+    restart = Fault(at=5 * SECOND, kind="restart_agent", target=ineligible)
+    _, holder = run(Fault(at=4 * SECOND, kind=kind, target=ineligible), restart, CRASH)
     assert holder == other
 
 
