@@ -135,7 +135,7 @@ def test_zookeeper_listens_only_on_tls_and_secrets_are_private(harness: Harness)
         for path in harness.lab.directory.rglob("*")
         if path.suffix in (".key", ".password") or "store" in path.name or path.name == "jaas.conf"
     ]
-    assert len(private) == 1 + 1 + 5 + 3 + 1, "cluster key, password, 5 keys, 3 stores, users"
+    assert len(private) == 1 + 1 + 2 + 3 + 1, "cluster key, password, 2 keys, 3 stores, users"
     assert [str(path) for path in private if path.stat().st_mode & 0o77] == []
     assert f"{certificates.CA}.pem" in (harness.lab.directory / FILE).read_text()
     assert CLIENT in harness.lab.spec.hosts
