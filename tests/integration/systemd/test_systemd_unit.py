@@ -84,7 +84,9 @@ def test_agent_and_deadman_have_minimal_capabilities(node):
         name: int(node.do("grep", "CapEff", f"/proc/{pid}/status").split()[1], 16)
         for name, pid in pids.items()
     }
-    assert capabilities == {"agent": 1 << 12 | 1 << 13, "deadman": 1 << 12}
+    kill, setgid, setuid, net_admin, net_raw = (1 << number for number in (5, 6, 7, 12, 13))
+    agent = net_admin | net_raw | setuid | setgid | kill
+    assert capabilities == {"agent": agent, "deadman": net_admin}
 
 
 @pytest.mark.parametrize("whom", ["main", pytest.param("all", marks=pytest.mark.sample)])
