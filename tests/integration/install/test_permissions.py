@@ -21,14 +21,13 @@ def test_group_hamgr_may_only_read_the_status_and_others_may_do_nothing(cluster)
         allowed = hamgr("member", "status --json")
         assert allowed.returncode == 0, allowed.stdout + allowed.stderr
         assert json.loads(allowed.stdout)["groups"][0]["holder"] == holder.name
-        for user, arguments in (
-            ("member", "switchover crm --yes"),
-            ("stranger", "switchover crm --yes"),
-            ("stranger", "status --json"),
-        ):
-            refused = hamgr(user, arguments)
-            assert refused.returncode and holder.name not in refused.stdout, (user, arguments)
-            assert "root" in refused.stdout + refused.stderr, "the message names the remedy"
+        denied = hamgr("stranger", "status --json")
+        shown = json.loads(denied.stdout)
+        assert denied.returncode and (shown["health"], shown["source"]) == ("unknown", "nothing")
+        assert not shown["nodes"] and shown["groups"][0]["holder"] is None
+        for user in ("member", "stranger"):
+            refused = hamgr(user, "switchover crm --yes")
+            assert refused.returncode and "root" in refused.stdout + refused.stderr, user
             assert "Traceback" not in refused.stderr
     (after,) = status(holder)["groups"]
     assert (after["holder"], after["epoch"]) == (before["holder"], before["epoch"])

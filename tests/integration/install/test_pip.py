@@ -43,6 +43,8 @@ def provide_sources(site, node):
             "/usr/local/bin/python3", '#!/bin/sh\nexec /opt/python/bin/python3 "$@"\n', 0o755
         )
     options = ["--wheel-dir", site.repository / "wheels", "-c", ROOT / "constraints.txt"]
+    # Debian's pip otherwise needs the package `wheel`, which a virtual environment lacks.
+    options.append("--use-pep517")
     subprocess.run([python, "-m", "pip", "wheel", "-qq", *options, clone, "setuptools"], check=True)
     node.write("/etc/pip.conf", f"[global]\nno-index = yes\nfind-links = {REPOSITORY}/wheels\n")
 
