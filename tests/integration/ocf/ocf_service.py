@@ -12,7 +12,13 @@ from hamgr.drivers.ocf.agent import OCF_ROOT, OcfService, OcfSettings, ResourceA
 from hamgr.drivers.ocf.driver import OcfDriver
 from hamgr.drivers.settings import Monitor, ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
-from hamgr.model.events import AttributeChanged, Event, ServiceAnswered, ServiceScored
+from hamgr.model.events import (
+    AttributeChanged,
+    AttributeDampened,
+    Event,
+    ServiceAnswered,
+    ServiceScored,
+)
 from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.options.values import TimeSpan
@@ -132,7 +138,7 @@ class Service:
             self.scores.append(event)
         elif isinstance(event, AttributeChanged):
             self.changed.append(event)
-        else:
+        elif not isinstance(event, AttributeDampened):  # Only the engine uses the delay.
             assert isinstance(event, ServiceAnswered), event
             self.answers.put_nowait(event)
 
