@@ -67,7 +67,7 @@ def is_translatable(inputs: PlacementInput) -> bool:
     states = [inputs.groups.get(spec.name, UNPLACED) for spec in inputs.specs]
     return not (
         find_errors(inputs.specs)
-        or any(node.score for node in inputs.nodes.values())
+        or any(any(state.health.values()) for state in states)
         or any(state.eligible_since for state in states)
         or any(state.holder and not state.up for state in states)
     )
