@@ -325,7 +325,7 @@ class SimulatedAgent:
             fx.CancelService: self._cancel_service,
             fx.RunDevice: self._run_device,
             fx.CancelDevice: self._cancel_device,
-            fx.NotifyReplicas: lambda effect: self.host.services.notify(effect),
+            fx.NotifyReplicas: self._notify_replicas,
             fx.Log: self._report,
             fx.BeginNewIncarnation: self._new_incarnation,
             fx.Exit: self._exit,
@@ -433,6 +433,9 @@ class SimulatedAgent:
 
     def _cancel_service(self, effect: fx.CancelService) -> None:
         self.host.services.cancel(effect.run, self._service_answered)
+
+    def _notify_replicas(self, effect: fx.NotifyReplicas) -> None:
+        self.host.services.notify(effect)
 
     def _run_device(self, effect: fx.RunDevice) -> None:
         if effect.action == "off":

@@ -21,5 +21,6 @@ def no_candidate_message(group: GroupName, service: str, summary: Summary) -> st
     return (
         f"{group}/{service} has no safe candidate for promotion: {summary.obstacle}. Of the "
         f"reachable nodes, {summary.newest} has the newest data. Bring the missing nodes back, or "
-        f"verify that they are down and run `hamgr database accept-loss {group}/{service} {summary.newest}`"
+        f"verify that they are down and run `hamgr database accept-loss {group}/{service} "
+        f"{summary.newest}`"
     )

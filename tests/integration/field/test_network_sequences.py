@@ -8,6 +8,7 @@ HAMGR_SEQUENCES=FIRST:END selects the seeds. A seed fixes the commands, but not 
 """
 
 import json
+import logging
 import os
 import random
 import subprocess
@@ -291,7 +292,7 @@ def run_sequences(network: Network, seeds: range) -> None:
             network.run(node, command, on_twin=on_twin)
             time.sleep(pause_s)
         errors, servable = network.wait_until_correct()
-        print(f"seed {seed}: {servable} groups servable, {time.monotonic() - started:.1f} s")
+        logging.info("seed %d: %d servable, %.1f s", seed, servable, time.monotonic() - started)
         script = [f"{node}: {command}" for node, command, _, _ in steps]
         logs = (network.lan.lab.nodes[node].tail("agent") for node in NODES)
         assert not errors, "\n".join((f"seed {seed}", *script, *errors, *logs))

@@ -1,4 +1,4 @@
-"""The simulated workers and servers of one replicated database. The workers run the real protocol."""
+"""The simulated servers of one replicated database, and workers that run the real protocol."""
 
 import random
 from collections.abc import Callable
