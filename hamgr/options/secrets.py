@@ -117,7 +117,10 @@ _SECRET_NAME = re.compile(
 )
 """The names that Debian's fence and resource agents use for secrets. `community` is SNMP's."""
 _KEY_NAME = re.compile(r"(.*_)?key")
-_URL_WITH_PASSWORD = re.compile(r"\w://[^/\s:@]*:[^/\s@]+@")
+_EMBEDDED_PASSWORD = re.compile(
+    r"\w://[^/\s:@]*:[^/\s@]+@|(?<![a-z])pass(word|wd)?\s*=\s*[^\s,]", re.IGNORECASE
+)
+"""A password within a URL, a connection string or a list of options."""
 
 
 def is_secret(name: str, value: str) -> bool:
@@ -125,7 +128,7 @@ def is_secret(name: str, value: str) -> bool:
     name = name.lower().replace("-", "_")
     if _KEY_NAME.fullmatch(name) and value and not value.startswith("/"):
         return True
-    return bool(value and (_SECRET_NAME.fullmatch(name) or _URL_WITH_PASSWORD.search(value)))
+    return bool(value and (_SECRET_NAME.fullmatch(name) or _EMBEDDED_PASSWORD.search(value)))
 
 
 def exposed_secret_message(name: str, file_name: str) -> str:

@@ -117,7 +117,12 @@ def test_writable_hook_is_not_run(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "parameter",
-    [f'replication_passwd = "{SECRET}"', f'url = "https://user:{SECRET}@example.org/"'],
+    [
+        f'replication_passwd = "{SECRET}"',
+        f'url = "https://user:{SECRET}@example.org/"',
+        f'options = "username=u,password={SECRET}"',
+        f'additional_parameters = "--password={SECRET}"',
+    ],
 )
 def test_secret_among_the_parameters_is_rejected_without_being_repeated(parameter: str) -> None:
     (error,) = parse(f"{OCF}parameters = {{ {parameter} }}\n").errors
