@@ -13,6 +13,7 @@ from threading import Thread
 
 import pytest
 
+from hamgr.client.agent import explain
 from hamgr.lab import responder
 from hamgr.lab.hook import FAIL, HANG
 from hamgr.lab.lab import Lab
@@ -351,13 +352,13 @@ def test_hanging_demote_is_killed_and_service_is_stopped(
         lambda: hook_runs(harness.lab, "queue", "demote", since, holder),
         lambda: harness.lab.hook_runs()[-9:],
     )
-    output = cli_output(harness.lab, target, "explain", "app")
+    # Ask the agent directly, because starting two commands can take longer than the hook may hang.
+    run_dir = harness.lab.nodes[target].run_dir
+    output, why_not = ("\n".join(explain(run_dir, "app", node).lines) for node in ("", target))
     assert (
         f"moving to {target}: {holder} is handing" in output and f"stays on {holder}" not in output
     )
-    assert f"app is moving to {target}: {holder} is handing the group over" in cli_output(
-        harness.lab, target, "why-not", "app", target
-    )
+    assert f"app is moving to {target}: {holder} is handing the group over" in why_not
     assert harness.wait_moved_from(holder) == target
     [hung], [stopped] = (
         hook_runs(harness.lab, "queue", step, since, holder) for step in ("demote", "stop")
