@@ -35,7 +35,9 @@ from tests.integration.postgresql.writer import Commit, Writer
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-EXAMPLE = Path(__file__).parents[3] / "etc/examples/postgresql.toml"
+_SAMPLE = (Path(__file__).parents[3] / "etc/examples/postgresql.toml").read_text()
+EXAMPLE = _SAMPLE[_SAMPLE.index("\n[group.") :]
+"""The group of the shipped example, without its cluster and nodes."""
 GROUP, SERVICE = "crm", "db"
 DATA_ROOT = "/var/lib/postgresql"
 PRIVATE_PATHS = (DATA_ROOT, "/etc/postgresql", "/var/log/postgresql", "/run/postgresql")
@@ -61,7 +63,7 @@ def programs(version: int) -> Path:
 
 def example(keys: str = SMALL, nodes: Iterable[str] = ("n1", "n2", "n3")) -> str:
     """Return the shipped example with the lab's addresses, and further keys for the service."""
-    text = EXAMPLE.read_text().replace("10.0.0.", "10.77.1.")
+    text = EXAMPLE.replace("10.0.0.", "10.77.1.")
     return text.replace('["n1", "n2", "n3"]', json.dumps(list(nodes))) + keys
 
 

@@ -31,7 +31,7 @@ def test_example_needs_no_manual_step_and_survives_a_power_cut(tmp_path: Path) -
         record = tmp_path / "writer"
         writer = Writer(site.client_command(*Writer.command("10.0.0.100", record)), record)
         try:
-            first.write("/example.toml", EXAMPLE.read_text())
+            first.write("/example.toml", EXAMPLE)
             first.run("cat /example.toml >>/etc/hamgr/hamgr.toml; hamgr config apply --yes")
             assert cluster.holder() == last
             cluster.wait_healthy()

@@ -19,7 +19,8 @@ from hamgr.drivers.settings import ServiceConfig
 from hamgr.model.types import SECOND
 from hamgr.replication.model import Ballot, Policy, Report, Standbys, State, Stored
 
-EXAMPLE = (Path(__file__).parents[3] / "etc/examples/postgresql.toml").read_text()
+SAMPLE = (Path(__file__).parents[3] / "etc/examples/postgresql.toml").read_text()
+EXAMPLE = SAMPLE[SAMPLE.index("\n[group.") :]
 NODES = '[cluster]\nname = "crm"\nzookeeper = ["10.0.0.11:2181"]\nkey_file = "/key"\n' + "".join(
     f'[node.n{number}]\naddresses = ["10.0.0.1{number}"]\n' for number in (1, 2, 3)
 )
