@@ -194,7 +194,7 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class Standbys(NamedTuple):
-    """The replicas of which one must flush a commit before the primary acknowledges it."""
+    """The synchronous replicas. The primary acknowledges a commit once one has flushed it."""
 
     names: tuple[NodeName, ...]
     required: bool = True

@@ -1,4 +1,4 @@
-"""Execute the prepared requests of groups in the kernel, and interpret the results."""
+"""Send each group's prepared netlink requests to the kernel, and interpret the replies."""
 
 import errno
 import logging
