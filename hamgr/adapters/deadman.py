@@ -70,6 +70,12 @@ class RunningDeadman:
         if self.child:
             self.child.wait()
 
+    def has_unread_message(self) -> bool:
+        """Return whether a message from the process, or the end of its socket, awaits reading."""
+        readable = select.poll()
+        readable.register(self.link, select.POLLIN)
+        return bool(readable.poll(0))
+
     def kill(self) -> None:
         """Kill the process through its pidfd, which is safe against process id reuse."""
         with suppress(ProcessLookupError):
@@ -399,7 +405,9 @@ class DeadmanProcess:
     def _check(self) -> None:
         """Kill the deadman if it has stopped answering, and otherwise ping it."""
         oldest = min(self._unconfirmed.values(), default=time.monotonic())
-        if time.monotonic() - oldest > ANSWERS_WITHIN_S and self._running:
+        is_overdue = time.monotonic() - oldest > ANSWERS_WITHIN_S
+        # If the agent itself was delayed, the answers are waiting to be read.
+        if is_overdue and self._running and not self._running.has_unread_message():
             logger.error(
                 "the deadman (process %d) does not answer; replacing it", self._running.process
             )

@@ -599,7 +599,8 @@ class GroupController:
         may_leave = colocation_reason is not None or not cluster.is_dependent(group.local.spec)
         if may_leave and may_step_down(group, plan, view, now):
             effects = self._stop(group, plan, reason, now, planned=False)
-            group.backoff.record_step_down(now)
+            if not group.eligibility.undampened_failure:
+                group.backoff.record_step_down(now)
             group.backoff.start(reason, now, is_constrained=is_constrained)
             return [*effects, self._log(group, Code.STEPPING_DOWN(cause=reason))]
         if group.local.failure_reason and (

@@ -95,7 +95,8 @@ def may_step_down(group: ManagedGroup, plan: GroupPlan, view: ClusterView, now: 
     """
     if plan.holder is None or plan.holder.epoch != group.local.epoch:
         return False
-    if group.backoff.is_step_down_limit_reached(now):
+    # A holder that clients cannot reach gains nothing by keeping the group, so it has no limit.
+    if not group.eligibility.undampened_failure and group.backoff.is_step_down_limit_reached(now):
         return False
     # A peer with another configuration may not know the check or attribute rule that fails here.
     peers = [

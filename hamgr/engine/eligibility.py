@@ -12,7 +12,10 @@ from hamgr.model.reasons import Code, Reason
 from hamgr.model.types import NEVER, RESTART_PAUSE, SECOND, Duration, Epoch, Instant, Role
 
 MAX_STEP_DOWNS = 5
-"""How often a holder may step down per STEP_DOWN_WINDOW. This limits the harm of flapping links."""
+"""How often a holder may step down per STEP_DOWN_WINDOW for failed services, checks or attributes.
+
+A step-down for a failed interface, address operation or ring is neither limited nor counted.
+"""
 STEP_DOWN_WINDOW: Duration = 60 * SECOND
 
 BACKOFF_BASE: Duration = 600 * SECOND

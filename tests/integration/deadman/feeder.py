@@ -72,6 +72,11 @@ class Feeder:
         if command == "block_loop":
             time.sleep(arguments[0])
             return None
+        if command == "confirm_and_block_loop":
+            for serial in (1, 2):
+                deadman.set_deadline(time.monotonic_ns() + 10**11, serial, True)
+            time.sleep(arguments[0])
+            return None
         if command == "close":
             self.closing.set()
             return None

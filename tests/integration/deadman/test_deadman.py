@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from hamgr import deadman
+from hamgr.adapters.deadman import ANSWERS_WITHIN_S
 from tests.integration.deadman.deadman_host import Agent, Node
 from tests.support.netns import EVENT_TIMEOUT_S
 
@@ -152,6 +153,16 @@ def test_deadline_is_not_confirmed_while_deadman_is_frozen(armed):
     assert not [line for line in armed.unread if "event" in line]
     os.kill(armed.deadman_pid, signal.SIGCONT)
     assert "serial=5" in armed.wait("event")["event"]
+
+
+def test_delayed_agent_keeps_deadman_that_has_answered(armed):
+    armed.call("confirm_and_block_loop", ANSWERS_WITHIN_S + 0.5)
+    armed.wait("event", "serial=2")
+    # A killed deadman could not send this confirmation, so its replacement would.
+    armed.call("deadline", 60_000, True)
+    armed.wait("event", "serial=5")
+    facts = armed.call("facts")
+    assert (facts["process"], facts["deaths"]) == (armed.deadman_pid, 0)
 
 
 def test_deadman_removes_vips_again_at_next_deadline(node, armed):

@@ -28,8 +28,10 @@ from tests.integration.field.client_lan import (
     own_addresses,
     sysctl,
 )
-from tests.integration.field.support import WAIT_S, field_lab
+from tests.integration.field.support import field_lab
 
+RECOVERY_S = 30.0
+"""Shorter than the window of the step-down limit, so that a delay by that limit is a failure."""
 NODES = ("n1", "n2", "n3")
 VIPS = {
     "named": ("192.0.2.100", "2001:db8:9::100"),
@@ -182,7 +184,7 @@ class Network:
             for group in VIPS
         }
         servable = [vip for group in VIPS if able[group] for vip in VIPS[group]]
-        deadline = time.monotonic() + WAIT_S
+        deadline = time.monotonic() + RECOVERY_S
         while True:
             errors = [f"{vip} is unreachable" for vip in self.lan.unreachable(servable)]
             is_late = time.monotonic() > deadline

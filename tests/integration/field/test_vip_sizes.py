@@ -1,5 +1,7 @@
 """A real agent runs the numbers of groups and VIPs that `hamgr config check` accepts."""
 
+import os
+import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -45,7 +47,10 @@ def test_agent_adds_and_deadman_removes_a_thousand_vips(machine: Machine, layout
     machine.config.write_text(head + SETTINGS + GROUPS[layout])
     agent = machine.start()
     wait_until(lambda: count() == COUNT, "all VIPs are present", within_s=150)
-    assert "deadman" not in "".join(line for line in machine.log().splitlines() if "ERROR" in line)
+    log = (machine.folder / "log").read_text()  # `machine.log` returns only the end.
+    assert "deadman" not in "".join(line for line in log.splitlines() if "ERROR" in line)
     agent.send_signal(signal.SIGSTOP)
+    # The lease of a sole voter does not expire, so the deadman must be told to act.
+    os.kill(int(re.findall(r"deadman is ready: process (\d+)", log)[-1]), signal.SIGTERM)
     wait_until(lambda: count() == 0, "the deadman removes all VIPs")
     agent.kill()
