@@ -23,9 +23,12 @@ DATAGRAMS ?= 100000
 FUZZ ?=
 FAULTS ?= 100
 SEED ?= 1
+DATABASE ?= postgresql
+MODE ?= synchronous
+SOAK ?=
 
 .PHONY: help demo demo-lab demo-simulated check format docs deb test test-integration test-vagrant test-all \
-	sim soak fuzz fence-soak bench clean
+	sim soak fuzz fence-soak crm-soak bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -105,6 +108,10 @@ fuzz: $(VENV) ## fuzz heartbeats with DATAGRAMS=100000; FUZZ="--target engine" o
 fence-soak: $(VENV) ## inject FAULTS=100 random faults into a lab with fencing (needs root)
 	@.ci/setup --suites fencing
 	@$(BIN)/python -m tests.integration.fencing.fence_soak --faults $(FAULTS) --seed $(SEED)
+
+crm-soak: $(VENV) ## inject FAULTS=100 random faults into a DATABASE=postgresql cluster (needs root)
+	@.ci/setup --suites $(DATABASE)
+	@$(BIN)/python -m tests.soak --database $(DATABASE) --mode $(MODE) --faults $(FAULTS) --seed $(SEED) $(SOAK)
 
 bench: $(VENV) ## compare with Keepalived; SCENARIOS=node_crash RUNS=5 for a part (needs root)
 	@.ci/setup --suites bench

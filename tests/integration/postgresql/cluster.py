@@ -19,7 +19,7 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
@@ -246,7 +246,16 @@ class Cluster:
     def lost(self) -> list[Commit]:
         """Return the acknowledged commits that the primary does not have."""
         commits = self.commits()
-        rows = set(self.sql(self.primary(), "SELECT * FROM ledger", database=client.DATABASE))
+        return self.missing(self.primary(), commits)
+
+    def missing(self, node: str, commits: Sequence[Commit]) -> list[Commit]:
+        """Return the commits that a member does not have. Raises LabError."""
+        first: dict[str, int] = {}
+        for commit in commits:
+            first[commit.writer] = min(commit.number, first.get(commit.writer, commit.number))
+        ranges = (f"writer = '{writer}' AND number >= {at}" for writer, at in first.items())
+        query = f"SELECT * FROM ledger WHERE {' OR '.join(ranges) or 'false'}"
+        rows = set(self.sql(node, query, database=client.DATABASE))
         return [commit for commit in commits if f"{commit.writer}|{commit.number}" not in rows]
 
     def assert_nothing_lost(self) -> None:
@@ -258,6 +267,8 @@ class Cluster:
 
     def postmaster(self, node: str) -> int:
         return int((self.path(node) / "postmaster.pid").read_text().split()[0])
+
+    server_pid = postmaster
 
     def kill_server(self, node: str) -> None:
         os.kill(self.postmaster(node), signal.SIGKILL)
@@ -288,13 +299,15 @@ def prepared_cluster(
     version: int = DEBIAN_VERSION,
     disk_mb: int = 0,
     interval_ms: int = 200,
+    initdb: Sequence[str] = (),
     **options: Any,
 ) -> Iterator[Cluster]:
     """Yield a cluster whose agents have not been started.
 
     With Debian's version, each node has the empty cluster that the package creates. With another,
     the nodes have no data, and `groups` must name the directories (see `newest_keys`). `disk_mb`
-    limits the size of the data disks. `options` are further fields of `LabSpec`.
+    limits the size of the data disks. `initdb` has options for that program. `options` are further
+    fields of `LabSpec`.
     """
     with ExitStack() as stack:
         lab = stack.enter_context(
@@ -317,7 +330,8 @@ def prepared_cluster(
                 subprocess.run(["mount", "-t", "tmpfs", "-o", size, "tmpfs", disk], check=True)
                 stack.callback(subprocess.check_call, ["umount", "--lazy", str(disk)])
             if version == DEBIAN_VERSION:
-                lab.output(node, ["pg_createcluster", str(version), "main", "--", "--no-sync"])
+                create = ("pg_createcluster", str(version), "main", "--", "--no-sync", *initdb)
+                lab.output(node, create)
         stack.callback(_remove_shared_memory, cluster)
         yield cluster
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import psycopg
 
-from hamgr.model.types import SECOND, Instant
+from hamgr.model.types import NEVER, SECOND, Instant
 
 USER, PASSWORD, DATABASE = "crm", "crm", "crm"
 SCHEMA = "CREATE TABLE ledger (writer text, number bigint, PRIMARY KEY (writer, number))"
@@ -46,6 +46,8 @@ class Writer:
 
     def __init__(self, command: Sequence[str], record: Path) -> None:
         self._record = record
+        self._commits: list[Commit] = []
+        self._bytes_read = 0
         record.touch()
         self._process = subprocess.Popen(command, cwd=Path(__file__).parents[3])
 
@@ -54,8 +56,12 @@ class Writer:
         return [sys.executable, "-m", __spec__.name, address, str(record), str(per_second)]
 
     def commits(self) -> list[Commit]:
-        lines = self._record.read_text().split("\n")[:-1]
-        return [Commit(self._record.name, *map(int, line.split())) for line in lines]
+        with open(self._record, "rb") as record:
+            record.seek(self._bytes_read)
+            for line in record.read().split(b"\n")[:-1]:
+                self._bytes_read += len(line) + 1
+                self._commits.append(Commit(self._record.name, *map(int, line.split())))
+        return list(self._commits)
 
     def has_written_since(self, since: Instant) -> bool:
         return any(commit.sent > since for commit in self.commits()[-1:])
@@ -77,11 +83,11 @@ def by_former_primaries(commits: Iterable[Commit]) -> list[Commit]:
     first: dict[int, Instant] = {}
     for commit in sorted(commits, key=lambda each: each.acknowledged):
         first.setdefault(commit.timeline, commit.acknowledged)
-    return [
-        commit
-        for commit in commits
-        if any(timeline > commit.timeline and at < commit.sent for timeline, at in first.items())
-    ]
+    superseded = {
+        timeline: min((at for later, at in first.items() if later > timeline), default=NEVER)
+        for timeline in first
+    }
+    return [commit for commit in commits if commit.sent > superseded[commit.timeline]]
 
 
 def main(address: str, record: Path, per_second: float) -> None:
@@ -92,6 +98,8 @@ def main(address: str, record: Path, per_second: float) -> None:
                 # libpq would wait a second for a lost SYN, which would count as an outage.
                 socket.create_connection((address, 5432), timeout=0.05).close()
                 with psycopg.connect(conninfo(address), autocommit=True) as connection:
+                    while connection.execute("SELECT pg_is_in_recovery()").fetchone() == (True,):
+                        time.sleep(1 / per_second)
                     for number in numbers:
                         sent = time.monotonic_ns()
                         [(timeline,)] = connection.execute(_INSERT, (record.name, number))
