@@ -30,6 +30,7 @@ nav:
       - how-to/install.md
       - how-to/install-with-pip.md
       - how-to/operate.md
+      - how-to/dashboard.md
       - how-to/change-configuration.md
       - how-to/health-checks.md
       - how-to/network.md
@@ -50,6 +51,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/status.md
+      - reference/http-api.md
       - Drivers:
           - reference/drivers/hook.md
           - reference/drivers/systemd.md

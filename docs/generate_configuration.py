@@ -14,6 +14,7 @@ from msgspec import NODEFAULT, Struct, structs
 
 from hamgr.checks.settings import Check
 from hamgr.config import schema
+from hamgr.config.web import WebSettings
 from hamgr.drivers import registry
 from hamgr.drivers.postgresql.settings import Tls
 from hamgr.options import values
@@ -46,6 +47,7 @@ SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("ZooKeeper", "[zookeeper]", schema.ZooKeeperSettings),
     ("Address", "[address]", schema.AddressSettings),
     ("Watchdog", "[watchdog]", schema.WatchdogSettings),
+    ("Web", "[web]", WebSettings),
     ("Node", "[node.NAME]", schema.Node),
     ("Fencing", "[fencing]", schema.FencingSettings),
     ("Fence", "[fence.NAME]", schema.Fence),

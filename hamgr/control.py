@@ -6,13 +6,14 @@ ErrorCode}. Programs should test the codes, because the texts may change.
 """
 
 from enum import StrEnum
+from typing import Annotated, NamedTuple
 
-from msgspec import Struct, field
+from msgspec import Meta, Struct, field
 
 from hamgr.engine.inspect import Snapshot
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.types import DeviceName, GroupName, Instant, NodeName
+from hamgr.model.types import DeviceName, GroupName, Instant, NodeName, RequestKind
 from hamgr.ports import (
     CheckStatus,
     FenceTestRecord,
@@ -28,7 +29,7 @@ from hamgr.replication.summary import Summary
 SOCKET = "control.sock"
 """File name of the control socket in the run directory."""
 STATUS_SOCKET = "status.sock"
-"""File name of the socket that accepts only `status`, `watch` and `explain`."""
+"""File name of the socket that accepts only queries, and `action` with a valid token."""
 STATUS_GROUP = "hamgr"
 """The system group whose members may connect to the status socket."""
 SCHEMA = 2
@@ -111,6 +112,57 @@ class ProcessStatus(Struct, frozen=True, kw_only=True):
     state_dir: str = ""
 
 
+class OutageCause(StrEnum):
+    """Why a group stopped serving."""
+
+    NODE_FAILURE = "node_failure"
+    """The holder's heartbeats ceased."""
+    LEASE_EXPIRED = "lease_expired"
+    LOCAL_FAILURE = "local_failure"
+    """A service, check or link of the holder failed."""
+    PLANNED = "planned"
+    UNKNOWN = "unknown"
+    """The group was already down when the agent started."""
+
+
+class Outage(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A period in which a group was active on no node that this agent heard."""
+
+    group: GroupName
+    cause: OutageCause
+    detail: str = ""
+    origin: NodeName = ""
+    """The node on which the group ran before."""
+    target: NodeName = ""
+    """The node on which it became active again."""
+    began: Instant
+    released: Instant | None = None
+    """When the origin had stopped the group, or was found to have failed."""
+    starting: Instant | None = None
+    ended: Instant | None = None
+
+
+class Period(NamedTuple):
+    """A period on the agent's monotonic clock."""
+
+    start: Instant
+    end: Instant
+
+
+class Timeline(Struct, frozen=True, kw_only=True):
+    """The recent outages that one agent has observed, on its monotonic clock."""
+
+    run: str = ""
+    """A random name for this run of the agent."""
+    now: Instant = 0
+    """When the status was built."""
+    outages: tuple[Outage, ...] = ()
+    running: tuple[Period, ...] = ()
+    """The periods for which `outages` is complete."""
+    online: tuple[Period, ...] = ()
+    """The parts of `running` in which the agent was in contact with a majority of the voters."""
+
+
 class AgentStatus(Struct, frozen=True, kw_only=True):
     """The reply to the commands `status` and `watch`."""
 
@@ -155,6 +207,7 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     service_details: dict[GroupName, dict[str, ServiceDetails]] = field(default_factory=dict)
     """The details that the drivers have reported, by group and service."""
     checks: tuple[CheckStatus, ...] = ()
+    timeline: Timeline = Timeline()
     peer_statuses: dict[NodeName, str] | None = None
     """The status of each peer that answered, as the JSON text of an AgentStatus without the data
     that all nodes share. None if the peers were not asked."""
@@ -186,6 +239,19 @@ class RequestCommand(_Command, frozen=True, tag="request"):
     """
 
     request: Request
+    within_s: float = 60.0
+
+
+class ActionCommand(_Command, frozen=True, kw_only=True, tag="action"):
+    """Like `request`, but authorized by the token of [web] instead of by access to the socket."""
+
+    token: str
+    id: Annotated[str, Meta(pattern=r"^[0-9]{1,20}-[0-9a-f]{8}\Z")]
+    kind: RequestKind
+    group: GroupName = ""
+    node: NodeName = ""
+    client: Annotated[str, Meta(pattern=r"^[0-9a-fA-F.:]{0,45}\Z")] = ""
+    """The IP address of the HTTP client, for the history."""
     within_s: float = 60.0
 
 
@@ -360,6 +426,7 @@ ControlCommand = (
     StatusCommand
     | WatchCommand
     | RequestCommand
+    | ActionCommand
     | ConfigurationCommand
     | ApplyCommand
     | RebuildCommand

@@ -404,6 +404,8 @@ class NodeConfig:
     """The heartbeat addresses of each node."""
     fence_test_interval: Duration = 0
     """Maximum age of a successful fence test; 0 if there is no limit."""
+    web_token_file: str = ""
+    """The file with the token that permits actions through `hamgr web`; empty if there is none."""
 
 
 class RefusalCode(StrEnum):

@@ -17,6 +17,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from msgspec import structs
+
+from hamgr.agent.actions import ActionSubmitter
 from hamgr.agent.calls import PendingCalls
 from hamgr.agent.cleanup import Cleanup, feed_watchdog_during
 from hamgr.agent.control import AttributesHandler, ControlHandlers, ControlServer, StatusServer
@@ -33,6 +36,7 @@ from hamgr.agent.recovery import Recoverer
 from hamgr.agent.requests import RequestSubmitter
 from hamgr.agent.status import AgentInfo, StatusReporter, encode_for_peers, status_line
 from hamgr.agent.tasks import spawn
+from hamgr.agent.timeline import TIMELINE_DELAY_S, TimelineRecorder
 from hamgr.control import AgentStatus
 from hamgr.engine.cleanup import max_service_time, may_be_in_place
 from hamgr.engine.engine import Engine
@@ -129,7 +133,19 @@ class Agent:
             ports.fence_tests,
         )
         self._reporter = StatusReporter(info, ports, self._config, self._recorder)
+        self._timeline = TimelineRecorder(
+            self.current_engine,
+            lambda: self._config.current.spec.timing,
+            lambda call: asyncio.get_running_loop().call_later(TIMELINE_DELAY_S, call),
+        )
+        actions = ActionSubmitter(
+            info.node,
+            lambda: self._config.current.web_token_file,
+            self._reader,
+            self._requests.submit,
+        )
         handlers = ControlHandlers(
+            action=actions.submit,
             status=self._status,
             peer_statuses=self._peer_statuses,
             request=self._requests.submit,
@@ -437,6 +453,7 @@ class Agent:
     def _record(self, now: Instant, event: Event, effects: list[Effect]) -> None:
         self._housekeeping.record(now, event, effects)
         self._fence_tester.update(now)
+        self._timeline.observe(now, event, effects)
 
     def _stalled(self, lateness: Duration) -> None:
         if lateness >= self._config.current.spec.timing.interval:
@@ -492,14 +509,15 @@ class Agent:
         return notes
 
     def _status(self) -> AgentStatus:
-        engine = self.current_engine()
-        return self._reporter.status(
-            snapshot(engine, time.monotonic_ns()) if engine is not None else None,
+        engine, now = self.current_engine(), time.monotonic_ns()
+        status = self._reporter.status(
+            snapshot(engine, now) if engine is not None else None,
             stopping=self._stopping.is_set(),
             startup_error=self._startup_error,
             disk_error=self._disk.problem,
             worst_lateness=self._loop.worst_lateness,
         )
+        return structs.replace(status, timeline=self._timeline.timeline(now))
 
     async def _peer_statuses(self) -> dict[NodeName, str]:
         engine = self.current_engine()

@@ -23,6 +23,7 @@ from hamgr.control import (
     SOCKET,
     STATUS_GROUP,
     STATUS_SOCKET,
+    ActionCommand,
     AgentStatus,
     ApplyCommand,
     Attribute,
@@ -74,6 +75,7 @@ AttributesHandler = Callable[[AttributesCommand], tuple[Attribute, ...]]
 """Executes an `attributes` command. Raises ValueError if the command is invalid."""
 _LongCommand = (
     RequestCommand
+    | ActionCommand
     | ApplyCommand
     | RebuildCommand
     | RecoverCommand
@@ -91,6 +93,7 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     status: Callable[[], AgentStatus]
     peer_statuses: Callable[[], Awaitable[dict[NodeName, str]]]
     request: Callable[[Request, Progress, float], Awaitable[Request | None]]
+    action: Callable[[ActionCommand, Progress, float], Awaitable[Request | None]]
     explain: Callable[[GroupName, NodeName], Explanation]
     attributes: AttributesHandler
     stop: Callable[[str], None]
@@ -243,6 +246,7 @@ class ControlServer:
                 await client.send(handlers.configuration())
             case (
                 RequestCommand()
+                | ActionCommand()
                 | ApplyCommand()
                 | RebuildCommand()
                 | DatabaseCommand()
@@ -312,6 +316,8 @@ class ControlServer:
         match command:
             case RequestCommand(request=request, within_s=within_s):
                 return handlers.request(request, progress, min(within_s, WITHIN_S_MAX))
+            case ActionCommand(within_s=within_s):
+                return handlers.action(command, progress, min(within_s, WITHIN_S_MAX))
             case ApplyCommand(config=config):
                 return handlers.apply(config, progress)
             case RebuildCommand(down=down):
@@ -360,8 +366,13 @@ class StatusServer(ControlServer):
             case WatchCommand():
                 await self._watch(command, reader, client)
                 return
+            case ActionCommand():
+                await self._execute_with_progress(command, client)
+                return
             case StatusCommand():
                 reply = self._status_reply(peers)
+            case ConfigurationCommand():
+                reply = self._handlers.configuration()
             case ExplainCommand(group=group, node=node):
                 reply = {"explanation": self._handlers.explain(group, node)}
             case _:

@@ -59,6 +59,8 @@ COMMANDS: Mapping[str, Subcommand] = {
     "attribute": Subcommand("hamgr.cli.attribute:attribute", "Show or set node attributes."),
     "simulate": Subcommand("hamgr.cli.simulate:simulate", "Predict the effect of a failure."),
     "history": Subcommand("hamgr.cli.history:history", "Show past changes and their causes."),
+    "report": Subcommand("hamgr.cli.web:report", "Report availability and failovers."),
+    "web": Subcommand("hamgr.cli.web:web", "Run the dashboard and the HTTP API."),
     "doctor": Subcommand("hamgr.cli.doctor:doctor", "Check this node and its environment."),
     "config": Subcommand("hamgr.cli.config:config", "Check, show and apply the configuration."),
     "recover": Subcommand("hamgr.cli.recover:recover", "Run the last surviving node alone."),

@@ -405,10 +405,9 @@ def _other_settings(old: Config, new: Config) -> Iterator[Consequence]:
             yield _effect(
                 "setting", f"fence device {name} uses the new settings for its next action"
             )
-    if old.fencing != new.fencing:
-        yield _effect("setting", "the new [fencing] settings take effect immediately")
-    if old.watchdog != new.watchdog:
-        yield _effect("setting", "the new [watchdog] settings take effect immediately")
+    for table in ("fencing", "watchdog", "web"):
+        if getattr(old, table) != getattr(new, table):
+            yield _effect("setting", f"the new [{table}] settings take effect immediately")
     for (table, key), name in READ_AT_STARTUP.items():
         if getattr(getattr(old, table), key) != getattr(getattr(new, table), key):
             yield _effect("restart", f"{name} takes effect on each node when its agent restarts")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from msgspec import Meta, Struct, field
 
 from hamgr.checks.settings import Check, gateway_check
+from hamgr.config.web import WebSettings
 from hamgr.drivers import registry
 from hamgr.drivers.settings import Monitor, PlaceholderSettings
 from hamgr.model.spec import (
@@ -490,6 +491,7 @@ class Config(Struct, frozen=True, kw_only=True):
     zookeeper: ZooKeeperSettings = ZooKeeperSettings()
     address: AddressSettings = AddressSettings()
     watchdog: WatchdogSettings = WatchdogSettings()
+    web: WebSettings = WebSettings()
     node: dict[NodeName, Node] = field(default_factory=dict)
     fencing: FencingSettings = FencingSettings()
     fence: dict[DeviceName, Fence] = field(default_factory=dict)

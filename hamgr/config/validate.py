@@ -16,6 +16,7 @@ from hamgr.config.schema import Config, Fence, Group, Service, WatchdogSettings
 from hamgr.config.specs import group_spec, service_config
 from hamgr.config.validate_checks import check_health_checks
 from hamgr.config.validate_network import check_networks
+from hamgr.config.web import check_web
 from hamgr.drivers import registry
 from hamgr.drivers.settings import ACTIONS as SERVICE_ACTIONS
 from hamgr.drivers.settings import Monitor
@@ -784,6 +785,7 @@ def check(config: Config, issues: Issues) -> None:
     check_access(config, issues)
     check_stop_within(config, issues)
     check_watchdog(config, issues)
+    check_web(config.web, issues)
     _names(config, issues)
     check_policies(config, issues)
 

@@ -48,6 +48,7 @@ def loaded_config(
         has_former=has_former,
         rings=rings(config),
         fence_test_interval=int(config.fencing.test_interval),
+        web_token_file=config.web.token_file,
         config=config,
         merged=merged,
     )

@@ -778,6 +778,12 @@ def current_heartbeats(engine: Engine, now: Instant) -> tuple[Heartbeat, ...]:
     return (engine.heartbeats.own(now), *engine.view.detector.reachable_heartbeats(now))
 
 
+def groups_in_maintenance(engine: Engine) -> set[GroupName]:
+    """Return the groups that are entering, in or leaving maintenance according to the plan."""
+    groups = engine.view.plan.groups if engine.view.plan is not None else {}
+    return {name for name, group in groups.items() if group.maintenance is not Maintenance.OFF}
+
+
 def check_rebuild(engine: Engine, down: tuple[NodeName, ...], now: Instant) -> Reason | None:
     """Return why the ZooKeeper data must not be rebuilt now, or None if it may be (rule 25).
 

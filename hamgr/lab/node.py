@@ -57,6 +57,11 @@ class Node:
         return self.directory / "state"
 
     @property
+    def web_state_dir(self) -> Path:
+        """The state directory of `hamgr web`."""
+        return self.state_dir.with_name("web")
+
+    @property
     def local_dir(self) -> Path:
         """The node-local directory behind {here}, which is emptied at boot."""
         return self.directory / hook.HERE
@@ -123,6 +128,17 @@ class Node:
         if not group.runs or self.agent_pid() is None:
             command = self._with_bind_mounts(self.agent_command())
             group.start(self.namespace, command, self.log(AGENT))
+
+    def start_web(self) -> None:
+        """Start `hamgr web` unless it is running. Its database survives a crash of the node."""
+        self.web_state_dir.mkdir(exist_ok=True)
+        self._start(
+            "web",
+            [
+                *(sys.executable, "-m", "hamgr", "web", f"--config={self.configuration}"),
+                *(f"--run-dir={self.run_dir}", f"--state-dir={self.web_state_dir}"),
+            ],
+        )
 
     def joined(self, argv: Sequence[str]) -> list[str]:
         """Return the command line that runs `argv` on this node."""

@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 
 from hamgr.lab import hook
 
+_GENERATED_TABLES = ("cluster", "heartbeat", "zookeeper", "address", "node")
+
 
 class CustomGroups(NamedTuple):
     """The properties of user-defined groups that the lab needs."""
@@ -32,14 +34,10 @@ def read(text: str) -> CustomGroups:
     """Parse the text. Raises ValueError for unexpected tables; the agents validate the rest."""
     tables = tomllib.loads(text)
     groups = tables.pop("group", None)
-    if (
-        not tables.keys() <= {"check", "fence", "fencing"}
-        or not isinstance(groups, dict)
-        or not groups
-    ):
+    if tables.keys() & _GENERATED_TABLES or not isinstance(groups, dict) or not groups:
         raise ValueError(
-            "expected at least one [group.NAME] table, and no other tables "
-            "except [check.NAME], [fencing] and [fence.NAME]"
+            "expected at least one [group.NAME] table, and none of the tables that the lab "
+            f"writes itself ({', '.join(_GENERATED_TABLES)})"
         )
     clones = tuple(name for name, group in groups.items() if group.get("mode") == "clone")
     return CustomGroups(

@@ -419,11 +419,11 @@ class Code(Enum):
     STOP_FAILURE_RECORDED = "{nodes} failed to stop the group"
     STOP_FAILURE_UNPLANNED = "{nodes} failed to stop the group and no longer has a grant"
     STOP_FAILURE_CLEARED = "the stop failure on {nodes} is resolved"
-    ENTERING_MAINTENANCE = "entering maintenance"
+    ENTERING_MAINTENANCE = "entering maintenance: {cause}"
     IN_MAINTENANCE = "in maintenance"
     MAINTENANCE_CANCELLED = "cancelled the entry into maintenance"
     MAINTENANCE_REVERTED = "leaving maintenance, because the holder did not confirm entering it"
-    LEAVING_MAINTENANCE = "leaving maintenance"
+    LEAVING_MAINTENANCE = "leaving maintenance: {cause}"
     LEFT_MAINTENANCE = "left maintenance: {cause}"
 
     # Causes of those changes.
@@ -451,8 +451,8 @@ class Code(Enum):
     FENCING_AGED = "a fencing of {node} is over an hour old and no longer counts toward the limit"
     FENCING_FINISHED = "finished fencing {node}"
     BACK_AFTER_FENCING = "{node} is back after fencing"
-    STANDBY_SET = "put {node} in standby"
-    STANDBY_ENDED = "took {node} out of standby"
+    STANDBY_SET = "put {node} in standby: {cause}"
+    STANDBY_ENDED = "took {node} out of standby: {cause}"
     BUMP_PREPARED = (
         "{node} may renew its lease through ZooKeeper, to keep its groups running while it rejoins"
     )

@@ -15,6 +15,8 @@ from pathlib import Path
 CREDENTIAL_PREFIX = "%d/"
 AGENT_CREDENTIALS = Path("/run/credentials/hamgr.service")
 """The directory of the running agent's credentials (systemd.exec(5), LoadCredential=)."""
+WEB_DIRECTORY = Path("/etc/hamgr/web")
+"""hamgr-web.service receives the files of this directory as the credentials web_FILE."""
 _FILE_MAX = 65536
 
 
@@ -32,6 +34,10 @@ def resolve_path(path: str | Path) -> Path:
     Raises CredentialError if the path names a credential and no credentials directory exists.
     """
     text = str(path)
+    if Path(text).parent == WEB_DIRECTORY and (folder := os.environ.get("CREDENTIALS_DIRECTORY")):
+        credential = Path(folder, f"{WEB_DIRECTORY.name}_{Path(text).name}")
+        if credential.exists():
+            return credential
     if not text.startswith(CREDENTIAL_PREFIX):
         return Path(text)
     name, folder = text.removeprefix(CREDENTIAL_PREFIX), os.environ.get("CREDENTIALS_DIRECTORY")

@@ -12,6 +12,8 @@ ERROR = "error"
 """The detail that holds an error of the driver's background work."""
 PENDING_RESTART = "pending_restart"
 """The detail that lists the parameters whose new values need a restart."""
+TRANSACTIONS = "transactions"
+"""The detail that counts the finished transactions, for the throughput in `hamgr report`."""
 OPERATION = "operation"
 """The detail that names a restart or reinitialization that has been ordered and not finished."""
 

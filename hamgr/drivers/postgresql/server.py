@@ -22,7 +22,7 @@ from hamgr.drivers.replicated.store import sync_directory
 from hamgr.drivers.replicated.worker import ServerError
 from hamgr.replication import model
 from hamgr.replication.model import Action, Mode, Observation, Report, Standbys, State
-from hamgr.replication.summary import ERROR, PENDING_RESTART
+from hamgr.replication.summary import ERROR, PENDING_RESTART, TRANSACTIONS
 
 log = logging.getLogger(__name__)
 
@@ -74,10 +74,11 @@ class PostgresServer:
             self._files.primary_key = key
 
     def details(self) -> dict[str, str]:
-        """Return the progress of a clone, pending restarts, and errors of background work."""
+        """Return the progress of a clone, statistics, pending restarts, and background errors."""
         upkeep = self._upkeep
         details = {
             "cloned": self._progress,
+            TRANSACTIONS: str(upkeep.transactions or ""),
             PENDING_RESTART: ", ".join(upkeep.pending_restart),
             ERROR: self._error or upkeep.source_error or upkeep.config_error or self._upkeep_error,
         }

@@ -35,6 +35,8 @@ class Upkeep:
         """Why the replica cannot connect to its source."""
         self.pending_restart: list[str] = []
         self.config_error = ""
+        self.transactions = 0
+        """The finished transactions, except in the database `postgres`, which hamgr polls."""
         self.offsets: dict[NodeName, int] = {}
         """The offset that each other member has reported."""
         self._configuration, self._conninfo = configuration, local_conninfo
@@ -48,14 +50,16 @@ class Upkeep:
         """Forget what was known about a server that has stopped."""
         self.serves_copies = self.source_reachable = False
         self.source_error = self.config_error = ""
-        self.pending_restart, self._password_key = [], b""
+        self.pending_restart, self._password_key, self.transactions = [], b"", 0
         self._session.close()
 
     async def run(self, *, is_streaming: bool) -> None:
         """Do one round of work. Raises ServerError or OSError."""
-        [(is_replica, self._archive_command)] = await self._session.query(
+        [(is_replica, self._archive_command, self.transactions)] = await self._session.query(
             "SELECT pg_is_in_recovery(), CASE current_setting('archive_mode') WHEN 'on' "
-            "THEN current_setting('archive_command') ELSE '' END"
+            "THEN current_setting('archive_command') ELSE '' END, "
+            "(SELECT coalesce(sum(xact_commit + xact_rollback), 0)::bigint FROM pg_stat_database "
+            "WHERE datname NOT IN ('postgres', 'template1'))"
         )
         if not is_replica:
             await self._maintain_user()

@@ -21,7 +21,7 @@ from hamgr.options.values import TimeSpan
 from hamgr.ports import DetailValue, ServiceDetails
 from hamgr.replication.actions import Result
 from hamgr.replication.model import Policy, State
-from hamgr.replication.summary import ERROR, MemberSummary, Summary
+from hamgr.replication.summary import ERROR, TRANSACTIONS, MemberSummary, Summary
 
 log = logging.getLogger(__name__)
 
@@ -206,6 +206,8 @@ def _details(member: MemberSummary) -> ServiceDetails:
     values: dict[str, DetailValue] = {"timeline": member.timeline, "sync": member.in_sync_set}
     if member.state is not State.PRIMARY:
         values |= {"replication": str(member.state), "lag_bytes": member.lag}
+    if TRANSACTIONS in details:
+        values[TRANSACTIONS] = int(details.pop(TRANSACTIONS))
     return ServiceDetails(
         values={**values, **details}, problem=problem, not_replicating=not is_replicating
     )

@@ -110,6 +110,10 @@ def confirmation(request: Request, node: NodeName) -> Reason:
     return Code.CONFIRMED_BY_OPERATOR(node=node)
 
 
+def _requester(request: Request) -> Reason | None:
+    return Code.REQUESTED_BY(operator=request.by) if request.by else None
+
+
 PROBE_WAIT_MAX: Duration = 20 * SECOND
 """How long `maintenance off` waits for service probes. It must be less than REQUEST_TIMEOUT."""
 
@@ -132,7 +136,9 @@ def maintenance_on(draft: Draft, request: Request, changes: RequestedChanges) ->
             continue
         if group.maintenance is Maintenance.OFF:
             changed = replace(group, maintenance=Maintenance.ENTERING)
-            group = draft.set_group(name, changed, Code.ENTERING_MAINTENANCE())
+            group = draft.set_group(
+                name, changed, Code.ENTERING_MAINTENANCE(cause=_requester(request))
+            )
         holder_has_read = group.holder is None or draft.has_read(group.holder.node)
         holder_only = group.successor is None and not group.revoked and not group.handover
         if group.maintenance is Maintenance.ENDING or (
@@ -233,7 +239,9 @@ def maintenance_off(draft: Draft, request: Request, changes: RequestedChanges) -
         group = draft.plan.groups.get(name, UNPLANNED)
         if group.maintenance is Maintenance.ON:
             group = draft.set_group(
-                name, replace(group, maintenance=Maintenance.ENDING), Code.LEAVING_MAINTENANCE()
+                name,
+                replace(group, maintenance=Maintenance.ENDING),
+                Code.LEAVING_MAINTENANCE(cause=_requester(request)),
             )
             waits.append(_maintenance_exit_wait(draft, name, group))
         elif group.maintenance is Maintenance.ENDING:
@@ -681,7 +689,7 @@ def _standby(draft: Draft, request: Request, changes: RequestedChanges) -> None:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=request.node))
     if request.node not in draft.plan.standby:
         draft.set_standby(request.node, True)
-        draft.note(Code.STANDBY_SET(node=request.node))
+        draft.note(Code.STANDBY_SET(node=request.node, cause=_requester(request)))
         changes.waits[request.id] = Code.AWAIT_DRAIN(node=request.node)
         return None
     staying = {
@@ -760,7 +768,7 @@ def _resume(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     moves = []
     if request.node in draft.plan.standby:
         draft.set_standby(request.node, False)
-        draft.note(Code.STANDBY_ENDED(node=request.node))
+        draft.note(Code.STANDBY_ENDED(node=request.node, cause=_requester(request)))
         moves = [
             Code.MOVES_FROM_STANDBY(group=name, node=target, holder=holder)
             for name, (holder, target) in _groups_to_drain(draft).items()

@@ -97,6 +97,7 @@ def handlers(**overrides: Any) -> ControlHandlers:
             "status": lambda: STATUS,
             "peer_statuses": None,
             "request": fake_request,
+            "action": fake_request,
             "stop": lambda reason: None,
             "reload": fake_reload,
             "recorder": lambda count: [{"at": 1}] * count,
@@ -374,7 +375,6 @@ def test_status_socket_answers_queries_and_refuses_everything_else(tmp_path: Pat
                 {"do": "stop"},
                 {"do": "reload"},
                 {"do": "recorder"},
-                {"do": "configuration"},
                 {"do": "attributes", "node": "n1", "name": "disk", "value": "new"},
             ):
                 assert (await client.call(command))["code"] == ErrorCode.PERMISSION_DENIED

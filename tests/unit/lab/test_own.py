@@ -35,7 +35,7 @@ def test_spec_reads_custom_groups_and_their_addresses() -> None:
     [
         ("[group", {}, "groups: "),
         ("[node.n1]\n", {}, "at least one [group.NAME] table"),
-        (f"{TEXT}[cluster]\n", {}, "no other tables"),
+        (f"{TEXT}[cluster]\n", {}, "none of the tables"),
         (TEXT, {"groups": 2}, "cannot be combined"),
         (TEXT, {"hooks": True}, "cannot be combined"),
     ],

@@ -1,0 +1,1 @@
+"""`hamgr web`: the HTTP API and the dashboard, in an unprivileged process."""

@@ -1,0 +1,135 @@
+"""The endpoints that change the cluster.
+
+The agent verifies the token, so this process holds no credential that an intruder could use.
+"""
+
+from typing import Annotated, Any
+from urllib.parse import urlsplit
+
+from litestar import Request, Response, Router, post
+from litestar.exceptions import (
+    NotAuthorizedException,
+    PermissionDeniedException,
+    ServiceUnavailableException,
+)
+from litestar.openapi import ResponseSpec
+from msgspec import Meta, Struct
+
+from hamgr.client import agent
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.operations import GRACE_S, OperationResult, new_request_id
+from hamgr.control import ActionCommand, ErrorCode
+from hamgr.model import records
+from hamgr.model.types import RequestKind
+from hamgr.monitoring.source import AgentSource
+
+SECURITY_SCHEME = "token"
+TIMEOUT_S = 60.0
+Name = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,252}$")]
+HttpRequest = Request[Any, Any, Any]
+_STATUS_CODES = {"done": 200, "refused": 409, "unknown": 202}
+_ENDPOINT: dict[str, Any] = {
+    "status_code": 200,
+    "raises": [NotAuthorizedException, PermissionDeniedException, ServiceUnavailableException],
+    "responses": {
+        202: ResponseSpec(OperationResult, False, "No result yet; the action may still happen."),
+        409: ResponseSpec(OperationResult, False, "The leader refused the action."),
+    },
+}
+
+
+class Switchover(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Moves a group, by default to its successor."""
+
+    group: Name
+    to: Name | None = None
+
+
+class Standby(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Puts a node in standby, or takes it out."""
+
+    node: Name
+    on: bool
+
+
+class Maintenance(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Turns maintenance on or off for a group, by default for all groups."""
+
+    group: Name | None = None
+    on: bool
+
+
+def action_router(source: AgentSource) -> Router:
+    """Return the endpoints below /api/v1/actions."""
+
+    async def submit(
+        request: HttpRequest, kind: RequestKind, group: str | None = None, node: str | None = None
+    ) -> Response[OperationResult]:
+        origin = request.headers.get("origin")
+        if origin is not None and not _is_same_origin(origin, request.headers.get("host", "")):
+            raise PermissionDeniedException("a page of another origin may not request actions")
+        scheme, _, token = request.headers.get("authorization", "").partition(" ")
+        if scheme.lower() != "bearer" or not token:
+            raise _unauthorized("send the token in the header `Authorization: Bearer TOKEN`")
+        command = ActionCommand(
+            token=token,
+            id=new_request_id(),
+            kind=kind,
+            group=group or "",
+            node=node or "",
+            client=request.client.host if request.client else "",
+            within_s=TIMEOUT_S,
+        )
+        result = await _execute(source, command)
+        return Response(result, status_code=_STATUS_CODES[result.state])
+
+    @post("/switchover", summary="Move a group to another node", **_ENDPOINT)
+    async def switchover(request: HttpRequest, data: Switchover) -> Response[OperationResult]:
+        return await submit(request, RequestKind.SWITCHOVER, data.group, data.to)
+
+    @post("/standby", summary="Put a node in standby, or resume it", **_ENDPOINT)
+    async def standby(request: HttpRequest, data: Standby) -> Response[OperationResult]:
+        kind = RequestKind.STANDBY if data.on else RequestKind.RESUME
+        return await submit(request, kind, node=data.node)
+
+    @post("/maintenance", summary="Turn maintenance mode on or off", **_ENDPOINT)
+    async def maintenance(request: HttpRequest, data: Maintenance) -> Response[OperationResult]:
+        kind = RequestKind.MAINTENANCE_ON if data.on else RequestKind.MAINTENANCE_OFF
+        return await submit(request, kind, data.group)
+
+    return Router(
+        "/api/v1/actions",
+        route_handlers=[switchover, standby, maintenance],
+        security=[{SECURITY_SCHEME: []}],
+        tags=["actions"],
+    )
+
+
+async def _execute(source: AgentSource, command: ActionCommand) -> OperationResult:
+    try:
+        answer = (await source.call(command, TIMEOUT_S + GRACE_S))["answer"]
+    except AgentRefused as error:
+        if error.code == ErrorCode.PERMISSION_DENIED:
+            raise _unauthorized(str(error)) from None
+        if error.code == ErrorCode.NOT_ALLOWED:
+            raise PermissionDeniedException(str(error)) from None
+        raise ServiceUnavailableException(str(error)) from None
+    except AgentDown as error:
+        raise ServiceUnavailableException(str(error)) from None
+    if answer is None:
+        return OperationResult(state="unknown", reason=f"no result within {TIMEOUT_S:g} s")
+    result = agent.decode(answer, records.Request)
+    return OperationResult(
+        state=result.state, reason=result.reason, remaining_groups=result.remaining_groups
+    )
+
+
+def _is_same_origin(origin: str, host: str) -> bool:
+    try:
+        return bool(host) and urlsplit(origin).netloc.lower() == host.lower()
+    except ValueError:
+        return False
+
+
+def _unauthorized(message: str) -> NotAuthorizedException:
+    return NotAuthorizedException(message, headers={"WWW-Authenticate": "Bearer"})

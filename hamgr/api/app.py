@@ -1,0 +1,100 @@
+"""Assembles the ASGI applications of the two listeners."""
+
+import os
+from collections.abc import Collection
+from importlib.resources import files
+from ipaddress import ip_address
+from typing import Any
+
+from litestar import Litestar, Response, get
+from litestar.connection import ASGIConnection
+from litestar.exceptions import PermissionDeniedException
+from litestar.handlers import BaseRouteHandler, HTTPRouteHandler
+from litestar.openapi import OpenAPIConfig
+from litestar.openapi.plugins import JsonRenderPlugin
+from litestar.openapi.spec import Components, SecurityScheme
+from litestar.types import Guard
+
+import hamgr
+from hamgr.api.actions import SECURITY_SCHEME, action_router
+from hamgr.api.queries import query_router
+from hamgr.api.roles import role_router
+from hamgr.config.schema import Config
+from hamgr.monitoring.collector import Collector
+from hamgr.monitoring.source import AgentSource
+
+HEADERS = {
+    "Cache-Control": "no-store",
+    "X-Content-Type-Options": "nosniff",
+    "Content-Security-Policy": (
+        "default-src 'self'; img-src data:; style-src 'self' 'unsafe-inline'; "
+        "frame-ancestors 'none'; form-action 'self'; base-uri 'none'"
+    ),
+}
+_REQUEST_BYTES_MAX = 4096
+_ASSETS = {
+    "/": ("hamgr.api", "static/index.html", "text/html"),
+    "/dashboard.js": ("hamgr.api", "static/dashboard.js", "text/javascript"),
+    "/style.css": ("hamgr.monitoring", "style.css", "text/css"),
+}
+
+
+def full_app(config: Config, source: AgentSource, collector: Collector) -> Litestar:
+    """Return the dashboard and the whole API. Its description is at /api/v1/openapi.json."""
+    machine = os.uname().nodename
+    names = ("localhost", machine, machine.partition(".")[0], *config.node, *config.web.host_names)
+    guard = _host_guard({name.lower() for name in names})
+    routers = [query_router(config.web, source, collector), action_router(source)]
+    for router in routers:
+        router.guards.append(guard)
+    return Litestar(
+        [role_router(source), *routers, *(_asset(path, guard) for path in _ASSETS)],
+        response_headers=HEADERS,
+        request_max_body_size=_REQUEST_BYTES_MAX,
+        logging_config=None,
+        openapi_config=OpenAPIConfig(
+            title="hamgr",
+            version=hamgr.__version__,
+            path="/api/v1",
+            render_plugins=[JsonRenderPlugin()],
+            components=Components(
+                security_schemes={SECURITY_SCHEME: SecurityScheme(type="http", scheme="bearer")}
+            ),
+        ),
+    )
+
+
+def probe_app(source: AgentSource) -> Litestar:
+    """Return the endpoints for load balancers."""
+    return Litestar([role_router(source)], openapi_config=None, logging_config=None)
+
+
+def _asset(path: str, guard: Guard) -> HTTPRouteHandler:
+    package, name, media_type = _ASSETS[path]
+    content = (files(package) / name).read_bytes()
+
+    @get(path, include_in_schema=False, guards=[guard], name=name)
+    async def asset() -> Response[bytes]:
+        return Response(content, media_type=media_type)
+
+    return asset
+
+
+def _host_guard(names: Collection[str]) -> Guard:
+    """Return a guard that admits only these host names and IP addresses.
+
+    With DNS rebinding, a foreign page could otherwise read the API on the operator's loopback.
+    """
+
+    async def guard(connection: ASGIConnection[Any, Any, Any, Any], _: BaseRouteHandler) -> None:
+        host = connection.headers.get("host", "localhost").lower()
+        name = host[1:].partition("]")[0] if host.startswith("[") else host.partition(":")[0]
+        if name not in names:
+            try:
+                ip_address(name)
+            except ValueError:
+                raise PermissionDeniedException(
+                    "this host name is not permitted; add it to host_names in [web]"
+                ) from None
+
+    return guard

@@ -1,0 +1,121 @@
+"""The read-only endpoints: status, explanations and the availability report."""
+
+import sqlite3
+import time
+from typing import Annotated
+
+from litestar import MediaType, Router, get
+from litestar.exceptions import NotFoundException, ServiceUnavailableException, ValidationException
+from litestar.params import Parameter
+from msgspec import Struct
+
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.config.web import WebSettings
+from hamgr.monitoring import presentation
+from hamgr.monitoring.collector import Collector
+from hamgr.monitoring.plots import TITLES, plot_uri
+from hamgr.monitoring.report import Report, parse_time
+from hamgr.monitoring.source import AgentSource
+from hamgr.monitoring.store import ObservedOutage
+from hamgr.status.model import ClusterStatus
+
+Since = Annotated[str, Parameter(description="An age such as 24h, or an ISO 8601 time.")]
+_DASHBOARD_FAILOVERS_MAX = 20
+
+
+class CurrentStatus(Struct, frozen=True, kw_only=True):
+    """The result of the latest poll of the agent."""
+
+    age_s: float
+    """Seconds since the poll."""
+    actions_enabled: bool
+    status: ClusterStatus
+    """The same data as `hamgr status --json`."""
+
+
+class Placement(Struct, frozen=True, kw_only=True):
+    """The output of `hamgr explain`."""
+
+    lines: tuple[str, ...]
+
+
+class GroupHistory(Struct, frozen=True, kw_only=True):
+    """A group's report, formatted for the dashboard."""
+
+    name: str
+    figures: dict[str, str]
+    plots: dict[str, str]
+    """Data URIs of SVG images, by title."""
+    failovers: tuple[ObservedOutage, ...]
+
+
+def query_router(settings: WebSettings, source: AgentSource, collector: Collector) -> Router:
+    """Return the read-only endpoints below /api/v1."""
+
+    def build(since: str) -> Report:
+        now = time.time()
+        try:
+            start = parse_time(since, now)
+        except ValueError as error:
+            raise ValidationException(str(error)) from None
+        if start >= now:
+            raise ValidationException("since must be in the past")
+        try:
+            return collector.report(start, now)
+        except sqlite3.Error as error:
+            raise ServiceUnavailableException(f"cannot read the measurements: {error}") from None
+
+    @get("/status", summary="Nodes, groups, services and problems")
+    async def status() -> CurrentStatus:
+        latest = collector.latest
+        return CurrentStatus(
+            age_s=round(time.time() - latest.time, 3),
+            actions_enabled=bool(settings.token_file),
+            status=latest.status,
+        )
+
+    @get(
+        "/groups/{group:str}/placement",
+        summary="Why a group runs where it does",
+        raises=[NotFoundException, ServiceUnavailableException],
+    )
+    async def placement(group: str) -> Placement:
+        if not any(row.name == group for row in collector.latest.status.groups):
+            raise NotFoundException("no group has this name; see `hamgr status`")
+        try:
+            reply = await source.call({"do": "explain", "group": group})
+        except (AgentDown, AgentRefused) as error:
+            raise ServiceUnavailableException(str(error)) from None
+        return Placement(lines=tuple(reply["explanation"]["lines"]))
+
+    unavailable = [ServiceUnavailableException]
+
+    @get("/report", summary="The availability report", sync_to_thread=True, raises=unavailable)
+    def report(since: Since = "24h") -> Report:
+        return build(since)
+
+    @get(
+        "/report.html",
+        summary="The availability report as a page",
+        media_type=MediaType.HTML,
+        sync_to_thread=True,
+        raises=unavailable,
+    )
+    def report_page(since: Since = "24h") -> str:
+        return presentation.as_html(build(since))
+
+    @get("/history", include_in_schema=False, sync_to_thread=True)
+    def history(since: Since = "1h") -> list[GroupHistory]:
+        built = build(since)
+        return [
+            GroupHistory(
+                name=group.name,
+                figures=dict(presentation.figures(group)),
+                plots={TITLES[plot.metric]: plot_uri(built, plot) for plot in group.plots},
+                failovers=group.failovers[-_DASHBOARD_FAILOVERS_MAX:],
+            )
+            for group in built.groups
+        ]
+
+    handlers = [status, placement, report, report_page, history]
+    return Router("/api/v1", route_handlers=handlers, tags=["queries"])

@@ -1,0 +1,1 @@
+"""Observes the cluster from outside the agent: measurements, the availability report and alerts."""

@@ -1,0 +1,152 @@
+"""Polls the agent, stores what it reports, and passes each observation to subscribers."""
+
+import asyncio
+import logging
+import sqlite3
+import time
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+
+from hamgr.client import agent
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.control import AgentStatus, Timeline
+from hamgr.model.types import SECOND
+from hamgr.monitoring.report import Report, build_report
+from hamgr.monitoring.samples import Sampler, Series
+from hamgr.monitoring.source import TIMEOUT_S, AgentSource
+from hamgr.monitoring.store import FILE, Store
+from hamgr.ports import PEER_STATUS_TIMEOUT_S
+from hamgr.status.build import build_status
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import ClusterStatus, ProbeResult
+
+log = logging.getLogger(__name__)
+
+POLL_S = 1.0
+PRUNE_S = 3600.0
+_CLOCK_STEP_S = 5.0
+"""A larger change of an agent's clock offset means that this machine's wall clock was set."""
+_CLOCK_DRIFT = 0.0005
+"""The largest rate at which NTP slews a clock (adjtimex(2))."""
+_NOT_PROBED = ProbeResult(sent=False, reason="only root can probe", needs_root=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Observation:
+    """The result of one poll."""
+
+    time: float
+    """Unix time in seconds."""
+    status: ClusterStatus
+    agent: AgentStatus | None
+    """None if the agent did not respond."""
+    samples: Mapping[Series, float]
+
+
+def status_inputs(status: AgentStatus) -> StatusInputs:
+    """Return the inputs of the cluster status that an unprivileged process can collect."""
+    return StatusInputs.from_agent(status, {vip.address: _NOT_PROBED for vip in status.addresses})
+
+
+class Collector:
+    """Keeps the latest observation and the database current."""
+
+    def __init__(self, source: AgentSource, state_dir: Path, retention_days: int) -> None:
+        self._source, self._state_dir = source, state_dir
+        self._retention_s = retention_days * 86400
+        self.latest = _without_agent("the agent has not been asked yet")
+        self.subscribers: list[Callable[[Observation], None]] = []
+        """Called in the event loop with each observation. They must not block."""
+        self._sampler = Sampler()
+        self._offsets: dict[str, tuple[float, float]] = {}
+        """For each agent run: its offset to Unix time, and when that was measured."""
+        self._writer = ThreadPoolExecutor(1, "database")
+        self._store: Store | None = None
+        self._store_error = ""
+        self._pruned_at = -PRUNE_S
+
+    async def run(self) -> None:
+        """Poll until cancelled. A slow or failing disk loses measurements and delays nothing."""
+        writing = None
+        while True:
+            started = time.monotonic()
+            self.latest, timelines = await self._observe()
+            if self.latest.agent is not None and (writing is None or writing.done()):
+                writing = self._writer.submit(self._save, self.latest, timelines)
+            for subscriber in self.subscribers:
+                try:
+                    subscriber(self.latest)
+                except Exception:
+                    log.exception("internal error in a monitoring integration; please report it")
+            await asyncio.sleep(max(POLL_S / 10, started + POLL_S - time.monotonic()))
+
+    def report(self, since: float, until: float) -> Report:
+        """Return the report for a period. Blocks, and raises sqlite3.Error."""
+        with closing(Store(self._state_dir, read_only=True)) as store:
+            return build_report(store, since, until)
+
+    async def _observe(self) -> tuple[Observation, list[tuple[Timeline, float]]]:
+        try:
+            command = {"do": "status", "peers": True}
+            reply = await self._source.call(command, TIMEOUT_S + PEER_STATUS_TIMEOUT_S)
+            local = agent.decode_status(reply)
+        except (AgentDown, AgentRefused) as error:
+            return _without_agent(str(error)), []
+        now, inputs = time.time(), status_inputs(local)
+        status = build_status(inputs)
+        observation = Observation(
+            time=now,
+            status=status,
+            agent=local,
+            samples=self._sampler.sample(local.spec, status, time.monotonic()),
+        )
+        timelines = [local.timeline, *(peer.timeline for peer in (inputs.peers or {}).values())]
+        return observation, list(self._with_offsets(timelines, now))
+
+    def _with_offsets(
+        self, timelines: list[Timeline], now: float
+    ) -> Iterator[tuple[Timeline, float]]:
+        """Yield each timeline with the difference between Unix time here and its agent's clock.
+
+        Transfers can only add delay, so the smallest recent difference is the best estimate. The
+        report therefore does not depend on the wall clocks of other nodes.
+        """
+        previous, self._offsets = self._offsets, {}
+        for timeline in timelines:
+            measured = now - timeline.now / SECOND
+            known, known_at = previous.get(timeline.run, (measured, now))
+            offset = min(measured, known + abs(now - known_at) * _CLOCK_DRIFT)
+            offset = measured if measured - offset > _CLOCK_STEP_S else offset
+            self._offsets[timeline.run] = (offset, now)
+            yield timeline, offset
+
+    def _save(self, observation: Observation, timelines: list[tuple[Timeline, float]]) -> None:
+        try:
+            self._store = store = self._store or Store(self._state_dir)
+            groups = (group.name for group in observation.status.groups)
+            store.add_samples(observation.time, groups, observation.samples)
+            for timeline, offset in timelines:
+                store.add_timeline(timeline, offset)
+            if time.monotonic() > self._pruned_at + PRUNE_S:
+                store.delete_before(observation.time - self._retention_s)
+                self._pruned_at = time.monotonic()
+            self._store_error = ""
+        except sqlite3.Error as error:
+            if str(error) != self._store_error:
+                log.error(
+                    "cannot store measurements in %s: %s; free some space, or delete the file if "
+                    "it is damaged",
+                    self._state_dir / FILE,
+                    error,
+                )
+            if self._store is not None:
+                self._store.close()
+            self._store, self._store_error = None, str(error)
+
+
+def _without_agent(reason: str) -> Observation:
+    status = build_status(StatusInputs(agent_error=reason, agent_down=True))
+    return Observation(time=time.time(), status=status, agent=None, samples={})

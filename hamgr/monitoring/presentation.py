@@ -1,0 +1,94 @@
+"""Presents the availability report as text, and as a self-contained HTML page."""
+
+import math
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from html import escape
+from importlib.resources import files
+
+from hamgr.monitoring.report import GroupReport, Report
+from hamgr.monitoring.store import ObservedOutage
+from hamgr.status.formatting import format_duration
+
+NO_DATA = "no data"
+
+
+def as_text(report: Report) -> str:
+    """Return the figures and the failovers of each group."""
+    lines = [_title(report)]
+    for group in report.groups:
+        lines += ["", f"group {group.name}"]
+        lines += (f"  {label:<15} {value}" for label, value in figures(group))
+        lines += (f"    {_describe(outage)}" for outage in group.failovers)
+    if not report.groups:
+        lines.append("There is no data for this period.")
+    return "\n".join(lines)
+
+
+def as_html(report: Report) -> str:
+    """Return a page with the figures, the failovers and plots. It loads nothing else."""
+    from hamgr.monitoring.plots import plot_image
+
+    sections = []
+    for group in report.groups:
+        rows = "".join(
+            f"<div><dt>{label}</dt><dd>{escape(value)}</dd></div>"
+            for label, value in figures(group)
+        )
+        images = "".join(plot_image(report, plot) for plot in group.plots)
+        failovers = "".join(f"<li>{escape(_describe(outage))}</li>" for outage in group.failovers)
+        sections.append(
+            f'<section><h2>{escape(group.name)}</h2><dl class="figures">{rows}</dl>'
+            f'<div class="plots">{images}</div><ol>{failovers}</ol></section>'
+        )
+    style = (files("hamgr.monitoring") / "style.css").read_text()
+    return (
+        '<!doctype html><html lang="en"><meta charset="utf-8">'
+        '<meta name="viewport" content="width=device-width, initial-scale=1">'
+        f"<title>hamgr availability report</title><style>{style}</style><main>"
+        f"<h1>{escape(_title(report))}</h1>{''.join(sections) or '<p>There is no data.</p>'}"
+        "</main></html>\n"
+    )
+
+
+def figures(group: GroupReport) -> Iterator[tuple[str, str]]:
+    """Yield the label and the formatted value of each figure of a group."""
+    uptime = group.uptime_percent
+    # Rounding down keeps a group with any downtime from showing 100 %.
+    yield "uptime", NO_DATA if uptime is None else f"{math.floor(uptime * 1e4) / 1e4:.4f} %"
+    yield "downtime", NO_DATA if uptime is None else format_duration(group.down_s)
+    yield "unknown", format_duration(group.unknown_s)
+    response = NO_DATA
+    if group.response_time_mean_ms is not None:
+        response = (
+            f"mean {group.response_time_mean_ms:.1f} ms, max {group.response_time_max_ms:.1f} ms"
+        )
+    yield "response time", response
+    errors, throughput = group.error_rate_percent, group.throughput_per_s
+    yield "error rate", NO_DATA if errors is None else f"{errors:.2f} %"
+    yield "throughput", NO_DATA if throughput is None else f"{throughput:.1f} per second"
+    mean, longest = map(format_duration, (group.recovery_mean_s, group.recovery_max_s))
+    yield "recovery time", "-" if group.recovery_mean_s is None else f"mean {mean}, max {longest}"
+    yield "MTBF", format_duration(group.mtbf_s)
+    causes = (f"{count} {_words(cause)}" for cause, count in group.failovers_by_cause.items())
+    yield "failovers", ", ".join(causes) or "none"
+
+
+def _title(report: Report) -> str:
+    return f"Availability from {_local_time(report.since)} to {_local_time(report.until)}"
+
+
+def _describe(outage: ObservedOutage) -> str:
+    result = "not recovered"
+    if outage.ended is not None:
+        result = f"to {outage.target} in {format_duration(outage.ended - outage.began)}"
+    cause = ": ".join(filter(None, (_words(outage.cause), outage.detail)))
+    return f"{_local_time(outage.began)}  {outage.origin} {result} ({cause})"
+
+
+def _words(cause: str) -> str:
+    return cause.replace("_", " ")
+
+
+def _local_time(unix_s: float) -> str:
+    return datetime.fromtimestamp(unix_s, UTC).astimezone().strftime("%Y-%m-%d %H:%M:%S %Z")

@@ -1,0 +1,259 @@
+"""Computes the availability report. Its structures are the schema of `hamgr report --json`."""
+
+import math
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from itertools import groupby, pairwise
+from statistics import fmean
+from typing import Literal, NamedTuple
+
+from msgspec import Struct
+
+from hamgr.control import OutageCause
+from hamgr.model.types import GroupName
+from hamgr.monitoring.samples import Metric, Series
+from hamgr.monitoring.store import BUCKET_S, ObservedOutage, ObservedPeriod, Point, Store
+
+STEPS_MAX = 120
+"""The largest number of points in a plot."""
+_SAME_OUTAGE_S = 0.05
+"""How much the times that two nodes give for one event may differ."""
+_GROUP_SEEN_S = 10.0
+"""How long after its last mention a group is assumed to have existed."""
+_UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
+
+State = Literal["up", "down", "unknown"]
+
+
+class Interval(NamedTuple):
+    """A period, in Unix time, in which a group had one state."""
+
+    start: float
+    end: float
+    state: State
+
+
+class Plot(Struct, frozen=True, kw_only=True):
+    """One quantity over time. None marks a step without data."""
+
+    metric: str
+    """availability_percent, response_time_ms, error_ratio, throughput_per_s or lag_bytes."""
+    lines: dict[str, list[float | None]]
+    """One value for each step, by check or service."""
+
+
+class GroupReport(Struct, frozen=True, kw_only=True):
+    """The availability of one group. None means that there is no data."""
+
+    name: GroupName
+    uptime_percent: float | None
+    """The share of the time with data in which the group was active."""
+    up_s: float
+    down_s: float
+    unknown_s: float
+    failovers: tuple[ObservedOutage, ...]
+    """Every interruption with a known cause, oldest first, including planned ones."""
+    failovers_by_cause: dict[OutageCause, int]
+    recovery_mean_s: float | None
+    """The mean duration of the unplanned interruptions that have ended (MTTR)."""
+    recovery_max_s: float | None
+    mtbf_s: float | None
+    """The uptime divided by the number of unplanned interruptions; None without any."""
+    response_time_mean_ms: float | None
+    response_time_max_ms: float | None
+    error_rate_percent: float | None
+    throughput_per_s: float | None
+    plots: tuple[Plot, ...]
+
+
+class Report(Struct, frozen=True, kw_only=True):
+    """The availability of all groups in a period. Times are Unix times in seconds."""
+
+    schema: int = 1
+    since: float
+    until: float
+    first_step: float
+    """The start of the first step of each plot."""
+    step_s: int
+    groups: tuple[GroupReport, ...]
+
+
+def parse_time(text: str, now: float) -> float:
+    """Return the Unix time of an age such as "24h" or of an ISO 8601 time. Raises ValueError."""
+    try:
+        if match := re.fullmatch(r"([0-9]{1,9})([smhdw])", text):
+            return max(0.0, now - int(match[1]) * _UNIT_S[match[2]])
+        return max(0.0, datetime.fromisoformat(text).timestamp())
+    except (ValueError, OverflowError, OSError):
+        raise ValueError(
+            f"{text!r} is not a time; write an age such as 90m, 24h or 30d, or a date such as "
+            "2026-03-01 or 2026-03-01T12:00"
+        ) from None
+
+
+def build_report(store: Store, since: float, until: float) -> Report:
+    """Return the report for a period, which must not be empty. Raises sqlite3.Error."""
+    step_s = math.ceil((until - since) / STEPS_MAX / BUCKET_S) * BUCKET_S
+    steps = range(int(since) // step_s * step_s, math.ceil(until), step_s)
+    periods, points = store.periods(since, until), store.points(since, until, step_s)
+    groups = []
+    for name, (first_seen, last_seen) in store.groups(since, until).items():
+        outages = store.outages(name, since, until)
+        start, end = max(since, first_seen), min(until, last_seen + _GROUP_SEEN_S)
+        known = list(intervals(periods, outages, start, end))
+        own = {series: line for series, line in points.items() if series.group == name}
+        failovers = _failovers(periods, outages, known)
+        groups.append(_group(name, until - since, known, failovers, own, steps))
+    return Report(
+        since=since, until=until, first_step=steps.start, step_s=step_s, groups=tuple(groups)
+    )
+
+
+def intervals(
+    periods: Sequence[ObservedPeriod],
+    outages: Sequence[tuple[str, ObservedOutage]],
+    since: float,
+    until: float,
+) -> Iterator[Interval]:
+    """Combine the observations of all nodes into the states of one group.
+
+    The group was down if all observers say so, because a node that does not hear the holder may be
+    at fault itself. Nodes in contact with a majority are preferred, because an isolated holder
+    believes for a moment that it still serves.
+    """
+    changes: list[tuple[float, str, str, int]] = []
+    for period in periods:
+        kind = "online" if period.online else "running"
+        changes += [(period.start, kind, period.run, 1), (period.end, kind, period.run, -1)]
+    for run, outage in outages:
+        changes += [(outage.began, "down", run, 1), (outage.ended or until, "down", run, -1)]
+    changes.sort()
+    current: dict[str, Counter[str]] = {kind: Counter() for kind in ("online", "running", "down")}
+
+    def pieces() -> Iterator[Interval]:
+        for (time, kind, run, change), (end, *_) in pairwise(changes):
+            current[kind][run] += change
+            if not current[kind][run]:
+                del current[kind][run]
+            if (start := max(time, since)) < (end := min(end, until)):
+                observers = current["online"].keys() or current["running"].keys()
+                state: State = "down" if observers <= current["down"].keys() else "up"
+                yield Interval(start, end, state if observers else "unknown")
+
+    for state, run_of_pieces in groupby(pieces(), lambda piece: piece.state):
+        adjacent = list(run_of_pieces)
+        yield Interval(adjacent[0].start, adjacent[-1].end, state)
+
+
+def _failovers(
+    periods: Sequence[ObservedPeriod],
+    outages: Sequence[tuple[str, ObservedOutage]],
+    known: Sequence[Interval],
+) -> list[ObservedOutage]:
+    """Return one account of each real interruption, from the most reliable observer."""
+
+    def was_online(run: str, outage: ObservedOutage) -> bool:
+        end = outage.ended or outage.began
+        return any(
+            period.online
+            and period.run == run
+            and period.start <= outage.began <= end <= period.end
+            for period in periods
+        )
+
+    def is_confirmed(run: str, outage: ObservedOutage) -> bool:
+        # A quick handover may be over before all nodes have noticed it.
+        has_moved = outage.target not in ("", outage.origin) and was_online(run, outage)
+        return has_moved or any(
+            part.state == "down" and _overlap(outage, part.start, part.end) for part in known
+        )
+
+    candidates = [
+        (not was_online(run, outage), (outage.ended or math.inf) - outage.began, index, outage)
+        for index, (run, outage) in enumerate(outages)
+        if outage.cause is not OutageCause.UNKNOWN and is_confirmed(run, outage)
+    ]
+    chosen: list[ObservedOutage] = []
+    for *_, outage in sorted(candidates):
+        if not any(_overlap(outage, other.began, other.ended or other.began) for other in chosen):
+            chosen.append(outage)
+    return sorted(chosen, key=lambda outage: outage.began)
+
+
+def _overlap(outage: ObservedOutage, start: float, end: float) -> bool:
+    return (
+        outage.began - _SAME_OUTAGE_S < end and start < (outage.ended or math.inf) + _SAME_OUTAGE_S
+    )
+
+
+def _group(
+    name: GroupName,
+    duration_s: float,
+    known: Sequence[Interval],
+    failovers: Sequence[ObservedOutage],
+    points: Mapping[Series, list[Point]],
+    steps: range,
+) -> GroupReport:
+    up_s, down_s = (_time_in(known, state, 0, math.inf) for state in ("up", "down"))
+    failures = [outage for outage in failovers if outage.cause is not OutageCause.PLANNED]
+    recoveries = [outage.ended - outage.began for outage in failures if outage.ended]
+
+    def of(metric: Metric) -> list[Point]:
+        return [point for key, line in points.items() if key.metric is metric for point in line]
+
+    throughput: dict[float, float] = {}
+    for point in of(Metric.THROUGHPUT_PER_S):
+        throughput[point.time] = throughput.get(point.time, 0) + point.mean
+    response_times = of(Metric.RESPONSE_TIME_MS)
+    return GroupReport(
+        name=name,
+        uptime_percent=_uptime_percent(known, 0, math.inf),
+        up_s=up_s,
+        down_s=down_s,
+        unknown_s=max(0.0, duration_s - up_s - down_s),
+        failovers=tuple(failovers),
+        failovers_by_cause=dict(Counter(outage.cause for outage in failovers)),
+        recovery_mean_s=_mean(recoveries),
+        recovery_max_s=max(recoveries, default=None),
+        mtbf_s=up_s / len(failures) if failures else None,
+        response_time_mean_ms=_mean(point.mean for point in response_times),
+        response_time_max_ms=max((point.maximum for point in response_times), default=None),
+        error_rate_percent=_mean(100 * point.mean for point in of(Metric.ERROR_RATIO)),
+        throughput_per_s=_mean(throughput.values()),
+        plots=tuple(_plots(name, known, points, steps)),
+    )
+
+
+def _plots(
+    name: GroupName, known: Sequence[Interval], points: Mapping[Series, list[Point]], steps: range
+) -> Iterator[Plot]:
+    availability = [_uptime_percent(known, start, start + steps.step) for start in steps]
+    yield Plot(metric="availability_percent", lines={name: availability})
+    for metric in Metric:
+        lines = {
+            series.source: list(map({point.time: point.mean for point in line}.get, steps))
+            for series, line in points.items()
+            if series.metric is metric
+        }
+        if lines:
+            yield Plot(metric=metric.value, lines=dict(sorted(lines.items())))
+
+
+def _time_in(known: Sequence[Interval], state: str, start: float, end: float) -> float:
+    return sum(
+        max(0.0, min(end, part.end) - max(start, part.start))
+        for part in known
+        if part.state == state
+    )
+
+
+def _uptime_percent(known: Sequence[Interval], start: float, end: float) -> float | None:
+    up_s, down_s = (_time_in(known, state, start, end) for state in ("up", "down"))
+    return 100 * up_s / (up_s + down_s) if up_s + down_s else None
+
+
+def _mean(values: Iterable[float]) -> float | None:
+    listed = list(values)
+    return fmean(listed) if listed else None

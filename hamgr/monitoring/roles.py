@@ -1,0 +1,72 @@
+"""The role of the local node in a group, for the health checks of load balancers.
+
+The roles follow the health check endpoints of Patroni's REST API.
+"""
+
+import re
+
+from msgspec import Struct
+
+from hamgr.control import AgentStatus
+from hamgr.model.types import GroupName, Instant, NodeName
+from hamgr.status.model import ClusterStatus
+
+LAG_PATTERN = r"^[0-9]{1,15} ?(B|kB|MB|GB|TB)?$"
+_UNITS = ("B", "kB", "MB", "GB", "TB")
+
+
+class Role(Struct, frozen=True, kw_only=True):
+    """What a node does for a group."""
+
+    group: GroupName
+    node: NodeName | None
+    """None if the agent does not respond."""
+    role: str
+    """primary (the group is active here), replica, clone, or none."""
+    lag_bytes: int | None = None
+    """The replication lag, if the driver reports it."""
+    reason: str = ""
+    """Why the role is none, or why a replica should receive no traffic."""
+
+
+def parse_lag(text: str) -> int:
+    """Return the bytes in a text that matches LAG_PATTERN. As in PostgreSQL, 1kB is 1024 bytes."""
+    number, unit = re.findall(r"([0-9]+) ?(\w*)", text)[0]
+    return int(number) << 10 * _UNITS.index(unit or "B")
+
+
+def local_role(agent: AgentStatus, status: ClusterStatus, group: GroupName, now: Instant) -> Role:
+    """Return the role at the monotonic time `now`. The group must be configured."""
+
+    def role(name: str, reason: str = "", lag_bytes: int | None = None) -> Role:
+        return Role(group=group, node=agent.node, role=name, reason=reason, lag_bytes=lag_bytes)
+
+    snapshot = agent.snapshot
+    views = snapshot.groups if snapshot is not None else ()
+    view = next((view for view in views if view.name == group), None)
+    if snapshot is None or view is None:
+        return role("none", "the group does not run on this node")
+    row = next(row for row in status.groups if row.name == group)
+    if view.up and row.clone:
+        return role("clone")
+    if view.up:
+        # The status may be older than the lease that it reports.
+        if view.maintenance or now < agent.timeline.now + snapshot.lease_left:
+            return role("primary")
+        return role("none", "the lease of this node has expired")
+    replicas = [item for item in row.services if item.node == agent.node and item.role == "replica"]
+    if not replicas or view.phase != "inactive":
+        return role("none", "the group is not active on this node")
+    if stopped := [item.name for item in replicas if item.state != "started"]:
+        return role("none", f"service {stopped[0]} is not running")
+    lags = [lag for item in replicas if isinstance(lag := item.details.get("lag_bytes"), int)]
+    problem = next((item.problem for item in replicas if item.problem), "")
+    if any(node.standby for node in status.nodes if node.name == agent.node):
+        problem = "this node is in standby"
+    return role("replica", problem, max(lags, default=None))
+
+
+def is_usable_replica(role: Role, lag_max: int | None) -> bool:
+    """Return whether a replica should receive queries. An unknown lag exceeds every limit."""
+    within_limit = lag_max is None or (role.lag_bytes is not None and role.lag_bytes <= lag_max)
+    return role.role == "replica" and not role.reason and within_limit

@@ -1,0 +1,75 @@
+"""Extracts measurements from the cluster status."""
+
+from collections.abc import Iterator
+from enum import StrEnum, auto
+from typing import NamedTuple
+
+from hamgr.model.spec import ClusterSpec
+from hamgr.model.types import GroupName
+from hamgr.status.model import ClusterStatus
+
+
+class Metric(StrEnum):
+    """The quantities that the report stores."""
+
+    RESPONSE_TIME_MS = auto()
+    ERROR_RATIO = auto()
+    """The share of checks or requests that failed, from 0 to 1."""
+    THROUGHPUT_PER_S = auto()
+    LAG_BYTES = auto()
+
+
+class Series(NamedTuple):
+    """One quantity of one check or service."""
+
+    metric: Metric
+    group: GroupName
+    source: str
+    """The check or service and its node, as "db@n1"."""
+
+
+class Sampler:
+    """Turns consecutive statuses into measurements, mostly from the increases of counters."""
+
+    def __init__(self) -> None:
+        self._totals: dict[Series, tuple[float, float]] = {}
+
+    def sample(self, spec: ClusterSpec, status: ClusterStatus, now_s: float) -> dict[Series, float]:
+        """Return the series that have a new value. `now_s` is a monotonic time in seconds."""
+        values = dict(_details(status, "lag_bytes", Metric.LAG_BYTES))
+        previous, self._totals = self._totals, dict(_totals(spec, status, now_s))
+        for series, (amount, count) in self._totals.items():
+            earlier_amount, earlier_count = previous.get(series, (amount, count))
+            if count > earlier_count and amount >= earlier_amount:  # Counters restart from 0.
+                values[series] = (amount - earlier_amount) / (count - earlier_count)
+        return values
+
+
+def _totals(
+    spec: ClusterSpec, status: ClusterStatus, now_s: float
+) -> Iterator[tuple[Series, tuple[float, float]]]:
+    """Yield two counters for each series. Its value is the quotient of their increases."""
+    for series, transactions in _details(status, "transactions", Metric.THROUGHPUT_PER_S):
+        yield series, (transactions, now_s)
+    tracked = {group.name: {check.name for check in group.checks} for group in spec.groups}
+    checks = {node.name: node.checks or () for node in status.nodes}
+    for group in status.groups:
+        # Clients do not notice a check that fails on a passive node.
+        for node in group.active or ():
+            for check in checks.get(node, ()):
+                if check.group == group.name or (
+                    not check.group and check.name in tracked.get(group.name, ())
+                ):
+                    key = (group.name, f"{check.name}@{node}")
+                    yield (
+                        Series(Metric.RESPONSE_TIME_MS, *key),
+                        (check.latency_sum_ms, check.samples),
+                    )
+                    yield Series(Metric.ERROR_RATIO, *key), (check.failed_samples, check.samples)
+
+
+def _details(status: ClusterStatus, key: str, metric: Metric) -> Iterator[tuple[Series, float]]:
+    for group in status.groups:
+        for service in group.services:
+            if isinstance(value := service.details.get(key), int | float):
+                yield Series(metric, group.name, f"{service.name}@{service.node}"), value

@@ -1,0 +1,195 @@
+"""The SQLite database of outages and measurements. All times are Unix times in seconds.
+
+Each node stores what all nodes have observed, so the data survives the loss of any of them.
+"""
+
+import sqlite3
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from msgspec import Struct
+
+from hamgr.control import Outage, OutageCause, Timeline
+from hamgr.model.types import SECOND, GroupName, Instant, NodeName
+from hamgr.monitoring.samples import Metric, Series
+
+FILE = "monitoring.db"
+STATE_DIR = Path("/var/lib/hamgr-web")
+BUCKET_S = 60
+"""Measurements are stored as one average for each period of this length."""
+_SCHEMA = """
+CREATE TABLE IF NOT EXISTS outage (
+    run TEXT, "group" TEXT, id INTEGER, began REAL, ended REAL, data TEXT,
+    PRIMARY KEY (run, "group", id));
+CREATE TABLE IF NOT EXISTS period (
+    run TEXT, online INTEGER, id INTEGER, start REAL, "end" REAL, PRIMARY KEY (run, online, id));
+CREATE TABLE IF NOT EXISTS "group" (name TEXT PRIMARY KEY, first_seen REAL, last_seen REAL);
+CREATE TABLE IF NOT EXISTS sample (
+    bucket INTEGER, metric TEXT, "group" TEXT, source TEXT, count INTEGER, total REAL, maximum REAL,
+    PRIMARY KEY (bucket, metric, "group", source)) WITHOUT ROWID;
+"""
+
+
+class ObservedOutage(Struct, frozen=True, kw_only=True):
+    """An outage of a group according to one node, with Unix times in seconds."""
+
+    group: GroupName
+    cause: OutageCause
+    detail: str
+    origin: NodeName
+    """The node on which the group ran before; empty if unknown."""
+    target: NodeName
+    """The node on which it became active; empty while the outage lasts."""
+    began: float
+    released: float | None
+    """When the origin had stopped the group, or was found to have failed."""
+    starting: float | None
+    ended: float | None
+
+
+class ObservedPeriod(NamedTuple):
+    """A period in which one run of an agent noticed all outages."""
+
+    run: str
+    online: bool
+    """The agent was in contact with a majority of the voters."""
+    start: float
+    end: float
+
+
+class Point(NamedTuple):
+    """The measurements of one series in one period."""
+
+    time: float
+    mean: float
+    maximum: float
+
+
+class Store:
+    """The database. Methods block, raise sqlite3.Error, and must be called from one thread."""
+
+    def __init__(self, directory: Path, *, read_only: bool = False) -> None:
+        uri = f"{(directory / FILE).absolute().as_uri()}?mode={'ro' if read_only else 'rwc'}"
+        self._db = sqlite3.connect(uri, uri=True)
+        if not read_only:
+            self._db.executescript(f"PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL; {_SCHEMA}")
+
+    def close(self) -> None:
+        """Close the database."""
+        self._db.close()
+
+    def add_timeline(self, timeline: Timeline, offset_s: float) -> None:
+        """Add or update an agent's observations. `offset_s` converts its clock to Unix time."""
+
+        def unix(instant: Instant) -> float:
+            return instant / SECOND + offset_s
+
+        with self._db:
+            for outage in timeline.outages:
+                observed = _observed(outage, offset_s)
+                self._db.execute(
+                    "INSERT INTO outage VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET "
+                    "began = excluded.began, ended = excluded.ended, data = excluded.data "
+                    "WHERE ended IS NULL",
+                    (
+                        *(timeline.run, outage.group, outage.began, observed.began, observed.ended),
+                        msgspec.json.encode(observed).decode(),
+                    ),
+                )
+            self._db.executemany(
+                "INSERT INTO period VALUES (?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET "
+                '"end" = excluded."end" WHERE excluded."end" > "end" + 0.05',
+                (
+                    (timeline.run, online, start, unix(start), unix(end))
+                    for online, periods in ((False, timeline.running), (True, timeline.online))
+                    for start, end in periods
+                ),
+            )
+
+    def add_samples(
+        self, now: float, groups: Iterable[GroupName], values: Mapping[Series, float]
+    ) -> None:
+        """Add one measurement of each series, and note which groups exist."""
+        bucket = int(now) // BUCKET_S * BUCKET_S
+        with self._db:
+            self._db.executemany(
+                'INSERT INTO "group" VALUES (?1, ?2, ?2) ON CONFLICT DO UPDATE SET last_seen = ?2',
+                ((name, now) for name in groups),
+            )
+            self._db.executemany(
+                "INSERT INTO sample VALUES (?1, ?2, ?3, ?4, 1, ?5, ?5) ON CONFLICT DO UPDATE SET "
+                "count = count + 1, total = total + ?5, maximum = max(maximum, ?5)",
+                ((bucket, *series, value) for series, value in values.items()),
+            )
+
+    def delete_before(self, time: float) -> None:
+        """Delete everything older than `time`. SQLite reuses the space."""
+        with self._db:
+            self._db.execute("DELETE FROM sample WHERE bucket < ?", (time,))
+            self._db.execute('DELETE FROM period WHERE "end" < ?', (time,))
+            self._db.execute("UPDATE period SET start = ?1 WHERE start < ?1", (time,))
+            self._db.execute('DELETE FROM "group" WHERE last_seen < ?', (time,))
+            self._db.execute(
+                "DELETE FROM outage WHERE ended < ?1 "
+                "OR (began < ?1 AND run NOT IN (SELECT run FROM period))",
+                (time,),
+            )
+
+    def groups(self, since: float, until: float) -> dict[GroupName, tuple[float, float]]:
+        """Return the groups that existed in a period, with when each was first and last seen."""
+        rows = self._db.execute(
+            'SELECT * FROM "group" WHERE last_seen >= ? AND first_seen <= ? ORDER BY name',
+            (since, until),
+        )
+        return {name: (first_seen, last_seen) for name, first_seen, last_seen in rows}
+
+    def periods(self, since: float, until: float) -> list[ObservedPeriod]:
+        """Return the periods of observation that overlap the given one."""
+        rows = self._db.execute(
+            'SELECT run, online, start, "end" FROM period WHERE "end" > ? AND start < ?',
+            (since, until),
+        )
+        return [ObservedPeriod(run, bool(online), start, end) for run, online, start, end in rows]
+
+    def outages(
+        self, group: GroupName, since: float, until: float
+    ) -> list[tuple[str, ObservedOutage]]:
+        """Return the outages that overlap a period, each with the run that observed it."""
+        rows = self._db.execute(
+            'SELECT run, data FROM outage WHERE "group" = ? AND began < ? '
+            "AND (ended IS NULL OR ended >= ?) ORDER BY began",
+            (group, until, since),
+        )
+        return [(run, msgspec.json.decode(data, type=ObservedOutage)) for run, data in rows]
+
+    def points(self, since: float, until: float, step_s: int) -> dict[Series, list[Point]]:
+        """Return the measurements in a period, combined into steps of `step_s` seconds."""
+        rows = self._db.execute(
+            'SELECT metric, "group", source, bucket / ?1 * ?1 AS step, sum(total) / sum(count), '
+            "max(maximum) FROM sample WHERE bucket > ?2 AND bucket < ?3 "
+            "GROUP BY 1, 2, 3, 4 ORDER BY step",
+            (step_s, since - BUCKET_S, until),
+        )
+        points: dict[Series, list[Point]] = {}
+        for metric, group, source, *point in rows:
+            points.setdefault(Series(Metric(metric), group, source), []).append(Point(*point))
+        return points
+
+
+def _observed(outage: Outage, offset_s: float) -> ObservedOutage:
+    def unix(instant: Instant | None) -> float | None:
+        return None if instant is None else instant / SECOND + offset_s
+
+    return ObservedOutage(
+        group=outage.group,
+        cause=outage.cause,
+        detail=outage.detail,
+        origin=outage.origin,
+        target=outage.target,
+        began=outage.began / SECOND + offset_s,
+        released=unix(outage.released),
+        starting=unix(outage.starting),
+        ended=unix(outage.ended),
+    )

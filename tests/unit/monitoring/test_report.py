@@ -1,0 +1,151 @@
+"""How the report combines the observations of several nodes."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from hamgr.control import Outage, OutageCause, Period, Timeline
+from hamgr.model.types import SECOND
+from hamgr.monitoring import presentation
+from hamgr.monitoring.report import GroupReport, build_report, parse_time
+from hamgr.monitoring.samples import Metric, Series
+from hamgr.monitoring.store import Store
+
+START = 1_800_000_000
+Span = tuple[float, float]
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    store = Store(tmp_path)
+    store.add_samples(START, ["crm"], {})
+    store.add_samples(START + 1000, ["crm"], {})
+    yield store
+    store.close()
+
+
+def outage(
+    began: float, ended: float | None, cause: str = "node_failure", to: str = "n2"
+) -> Outage:
+    return Outage(
+        group="crm",
+        cause=OutageCause(cause),
+        origin="n1",
+        target=to if ended else "",
+        began=round(began * SECOND),
+        ended=None if ended is None else round(ended * SECOND),
+    )
+
+
+def observe(
+    store: Store, run: str, online: list[Span], *outages: Outage, running: list[Span] | None = None
+) -> None:
+    def periods(spans: list[Span]) -> tuple[Period, ...]:
+        return tuple(Period(round(start * SECOND), round(end * SECOND)) for start, end in spans)
+
+    timeline = Timeline(
+        run=run, outages=outages, online=periods(online), running=periods(running or online)
+    )
+    store.add_timeline(timeline, START)
+
+
+def report(store: Store) -> GroupReport:
+    (group,) = build_report(store, START, START + 1000).groups
+    return group
+
+
+def times(group: GroupReport) -> tuple[float, ...]:
+    return tuple(round(value, 3) for value in (group.up_s, group.down_s, group.unknown_s))
+
+
+def test_outage_that_two_nodes_saw_counts_once(store: Store) -> None:
+    observe(store, "n1", [(0, 99)])
+    observe(store, "n2", [(0, 1000)], outage(100, 102))
+    observe(store, "n3", [(0, 1000)], outage(100, 102.001))
+    group = report(store)
+    assert times(group) == (998, 2, 0)
+    assert group.failovers_by_cause == {OutageCause.NODE_FAILURE: 1}
+    assert (group.recovery_mean_s, group.mtbf_s) == pytest.approx((2, 998))
+
+
+def test_time_without_observers_is_unknown_and_not_uptime(store: Store) -> None:
+    observe(store, "n1", [(0, 200), (800, 1000)], outage(100, 140))
+    group = report(store)
+    assert times(group) == (360, 40, 600)
+    assert group.uptime_percent == pytest.approx(90)
+    assert None in group.plots[0].lines["crm"]
+
+
+def test_node_that_does_not_hear_the_holder_causes_no_downtime(store: Store) -> None:
+    observe(store, "n2", [(0, 1000)])
+    observe(store, "n3", [(0, 1000)], outage(100, 300, to="n1"))
+    assert (times(report(store)), report(store).failovers) == ((1000, 0, 0), ())
+
+
+def test_isolated_holder_is_overruled_by_the_majority(store: Store) -> None:
+    isolated = outage(100.3, 500, "lease_expired")
+    observe(store, "n1", [(0, 100), (501, 1000)], isolated, running=[(0, 1000)])
+    observe(store, "n2", [(0, 1000)], outage(100, 101))
+    group = report(store)
+    assert times(group) == (999, 1, 0)
+    assert group.failovers_by_cause == {OutageCause.NODE_FAILURE: 1}
+
+
+def test_loss_of_quorum_is_downtime(store: Store) -> None:
+    observe(store, "n1", [(0, 600)], outage(600, None, "lease_expired"), running=[(0, 1000)])
+    group = report(store)
+    assert times(group) == (600, 400, 0)
+    assert (len(group.failovers), group.recovery_mean_s) == (1, None)
+
+
+def test_open_outage_is_completed_by_a_later_poll(store: Store) -> None:
+    observe(store, "n2", [(0, 101)], outage(100, None))
+    observe(store, "n2", [(0, 1000)], outage(100, 105))
+    assert times(report(store)) == (995, 5, 0)
+
+
+def test_switchover_is_downtime_but_no_failure(store: Store) -> None:
+    observe(store, "n2", [(0, 1000)], outage(100, 101, "planned"))
+    group = report(store)
+    assert (times(group), group.mtbf_s) == ((999, 1, 0), None)
+
+
+def test_measurements_are_averaged_and_throughput_is_summed(store: Store) -> None:
+    for at, latency in ((10, 2.0), (20, 6.0)):
+        values = {
+            Series(Metric.RESPONSE_TIME_MS, "crm", "web@n1"): latency,
+            Series(Metric.THROUGHPUT_PER_S, "crm", "db@n1"): 30.0,
+            Series(Metric.THROUGHPUT_PER_S, "crm", "db@n2"): 12.0,
+        }
+        store.add_samples(START + at, ["crm"], values)
+    store.add_samples(START + 1000, ["crm"], {})
+    group = report(store)
+    assert (group.response_time_mean_ms, group.response_time_max_ms) == (4, 6)
+    assert (group.throughput_per_s, group.error_rate_percent) == (42, None)
+
+
+def test_retention_deletes_old_data(store: Store) -> None:
+    observe(store, "n2", [(0, 1000)], outage(100, 101), outage(700, 702))
+    store.add_samples(START + 10, ["crm"], {Series(Metric.LAG_BYTES, "crm", "db@n2"): 1.0})
+    store.add_samples(START + 1000, ["crm"], {})
+    store.delete_before(START + 500)
+    assert times(report(store)) == (498, 2, 500)
+    assert store.points(0, START + 1000, 60) == {}
+
+
+def test_html_escapes_text_from_the_cluster_and_loads_nothing(store: Store) -> None:
+    observe(store, "n2", [(0, 1000)], outage(100, 101, to="<script>"))
+    page = presentation.as_html(build_report(store, START, START + 1000))
+    assert "<script" not in page and "http" not in page.partition("base64")[0] and "<img" in page
+
+
+@pytest.mark.parametrize("text", ["", "yesterday", "5", "-1h", "9" * 30 + "d", "2026-13-01"])
+def test_invalid_time_is_rejected(text: str) -> None:
+    with pytest.raises(ValueError, match="not a time"):
+        parse_time(text, START)
+
+
+def test_ages_and_dates_are_accepted() -> None:
+    assert parse_time("90m", START) == START - 5400
+    assert parse_time("1970-01-02T00:00Z", START) == 86400
