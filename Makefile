@@ -20,6 +20,7 @@ SCENARIOS ?=
 RUNS ?= 0
 BENCH ?=
 DATAGRAMS ?= 100000
+DEMO ?=
 FUZZ ?=
 FAULTS ?= 100
 SEED ?= 1
@@ -27,7 +28,7 @@ DATABASE ?= postgresql
 MODE ?= synchronous
 SOAK ?=
 
-.PHONY: help demo demo-lab demo-simulated check format docs deb test test-integration test-vagrant test-all \
+.PHONY: help demo demo-vip demo-lab demo-vip-lab demo-simulated check format docs deb test test-integration test-vagrant test-all \
 	sim soak fuzz fence-soak crm-soak bench clean
 
 help: ## list the targets
@@ -40,17 +41,24 @@ $(VENV): pyproject.toml constraints.txt
 $(COMPILED): $(VENV) tests/simulator/compiled.py $(shell find hamgr -name '*.py')
 	@$(BIN)/python -m tests.simulator.compiled
 
-demo: ## show three failovers in a cluster on this machine (simulated if not possible)
+demo: ## cut the power of a CRM's primary database in a cluster on this machine
+demo-vip: ## show three quick failovers of a virtual IP address
+demo demo-vip:
 	@if reason=$$(.ci/setup --can-run-lab); then \
-		$(MAKE) --no-print-directory demo-lab; \
+		$(MAKE) --no-print-directory $@-lab; \
 	else \
 		echo "The real demo cannot run here: $$reason."; \
-		echo "To see it, run 'sudo make demo' on a Debian 12 host or virtual machine."; \
-		echo "Showing the same failovers in the simulator instead."; \
+		echo "To see it, run 'sudo make $@' on a Debian 12 host or virtual machine."; \
+		echo "Showing failovers of a virtual IP address in the simulator instead."; \
 		$(MAKE) --no-print-directory demo-simulated; \
 	fi
 
 demo-lab:
+	@.ci/setup --suites demo
+	@$(MAKE) --no-print-directory --silent $(VENV)
+	@$(BIN)/python -m tests.integration.postgresql.demo $(DEMO)
+
+demo-vip-lab:
 	@.ci/setup --lab
 	@$(MAKE) --no-print-directory --silent $(VENV)
 	@$(BIN)/hamgr lab demo --json build/demo.json

@@ -26,6 +26,7 @@ nav:
   - index.md
   - Tutorial:
       - tutorial/first-failover.md
+      - tutorial/crm.md
   - How-to guides:
       - how-to/install.md
       - how-to/install-with-pip.md

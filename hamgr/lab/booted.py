@@ -70,6 +70,7 @@ class NodeSystemd:
                 self._machine,
                 self._disk.root,
                 self._machine,
+                read_only=[f"{path}:{at}" for path, at in self._spec.container_mounts.items()],
                 bind_mounts={
                     **self._run_mounts,
                     local_dir: own.local_dir(directory(self._spec.name)),

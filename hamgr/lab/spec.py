@@ -58,6 +58,8 @@ class LabSpec(Struct, frozen=True, kw_only=True):
     """Whether each node runs systemd (hamgr.lab.booted)."""
     units: dict[str, str] = field(default_factory=dict)
     """The content of unit files to install, by name. {here} is expanded."""
+    container_mounts: dict[str, str] = field(default_factory=dict)
+    """Directories of this machine, and the paths at which each node's units can read them."""
     secure: bool = False
     """Whether ZooKeeper requires TLS and SASL and uses ACLs."""
     private_paths: tuple[str, ...] = ()

@@ -99,13 +99,13 @@ def command(
     root: Path,
     namespace: str,
     *,
-    read_only: Sequence[Path] = (),
+    read_only: Sequence[Path | str] = (),
     bind_mounts: Mapping[Path, Path] | None = None,
 ) -> list[str]:
     """Return the command that runs a container from `root` in a network namespace.
 
-    Paths in `read_only` are mounted read-only at the same path. `bind_mounts` maps host paths to
-    container paths.
+    Paths in `read_only` are mounted read-only at the same path, unless they have the form
+    SOURCE:TARGET. `bind_mounts` maps host paths to container paths.
     """
     return [
         *_SPAWN,

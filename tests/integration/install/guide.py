@@ -6,6 +6,9 @@ from typing import NamedTuple
 
 from tests.integration.install.images import ROOT
 
+_COMMAND = re.compile(r"^.*<<'?END'?\n(?s:.*?)^END$|^.+$", re.M)
+"""A line, including its here-document if it has one."""
+
 
 class Command(NamedTuple):
     """One command of the guide."""
@@ -37,7 +40,7 @@ def _commands(page: str, pattern: str) -> Iterator[Command]:
     text = (ROOT / "docs/how-to" / page).read_text()
     for heading, body in re.findall(rf"^##+ ({pattern})\n(.*?)(?=^##|\Z)", text, re.M | re.S):
         for block in re.findall(r"^```sh\n(.*?)^```", body, re.M | re.S):
-            place, *lines = block.replace("\\\n", "").splitlines()
+            place, *lines = (match[0] for match in _COMMAND.finditer(block.replace("\\\n", "")))
             nodes = tuple(re.findall(r"\bn\d+\b", place))
             if not place.startswith("# On ") or not nodes:
                 raise ValueError(f"a block under {heading!r} does not begin with '# On NODES'")

@@ -46,8 +46,8 @@ NEWEST_PROGRAMS = Path("/opt/hamgr-test/postgresql-18/bin")
 """The programs of PostgreSQL 18. The server's user must be able to read them."""
 AS_POSTGRES = ("setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups")
 WAIT_S = float(os.environ.get("HAMGR_TEST_WAIT_S", "120"))
-SMALL = 'parameters = { shared_buffers = "16MB", dynamic_shared_memory_type = "mmap" }\n'
-"""Keeps the servers small, and keeps a killed one from leaving files in the machine's /dev/shm."""
+SMALL = 'parameters = { shared_buffers = "16MB" }\n'
+"""Keeps the servers small."""
 
 
 def programs(version: int) -> Path:
@@ -314,7 +314,7 @@ def prepared_cluster(
             running_lab(
                 purpose,
                 custom_groups=groups or example(),
-                private_paths=PRIVATE_PATHS,
+                private_paths=(*PRIVATE_PATHS, "/dev/shm"),
                 agents=False,
                 interval=interval_ms * MILLISECOND,
                 **options,

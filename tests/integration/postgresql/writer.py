@@ -4,6 +4,7 @@ Run it as a program inside a lab. `Writer` starts it and reads its record.
 """
 
 import itertools
+import os
 import socket
 import subprocess
 import sys
@@ -35,8 +36,9 @@ class Commit(NamedTuple):
 
 def conninfo(address: str) -> str:
     """Return a connection string with the timeouts that a client needs to notice a failover."""
+    password = os.environ.get("PGPASSWORD", PASSWORD)
     return (
-        f"host={address} user={USER} password={PASSWORD} dbname={DATABASE} connect_timeout=2 "
+        f"host={address} user={USER} password={password} dbname={DATABASE} connect_timeout=2 "
         "tcp_user_timeout=500 keepalives_idle=1 keepalives_interval=1 keepalives_count=1"
     )
 

@@ -56,6 +56,7 @@ def main() -> int:
             "VAGRANT_CHECKPOINT_DISABLE": "1",
             "VAGRANT_DEFAULT_PROVIDER": "libvirt",
             "HAMGR_BOX": "emulated",
+            "HAMGR_EXAMPLE": "postgresql",
             "HAMGR_PACKAGE": shutil.copy(package, str(work)),
             "HAMGR_TIMING": "emulated",
         }
@@ -85,7 +86,7 @@ def start_libvirt(work: Path) -> None:
 
 
 def follow_readme(work: Path, box: str) -> None:
-    """Create the cluster, power off the holder, start it again, and move the group back."""
+    """Create the cluster, power off the primary, start it again, and move the database back."""
     vagrant("box", "add", "--name", "emulated", box)
     vagrant("up")
     ssh_config = work / "ssh_config"
@@ -106,21 +107,30 @@ def follow_readme(work: Path, box: str) -> None:
         ping = subprocess.call(["ping", "-c1", "-W5", VIP], stdout=subprocess.DEVNULL)
         return "".join(status["groups"][0]["active"] or ()) if ping == 0 else ""
 
+    def sql(node: str, statement: str) -> str:
+        result = ssh(node, f"cd /; sudo -u postgres psql -XAtqc '{statement}'")
+        assert result.returncode == 0, result.stderr
+        return result.stdout.strip()
+
     ssh_config.write_text(run("vagrant", "ssh-config"))
     first = wait_for("a healthy cluster", lambda: holder("n2", "healthy"))
     survivor = "n3" if first == "n2" else "n2"
     print(ssh(survivor, "hamgr status").stdout, flush=True)
 
+    sql(first, "CREATE TABLE ledger AS SELECT 1 AS number")
     vagrant("halt", "--force", first)
     wait_for("the failover", lambda: holder(survivor, "degraded") not in ("", first))
+    second = wait_for("the new primary", lambda: holder(survivor, "degraded"))
+    sql(second, "INSERT INTO ledger VALUES (2)")
     nodes = json.loads(ssh(survivor, "hamgr status --json").stdout)["nodes"]
     assert [node["state"] for node in nodes if node["name"] == first] == ["down"], nodes
 
     vagrant("up", first)
     wait_for("the node to rejoin", lambda: holder(survivor, "healthy"))
-    switchover = ssh(survivor, f"sudo hamgr switchover demo --to {first} --yes --timeout 600")
+    switchover = ssh(survivor, f"sudo hamgr switchover crm --to {first} --yes --timeout 600")
     assert switchover.returncode == 0, switchover.stdout + switchover.stderr
     wait_for("the switchover", lambda: holder(survivor, "healthy") == first)
+    assert sql(first, "SELECT sum(number) FROM ledger") == "3"
     vagrant("destroy", "--force")
     log("passed")
 

@@ -1,7 +1,7 @@
 """Builds a libvirt box of Debian 12 that boots quickly under software emulation.
 
-The box contains the dependencies of hamgr's package, but not hamgr. Format: vagrant-libvirt
-manual, "Box Formats", version 1.
+The box contains PostgreSQL and the dependencies of hamgr's package, but not hamgr. Format:
+vagrant-libvirt manual, "Box Formats", version 1.
 """
 
 import json
@@ -58,7 +58,12 @@ MASKED_UNITS = (
 def build_box(package: Path, directory: Path) -> Path:
     """Create the box and its kernel in `directory`, and return the box file. Raises LabError."""
     tree = directory / "root"
-    run("cp", "-a", str(root_file_system([*dependencies(package), *PACKAGES])), str(tree))
+    run(
+        "cp",
+        "-a",
+        str(root_file_system([*dependencies(package), *PACKAGES], ["postgresql"])),
+        str(tree),
+    )
     _configure(tree)
     for name in ("vmlinuz", "initrd.img"):
         shutil.copy(max((tree / "boot").glob(f"{name}-*")), directory / name)

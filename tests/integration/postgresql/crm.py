@@ -1,0 +1,161 @@
+"""A lab that runs the shipped CRM example: PostgreSQL, and Tryton under systemd on every node.
+
+with running_crm("crm") as crm:
+    client = crm.write()
+    crm.cluster.wait_writing(client)
+    crm.lab.crash(crm.cluster.primary())
+    crm.cluster.wait_writing(client)
+    assert crm.lost() == []
+"""
+
+import itertools
+import shutil
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+from hamgr.lab import netns
+from hamgr.lab.lab import Progress
+from hamgr.lab.spec import CLIENT, namespace
+from tests.integration.field.support import active_nodes
+from tests.integration.install.images import ROOT
+from tests.integration.postgresql import tryton, tryton_cache
+from tests.integration.postgresql import writer as sql_client
+from tests.integration.postgresql.cluster import AS_POSTGRES, Cluster, prepared_cluster
+from tests.integration.postgresql.tryton_cache import FILES, PREFIX, Installation
+from tests.integration.postgresql.writer import Commit, Writer
+
+SAMPLE = (ROOT / "etc/examples/crm.toml").read_text()
+WEB_GROUP, WEB_VIP = "web", "10.77.1.101"
+UNIT = "tryton.service"
+
+
+def with_lab_addresses(text: str) -> str:
+    return text.replace("10.0.0.", "10.77.1.")
+
+
+def example() -> str:
+    """Return the groups and checks of the shipped example, with the lab's addresses."""
+    return with_lab_addresses(SAMPLE[SAMPLE.index("\n[group.") :])
+
+
+class Crm:
+    """Uses the CRM of a lab. `cluster` observes its database, and can run SQL writers too."""
+
+    def __init__(self, cluster: Cluster, stack: ExitStack) -> None:
+        self.cluster, self.lab = cluster, cluster.lab
+        self.writers: list[Writer] = []
+        self._stack, self._numbers = stack, itertools.count(1)
+
+    def api(self, address: str = WEB_VIP, port: int = tryton.PORT) -> tryton.Api:
+        """Log in from the lab's client, as soon as the server answers."""
+        client = namespace(self.lab.spec.name, CLIENT)
+        api = tryton.Api(
+            address, port, lambda: netns.open_socket(client, socket.AF_INET, socket.SOCK_STREAM)
+        )
+
+        def log_in() -> bool:
+            try:
+                api.log_in()
+            except tryton.ApiError:
+                return False
+            return True
+
+        self.cluster.wait(log_in, f"a login at {address}")
+        return api
+
+    def write(
+        self, address: str = WEB_VIP, per_second: float = 20, port: int = tryton.PORT
+    ) -> Writer:
+        """Start a client that creates opportunities, and pauses 1 / `per_second` after each."""
+        record = self.lab.directory / f"opportunities-{next(self._numbers)}"
+        command = tryton.command(address, record, per_second, port)
+        writer = Writer(self.lab.command_on(CLIENT, command), record)
+        self._stack.callback(writer.stop)
+        self.writers.append(writer)
+        return writer
+
+    def commits(self) -> list[Commit]:
+        """Return the acknowledged opportunities of all clients."""
+        return [commit for writer in self.writers for commit in writer.commits()]
+
+    def lost(self, address: str = WEB_VIP, port: int = tryton.PORT) -> list[Commit]:
+        """Return the acknowledged opportunities that a search through the API does not find."""
+        commits = self.commits()
+        found = self.api(address, port).references()
+        return [each for each in commits if tryton.reference(each.writer, each.number) not in found]
+
+    def settings(self, node: str) -> Path:
+        """Return where the test finds a node's /etc/tryton."""
+        return self.lab.nodes[node].directory / "root/etc/tryton"
+
+    def web_node(self) -> str:
+        """Wait until a node has the users' address, and return it."""
+        return self.cluster.wait(lambda: active_nodes(self.lab, WEB_GROUP), "the web group")[0]
+
+
+@contextmanager
+def running_crm(
+    purpose: str,
+    groups: str = "",
+    *,
+    progress: Progress = lambda text: None,
+    units: dict[str, str] | None = None,
+    address: str = WEB_VIP,
+    **options: Any,
+) -> Iterator[Crm]:
+    """Yield a CRM that replicates, runs on all nodes, and has a company but no opportunities.
+
+    `groups` replaces `example()`, and Tryton must then answer at `address`. `units` are further
+    unit files. `options` are those of `prepared_cluster`. The SQL writer's table exists too.
+    """
+    cached = tryton_cache.installation(progress)
+    progress("starting three nodes with systemd and ZooKeeper ...")
+    with ExitStack() as stack:
+        cluster = stack.enter_context(
+            prepared_cluster(
+                purpose,
+                groups or example(),
+                systemd=True,
+                units={UNIT: (FILES / UNIT).read_text(), **(units or {})},
+                container_mounts={str(cached.environment): str(PREFIX)},
+                **options,
+            )
+        )
+        progress("restoring Tryton's database on n1 ...")
+        _restore(cluster, cached)
+        crm = Crm(cluster, stack)
+        for node in cluster.nodes:
+            _configure(crm.settings(node))
+        progress("starting hamgr, which adopts the database and clones it to the other nodes ...")
+        cluster.start()
+        cluster.primary()
+        progress("waiting for the replicas and for Tryton ...")
+        cluster.wait_replicating()
+        crm.api(address).create_company()
+        yield crm
+
+
+def _restore(cluster: Cluster, cached: Installation) -> None:
+    """Load the first node's database before hamgr starts, so that Tryton finds it at once."""
+    node = cluster.nodes[0]
+    control = ["pg_ctlcluster", "--skip-systemctl-redirect", cluster.data.split("/")[-2], "main"]
+    cluster.lab.output(node, [*control, "start"])
+    cluster.create_schema(node)
+    restore = (str(cluster.programs / "pg_restore"), "--single-transaction", "--no-owner")
+    target = (f"--role={sql_client.USER}", f"--dbname={tryton.DATABASE}")
+    with_dump = ("sh", "-c", 'cd /; exec "$@" <"$0"', str(cached.dump))
+    cluster.lab.output(node, [*with_dump, *AS_POSTGRES, *restore, *target])
+    cluster.lab.output(node, [*control, "stop"])
+
+
+def _configure(directory: Path) -> None:
+    shutil.rmtree(directory, ignore_errors=True)  # The overlay shows this machine's own files.
+    directory.mkdir()
+    settings = directory / "trytond.conf"
+    settings.write_text(with_lab_addresses((FILES / settings.name).read_text()))
+    (directory / "password").write_text(f"PGPASSWORD={sql_client.PASSWORD}\n")
+    directory.chmod(0o755)
+    settings.chmod(0o644)

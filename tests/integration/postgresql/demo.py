@@ -1,0 +1,90 @@
+"""`make demo`: the primary's node loses power while a client uses the CRM."""
+
+import signal
+import time
+from collections.abc import Callable
+
+import click
+
+from hamgr.lab.spec import LabError
+from hamgr.model.types import SECOND
+from tests.integration.postgresql.crm import WEB_GROUP, WEB_VIP, Crm, running_crm
+from tests.integration.postgresql.writer import Writer
+
+_STEADY_S = 3.0
+"""How long the client works undisturbed before and after the failure."""
+_DISK_MB = 1024
+"""Gives each database a file system of its own, because /run may be too small."""
+
+
+@click.command()
+@click.option("--interval-ms", default=100, show_default=True, help="The heartbeat interval.")
+def main(interval_ms: int) -> None:
+    """Run Tryton on PostgreSQL in a three-node lab, and cut the power of the primary."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    began = time.monotonic()
+
+    def progress(text: str) -> None:
+        click.echo(f"[{time.monotonic() - began:4.0f} s] {text}")
+
+    try:
+        with running_crm(
+            "demo", progress=progress, interval_ms=interval_ms, disk_mb=_DISK_MB
+        ) as crm:
+            is_ok, result = cut_power(crm, progress)
+            progress("removing the lab ...")
+    except (LabError, AssertionError, OSError) as error:
+        is_ok, result = False, str(error)
+    click.echo(f"demo: {'ok' if is_ok else 'FAILED'}  {result}")
+    raise SystemExit(0 if is_ok else 1)
+
+
+def cut_power(crm: Crm, progress: Callable[[str], None]) -> tuple[bool, str]:
+    """Fail the primary's node and bring it back. Return whether nothing was lost, and a summary."""
+    cluster = crm.cluster
+    former = cluster.primary()
+    if crm.web_node() != former:
+        cluster.hamgr(former, "switchover", WEB_GROUP, "--to", former, "--yes")
+    progress(f"a client creates sales opportunities through Tryton's API at {WEB_VIP}")
+    client, sql_client = crm.write(), cluster.write()
+    _let_work(crm, client, sql_client)
+    _show(crm, former, "status")
+
+    progress(f"{len(client.commits())} opportunities so far; cutting the power of {former}")
+    cut = crm.lab.crash(former)
+    _let_work(crm, client, sql_client)
+    # The power was cut shortly before `crash` returned.
+    outage_s, sql_outage_s = (each.longest_gap_s(cut - SECOND) for each in (client, sql_client))
+    primary = cluster.primary(other_than=former)
+    progress(f"{primary} is the primary, and Tryton on {crm.web_node()} serves the client")
+    progress(f"outage: {outage_s:.2f} s through Tryton, {sql_outage_s:.2f} s for an SQL client")
+
+    progress(f"restoring the power of {former}, which rejoins as a replica ...")
+    cluster.heal()
+    cluster.wait_replicating()
+    _let_work(crm, client, sql_client)
+    client.stop()
+    sql_client.stop()
+    _show(crm, primary, "database", "status")
+
+    acknowledged, lost = len(crm.commits()), len(crm.lost())
+    cluster.assert_nothing_lost()
+    return lost == 0, (
+        f"outage {outage_s:.2f} s (SQL {sql_outage_s:.2f} s)  "
+        f"opportunities acknowledged {acknowledged}  found {acknowledged - lost}  lost {lost}"
+    )
+
+
+def _let_work(crm: Crm, *clients: Writer) -> None:
+    for client in clients:
+        crm.cluster.wait_writing(client)
+    time.sleep(_STEADY_S)
+
+
+def _show(crm: Crm, node: str, *arguments: str) -> None:
+    output = crm.lab.hamgr(node, *arguments).stdout
+    click.echo(f"\n$ hamgr {' '.join(arguments)}   (on {node})\n{output}")
+
+
+if __name__ == "__main__":
+    main()
