@@ -173,7 +173,7 @@ class UdpTransport:
 
     def send_status_message(self, to: NodeName, body: bytes, ring: int | None) -> None:
         """Send a datagram of a status transfer on one ring, or on all. Errors are ignored."""
-        datagram = self._wire.seal(body, to, STATUS_MAGIC)
+        datagram = self._wire.sign(body, to, STATUS_MAGIC)
         for index, (_, end) in enumerate(self._peers.get(to, ())):
             if ring in (None, index) and (sock := self._sockets[index]) is not None:
                 with contextlib.suppress(OSError):
@@ -302,7 +302,7 @@ class UdpTransport:
 
     def _receive(self, datagram: bytes, ring: int, peer: NodeName) -> None:
         if datagram.startswith(STATUS_MAGIC):
-            body = self._wire.unseal(datagram, self._node, STATUS_MAGIC)
+            body = self._wire.verify(datagram, self._node, STATUS_MAGIC)
             if not isinstance(body, DropReason):
                 self.on_status_message(peer, body, ring)
                 return

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused, Progress
+from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused, Progress
 from hamgr.config.load import load
 from hamgr.control import ErrorCode, FenceTestResult
 from hamgr.model.records import Request
@@ -59,6 +59,8 @@ def submit(
     """
     try:
         source, result = "agent", submit_to_agent(request, run_dir, timeout_s, progress)
+    except AgentAccessDenied as error:
+        return OperationResult(state="refused", reason=str(error), source="nothing")
     except AgentRefused as error:
         return OperationResult(state="unknown", reason=str(error))
     except AgentDown as error:
@@ -125,6 +127,8 @@ def rebuild(down: tuple[NodeName, ...], run_dir: Path, progress: Progress) -> Op
     """
     try:
         summary = agent.run(run_dir, {"do": "rebuild", "down": down}, progress, REBUILD_TIMEOUT_S)
+    except AgentAccessDenied as error:
+        return OperationResult(state="refused", reason=str(error), source="nothing")
     except AgentRefused as error:
         state = "unknown" if error.code == ErrorCode.OUTCOME_UNKNOWN else "refused"
         return OperationResult(state=state, reason=str(error))

@@ -57,11 +57,12 @@ def supersedes(record: ConfigRecord, current: ConfigRecord | None) -> bool:
 def must_publish(state: ConfigState, record: ConfigRecord | None, current: ConfigRecord) -> bool:
     """Return whether this node must write its configuration to ZooKeeper.
 
-    The leader does so if there is no record yet, or if the record is older than its own
-    configuration because ZooKeeper was restored from a backup.
+    The leader does so if there is no record. Every node does so if the record is older than its
+    own configuration. This happens when ZooKeeper is restored from a backup, or when a leader that
+    has missed a revision replaces a lost record.
     """
-    is_outdated = record is None or record.revision < current.revision
-    return is_outdated and state.is_leader and bool(current.document)
+    is_due = state.is_leader if record is None else record.revision < current.revision
+    return is_due and bool(current.document)
 
 
 def must_notify_engine(state: ConfigState, refused_digest: str = "") -> bool:

@@ -128,14 +128,14 @@ class HeartbeatCodec:
         """
         body = self._encoder.encode(heartbeat)
         assert len(body) <= BODY_MAX, f"heartbeat of {len(body)} bytes exceeds {BODY_MAX}"
-        return self.seal(body, to, MAGIC)
+        return self.sign(body, to, MAGIC)
 
     def decode(self, datagram: bytes, to: NodeName) -> Heartbeat | DropReason:
         """Return the heartbeat addressed to node `to`, or the reason to drop the datagram.
 
         This method raises no exception for any input.
         """
-        body = self.unseal(datagram, to, MAGIC)
+        body = self.verify(datagram, to, MAGIC)
         if isinstance(body, DropReason):
             return body
         try:
@@ -144,12 +144,12 @@ class HeartbeatCodec:
             return DropReason.MALFORMED
         return heartbeat if _is_valid(heartbeat) else DropReason.MALFORMED
 
-    def seal(self, body: bytes, to: NodeName, magic: bytes) -> bytes:
+    def sign(self, body: bytes, to: NodeName, magic: bytes) -> bytes:
         """Return the signed datagram for receiver `to`, with a body of up to `BODY_MAX` bytes."""
         header = magic + self._header[len(magic) :]
         return header + self._mac(self._signing_key, header, to, body) + body
 
-    def unseal(self, datagram: bytes, to: NodeName, magic: bytes) -> bytes | DropReason:
+    def verify(self, datagram: bytes, to: NodeName, magic: bytes) -> bytes | DropReason:
         """Return the body of an authentic datagram for node `to`, or the reason to drop it."""
         if not (_BODY_AT < len(datagram) <= DATAGRAM_MAX and datagram.startswith(magic)):
             return DropReason.FOREIGN

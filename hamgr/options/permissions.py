@@ -47,10 +47,10 @@ def unsafe_command(argv: Sequence[str]) -> str:
     problem = unsafe_path(program) if program.startswith("/") else ""
     if problem or not _INTERPRETER.fullmatch(os.path.basename(program)):
         return problem
-    for index, word in enumerate(arguments):
-        if word == "-c":  # The next argument is code, not a file.
+    for index, argument in enumerate(arguments):
+        if argument == "-c":  # The next argument is code, not a file.
             break
-        if word.startswith("/"):
+        if argument.startswith("/"):
             return unsafe_command(arguments[index:])
     return ""
 

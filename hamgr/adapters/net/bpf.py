@@ -5,7 +5,7 @@ import socket
 import struct
 from collections.abc import Iterable
 
-LOAD_WORD, LOAD_HALF, LOAD_BYTE = 0x20, 0x28, 0x30
+LOAD_32, LOAD_16, LOAD_8 = 0x20, 0x28, 0x30
 IF_EQUAL, IF_ABOVE, IF_AT_LEAST = 0x15, 0x25, 0x35
 _RETURN = 0x06
 _SO_ATTACH_FILTER = 26

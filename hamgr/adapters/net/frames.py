@@ -114,7 +114,7 @@ def _icmpv6_checksum(frame: bytes) -> bytes:
     """Return the checksum for a frame whose checksum field is zero (RFC 4443, section 2.3)."""
     message = frame[_ICMPV6]
     pseudo_header = frame[_IPV6_ADDRESSES] + struct.pack("!II", len(message), socket.IPPROTO_ICMPV6)
-    total: int = sum(word for (word,) in struct.iter_unpack("!H", pseudo_header + message))
+    total: int = sum(value for (value,) in struct.iter_unpack("!H", pseudo_header + message))
     while total > 0xFFFF:
         total = (total & 0xFFFF) + (total >> 16)
     return (total ^ 0xFFFF).to_bytes(2)

@@ -113,9 +113,9 @@ def _parse_arp(frame: bytes) -> Announcement | None:
 def arp_filter(addresses: Sequence[bytes]) -> bytes:
     """Return a BPF program that accepts ARP frames from the packed addresses, and their probes."""
     return (
-        bpf.instruction(bpf.LOAD_WORD, 28)  # sender address
+        bpf.instruction(bpf.LOAD_32, 28)  # sender address
         + bpf.instruction(bpf.IF_EQUAL, 0, 0, 1)
-        + bpf.instruction(bpf.LOAD_WORD, 38)  # target address
+        + bpf.instruction(bpf.LOAD_32, 38)  # target address
         + bpf.accept_any_of(map(int.from_bytes, addresses))
     )
 
@@ -126,13 +126,13 @@ def advertisement_filter(addresses: Sequence[bytes]) -> bytes:
     The program compares only the last 32 bits of the target. The receiver must check all 128.
     """
     return (
-        bpf.instruction(bpf.LOAD_BYTE, 20)  # IPv6 next header
+        bpf.instruction(bpf.LOAD_8, 20)  # IPv6 next header
         + bpf.instruction(bpf.IF_EQUAL, socket.IPPROTO_ICMPV6, 1, 0)
         + bpf.DROP
-        + bpf.instruction(bpf.LOAD_BYTE, 54)  # ICMPv6 type
+        + bpf.instruction(bpf.LOAD_8, 54)  # ICMPv6 type
         + bpf.instruction(bpf.IF_EQUAL, 136, 1, 0)
         + bpf.DROP
-        + bpf.instruction(bpf.LOAD_WORD, 74)  # end of the target address
+        + bpf.instruction(bpf.LOAD_32, 74)  # end of the target address
         + bpf.accept_any_of(int.from_bytes(address[-4:]) for address in addresses)
     )
 

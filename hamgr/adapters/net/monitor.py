@@ -38,14 +38,14 @@ _GROUPS = (
     RTMGRP_LINK | RTMGRP_IPV4_IFADDR | RTMGRP_IPV6_IFADDR | RTMGRP_IPV4_ROUTE | RTMGRP_IPV6_ROUTE
 )
 _FILTER = (
-    bpf.instruction(bpf.LOAD_HALF, 4)  # nlmsg_type, which BPF reads in network byte order
+    bpf.instruction(bpf.LOAD_16, 4)  # nlmsg_type, which BPF reads in network byte order
     + bpf.instruction(bpf.IF_EQUAL, socket.htons(RTM_NEWROUTE), 2, 0)
     + bpf.instruction(bpf.IF_EQUAL, socket.htons(RTM_DELROUTE), 1, 0)
     + bpf.ACCEPT
-    + bpf.instruction(bpf.LOAD_BYTE, HEADER.size + 7)  # rtm_type
+    + bpf.instruction(bpf.LOAD_8, HEADER.size + 7)  # rtm_type
     + bpf.instruction(bpf.IF_EQUAL, RTN_UNICAST, 1, 0)
     + bpf.DROP
-    + bpf.instruction(bpf.LOAD_BYTE, HEADER.size + 5)  # rtm_protocol
+    + bpf.instruction(bpf.LOAD_8, HEADER.size + 5)  # rtm_protocol
     + bpf.accept_any_of(NODE_PROTOCOLS)
 )
 """Drops the notifications of local routes, and of the routes of routing daemons."""

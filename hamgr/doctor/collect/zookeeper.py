@@ -17,7 +17,8 @@ from hamgr.provision.files import ZOO_CFG
 from hamgr.provision.zookeeper import is_managed, weak_settings
 
 COMMANDS = ("srvr", "mntr", "conf")
-WITHIN_S = 2.0
+WITHIN_S = 8.0
+"""A server that has just started on a busy machine needs seconds for its first TLS handshake."""
 ANSWER_MAX = 1 << 20
 FORBIDDEN = b"is not executed because it is not in the whitelist"
 NOT_SERVING = b"not currently serving requests"

@@ -338,7 +338,7 @@ def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
         successor=None,
         handover=False,
     )
-    reason = None if group.handover else reported_ineligibility(draft.report(holder, spec.name))
+    reason = _holder_end_cause(draft, spec, group, holder)
     if successor is None:
         change = Code.HOLDER_ENDED(node=holder.node, cause=reason)
     else:
@@ -346,6 +346,35 @@ def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
             node=holder.node, successor=successor.node, epoch=successor.epoch, cause=reason
         )
     return draft.set_group(spec.name, changed, change)
+
+
+def _holder_end_cause(
+    draft: Draft, spec: GroupSpec, group: GroupPlan, holder: Grant
+) -> Reason | None:
+    """Return why the holder's grant has ended, or None if that is unknown or already logged.
+
+    The cause of a handover is logged when the leader orders it.
+    """
+    if group.handover and draft.is_released(holder, spec.name):
+        return None
+    if not group.handover and (reason := reported_ineligibility(draft.report(holder, spec.name))):
+        return reason
+    node = holder.node
+    if node in draft.members:
+        record = draft.members[node][0]
+    elif node in draft.view.members:
+        record = draft.view.members[node].record
+    else:
+        return None
+    if record.incarnation > holder.incarnation:
+        return Code.HOLDER_RESTARTED(node=node)
+    if record.state is MemberState.DEAD:
+        return Code.HOLDER_DECLARED_DEAD(node=node)
+    if record.state is MemberState.LEFT:
+        return Code.HOLDER_LEFT(node=node)
+    if record.lease_id > holder.lease_id:
+        return Code.HOLDER_REJOINED(node=node)
+    return None
 
 
 def _successor_never_started(draft: Draft, spec: GroupSpec, group: GroupPlan) -> bool:

@@ -71,7 +71,8 @@ def test_executed_request_cannot_be_submitted_again(lab: Lab, intruder: Intruder
         intruder.zk.set_acls(plan, OPEN_ACL_UNSAFE)
         command.join()
     wait_until(lambda: target in intruder.get("plan")["standby"], "the request is executed")
-    succeed(lab, target, "resume", target, "--yes")
+    # An agent that was denied a write needs a few seconds to notice the restored ACL.
+    wait_until(lambda: not lab.hamgr(target, "resume", target, "--yes").returncode, "resume works")
     lab.wait_settled()
     ((path, (data, version)),) = copies.items()
     with undisturbed(lab):
@@ -101,6 +102,7 @@ def test_replaced_node_does_not_adopt_an_earlier_configuration(
     lab: Lab, intruder: Intruder
 ) -> None:
     old = obsolete_configuration(lab, intruder)
+    revision = intruder.get("config")["revision"]
     node = next(node for node in lab.nodes if node != holder(lab))
     lab.stop_agent(node)
     erase_state(lab, node)
@@ -117,6 +119,13 @@ def test_replaced_node_does_not_adopt_an_earlier_configuration(
     wait_rejected(lab, "config", node, repaired=True)
     lab.wait_settled(2 * WAIT_S)
     assert_hook_is_unknown(lab, node)
+    wait_until(
+        lambda: (
+            {agent_status(lab, name)["process"]["config_revision"] for name in lab.nodes}
+            == {revision}
+        ),
+        "every node uses the newest revision",
+    )
 
 
 def test_new_cluster_does_not_adopt_the_configuration_of_a_former_one(lab: Lab) -> None:

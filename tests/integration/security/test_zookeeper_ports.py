@@ -71,7 +71,7 @@ def start_server(root: Path) -> "subprocess.Popen[bytes]":
     data.mkdir(parents=True)
     (data / "myid").write_text(Path(f"{root}{files.MYID}").read_text())
     command = [
-        *(word for word in JAVA if "admin" not in word),
+        *(argument for argument in JAVA if "admin" not in argument),
         f"-Djava.security.auth.login.config={root}{files.JAAS}",
         "org.apache.zookeeper.server.quorum.QuorumPeerMain",
         str(root / "zoo.cfg"),

@@ -210,7 +210,7 @@ def test_removal_of_an_active_group_waits_for_its_successor(
     run(scenario)
 
 
-def test_only_the_leader_publishes_over_a_missing_or_older_record() -> None:
+def test_leader_creates_a_missing_record_and_every_node_replaces_an_older_one() -> None:
     async def scenario(harness: Harness) -> None:
         def has_written(kind: str) -> bool:
             return any(write.ops[0].kind == kind for write in harness.written)
@@ -218,14 +218,14 @@ def test_only_the_leader_publishes_over_a_missing_or_older_record() -> None:
         harness.read(None, -1)
         await (until(lambda: has_written("create")) if harness.state.is_leader else pause())
         harness.read(config(3), 7)
-        await (until(lambda: has_written("set")) if harness.state.is_leader else pause())
+        await until(lambda: has_written("set"))
 
     writes = run(scenario, is_leader=True).written
     assert [(op.kind, op.record) for op in writes[0].ops] == [
         ("create", replace(CURRENT, applied_by="the first leader"))
     ]
     assert [(op.kind, op.version) for op in writes[-1].ops] == [("set", 7)]
-    assert run(scenario).written == []
+    assert {op.kind for write in run(scenario).written for op in write.ops} == {"set"}
 
 
 def test_unusable_zookeeper_data_is_neither_applied_nor_overwritten() -> None:

@@ -10,9 +10,10 @@ from tests.unit.config.files import GOOD
 
 
 def complete(line: str) -> list[str]:
-    *words, prefix = line.split(" ")
+    *arguments, prefix = line.split(" ")
     return [
-        item.value for item in ShellComplete(main, {}, "hamgr", "").get_completions(words, prefix)
+        item.value
+        for item in ShellComplete(main, {}, "hamgr", "").get_completions(arguments, prefix)
     ]
 
 
