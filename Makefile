@@ -21,6 +21,7 @@ RUNS ?= 0
 BENCH ?=
 DATAGRAMS ?= 100000
 DEMO ?=
+KEEP ?=
 FUZZ ?=
 FAULTS ?= 100
 SEED ?= 1
@@ -41,7 +42,7 @@ $(VENV): pyproject.toml constraints.txt
 $(COMPILED): $(VENV) tests/simulator/compiled.py $(shell find hamgr -name '*.py')
 	@$(BIN)/python -m tests.simulator.compiled
 
-demo: ## cut the power of a CRM's primary database in a cluster on this machine
+demo: ## cut the power of a CRM's primary database; KEEP=1 then serves the dashboard
 demo-vip: ## show three quick failovers of a virtual IP address
 demo demo-vip:
 	@if reason=$$(.ci/setup --can-run-lab); then \
@@ -56,7 +57,7 @@ demo demo-vip:
 demo-lab:
 	@.ci/setup --suites demo
 	@$(MAKE) --no-print-directory --silent $(VENV)
-	@$(BIN)/python -m tests.integration.postgresql.demo $(DEMO)
+	@$(BIN)/python -m tests.integration.postgresql.demo $(if $(filter-out 0,$(KEEP)),--keep) $(DEMO)
 
 demo-vip-lab:
 	@.ci/setup --lab

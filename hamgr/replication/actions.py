@@ -5,6 +5,7 @@ from typing import NamedTuple
 from hamgr.model.effects import RunService
 from hamgr.model.types import Instant, ObservedState, ServiceAction
 from hamgr.replication.member import Goal, Member
+from hamgr.replication.model import Data
 
 
 class Result(NamedTuple):
@@ -56,9 +57,13 @@ def abort(member: Member, run: RunService) -> None:
 
 
 def _found(member: Member) -> ObservedState:
-    if not member.is_demoted:
+    seen = member.local.seen
+    # A server that has yet to be adopted is nobody's primary. If it counted as promoted, a holder
+    # to which the service is added would never promote it.
+    awaits_adoption = member.stored.data is Data.NEW and not seen.ready
+    if not member.is_demoted and not awaits_adoption:
         return ObservedState.PROMOTED
-    is_started = member.local.seen.running or member.goal is Goal.REPLICA
+    is_started = seen.running or member.goal is Goal.REPLICA
     return ObservedState.STARTED if is_started else ObservedState.STOPPED
 
 

@@ -3,12 +3,16 @@
 import signal
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 import click
 
-from hamgr.lab.spec import LabError
+from hamgr.config.web import WebSettings, parse_listener
+from hamgr.lab.spec import CLIENT, LabError, namespace
 from hamgr.model.types import SECOND
+from tests.integration.postgresql import tryton
 from tests.integration.postgresql.crm import WEB_GROUP, WEB_VIP, Crm, running_crm
+from tests.integration.postgresql.forwarder import forwarded
 from tests.integration.postgresql.writer import Writer
 
 _STEADY_S = 3.0
@@ -19,7 +23,8 @@ _DISK_MB = 1024
 
 @click.command()
 @click.option("--interval-ms", default=100, show_default=True, help="The heartbeat interval.")
-def main(interval_ms: int) -> None:
+@click.option("--keep", is_flag=True, help="Then serve the dashboard and Tryton until Ctrl-C.")
+def main(interval_ms: int, keep: bool) -> None:
     """Run Tryton on PostgreSQL in a three-node lab, and cut the power of the primary."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     began = time.monotonic()
@@ -31,7 +36,12 @@ def main(interval_ms: int) -> None:
         with running_crm(
             "demo", progress=progress, interval_ms=interval_ms, disk_mb=_DISK_MB
         ) as crm:
+            if keep:
+                _restart_processes(crm)  # The dashboard then shows the failover.
             is_ok, result = cut_power(crm, progress)
+            if keep:
+                progress(result)
+                serve(crm)
             progress("removing the lab ...")
     except (LabError, AssertionError, OSError) as error:
         is_ok, result = False, str(error)
@@ -73,6 +83,46 @@ def cut_power(crm: Crm, progress: Callable[[str], None]) -> tuple[bool, str]:
         f"outage {outage_s:.2f} s (SQL {sql_outage_s:.2f} s)  "
         f"opportunities acknowledged {acknowledged}  found {acknowledged - lost}  lost {lost}"
     )
+
+
+def serve(crm: Crm) -> None:
+    """Offer the dashboard and Tryton on this machine's loopback interface until an interrupt."""
+    lab, (address, port) = crm.lab, parse_listener(WebSettings().listen)
+
+    def running_node() -> str:
+        nodes = [node for node in lab.nodes.values() if node.name not in lab.faults.off]
+        return nodes[0].namespace if nodes else namespace(lab.spec.name, CLIENT)
+
+    with (
+        suppress(KeyboardInterrupt),
+        forwarded(running_node, str(address), port) as dashboard,
+        forwarded(lambda: namespace(lab.spec.name, CLIENT), WEB_VIP, tryton.PORT) as server,
+    ):
+        _restart_processes(crm)
+        crm.write(per_second=1)
+        command, name = ".venv/bin/hamgr lab", f"--name {lab.spec.name}"
+        click.echo(
+            f"\nDashboard: http://127.0.0.1:{dashboard}/\n"
+            f"Tryton, for its desktop client: 127.0.0.1:{server}, database {tryton.DATABASE}, "
+            f"user {tryton.USER}, password {tryton.PASSWORD}\n\n"
+            "Try these commands as root in another terminal:\n"
+            f"  {command} exec {name} n3 -- hamgr status\n"
+            f"  {command} fault crash {name} {crm.cluster.primary()}\n"
+            f"  {command} heal {name}\n\n"
+            "Press Ctrl-C to remove the cluster."
+        )
+        while True:
+            time.sleep(1)
+            _restart_processes(crm)
+
+
+def _restart_processes(crm: Crm) -> None:
+    """Start the agent and the dashboard on each node that has power, as systemd would."""
+    for node in crm.lab.nodes.values():
+        with suppress(LabError):
+            if node.name not in crm.lab.faults.off:
+                node.start_agent()
+                node.start_web()
 
 
 def _let_work(crm: Crm, *clients: Writer) -> None:

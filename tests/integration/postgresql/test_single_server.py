@@ -162,7 +162,7 @@ def test_running_database_is_adopted_and_overrides_are_removed(machine: Machine)
 
     async def scenario() -> None:
         async with machine.running():
-            assert (await machine.act("probe")).state is ObservedState.PROMOTED
+            assert (await machine.act("probe")).state is ObservedState.STARTED
             await machine.promote(1)
             assert machine.sql("INSERT INTO t VALUES (2) RETURNING n") == "2"
             assert (await machine.act("demote", 1)).ok
