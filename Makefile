@@ -17,6 +17,7 @@ JOBS ?= 2
 SEEDS ?= 1000
 HOURS ?= 0
 SCENARIOS ?=
+ROWS ?=
 RUNS ?= 0
 BENCH ?=
 DATAGRAMS ?= 100000
@@ -30,7 +31,7 @@ MODE ?= synchronous
 SOAK ?=
 
 .PHONY: help demo demo-vip demo-lab demo-vip-lab demo-simulated check format docs deb test test-integration test-vagrant test-all \
-	sim soak fuzz fence-soak crm-soak bench clean
+	sim soak fuzz fence-soak crm-soak bench crm-bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -125,6 +126,10 @@ crm-soak: $(VENV) ## inject FAULTS=100 random faults into a DATABASE=postgresql 
 bench: $(VENV) ## compare with Keepalived; SCENARIOS=node_crash RUNS=5 for a part (needs root)
 	@.ci/setup --suites bench
 	@$(BIN)/python -m tests.bench --scenarios "$(SCENARIOS)" --runs $(RUNS) $(BENCH)
+
+crm-bench: $(VENV) ## compare with Patroni; ROWS=switchover RUNS=3 for a part (needs root)
+	@.ci/setup --suites postgresql
+	@$(BIN)/python -m tests.bench.crm --rows "$(ROWS)" --runs $(RUNS) $(BENCH)
 
 clean: ## remove everything that was built, including .venv
 	rm -rf .venv build *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis

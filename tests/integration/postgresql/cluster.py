@@ -226,10 +226,15 @@ class Cluster:
         )
         self.sql(node, f"SET ROLE {client.USER}", client.SCHEMA, database=client.DATABASE)
 
-    def write(self, node: str = "", host: str = CLIENT, per_second: float = 50) -> Writer:
-        """Start a client on `host` that writes to the VIP, or to the address of `node`."""
+    def write(
+        self, node: str = "", host: str = CLIENT, per_second: float = 50, accounts: int = 0
+    ) -> Writer:
+        """Start a client on `host` that writes to the VIP, or to the address of `node`.
+
+        With `accounts`, each write also updates one of that many rows of pgbench_accounts.
+        """
         record = self.lab.directory / f"writer-{next(self._numbers)}"
-        command = Writer.command(address(node, 1) if node else VIP, record, per_second)
+        command = Writer.command(address(node, 1) if node else VIP, record, per_second, accounts)
         writer = Writer(self.lab.command_on(host, command), record)
         self._stack.callback(writer.stop)
         self.writers.append(writer)
@@ -330,8 +335,8 @@ def prepared_cluster(
                 subprocess.run(["mount", "-t", "tmpfs", "-o", size, "tmpfs", disk], check=True)
                 stack.callback(subprocess.check_call, ["umount", "--lazy", str(disk)])
             if version == DEBIAN_VERSION:
-                create = ("pg_createcluster", str(version), "main", "--", "--no-sync", *initdb)
-                lab.output(node, create)
+                create = ("pg_createcluster", "-o", "dynamic_shared_memory_type=mmap", str(version))
+                lab.output(node, [*create, "main", "--", "--no-sync", *initdb])
         stack.callback(_remove_shared_memory, cluster)
         yield cluster
 

@@ -22,6 +22,10 @@ SCHEMA = "CREATE TABLE ledger (writer text, number bigint, PRIMARY KEY (writer, 
 _INSERT = (
     "INSERT INTO ledger VALUES (%s, %s) RETURNING left(pg_walfile_name(pg_current_wal_lsn()), 8)"
 )
+_UPDATE = (
+    "WITH updated AS (UPDATE pgbench_accounts SET abalance = abalance + 1 "
+    "WHERE aid = (SELECT 1 + floor(random() * {})::int)) "
+)
 
 
 class Commit(NamedTuple):
@@ -54,8 +58,9 @@ class Writer:
         self._process = subprocess.Popen(command, cwd=Path(__file__).parents[3])
 
     @staticmethod
-    def command(address: str, record: Path, per_second: float = 50) -> list[str]:
-        return [sys.executable, "-m", __spec__.name, address, str(record), str(per_second)]
+    def command(address: str, record: Path, per_second: float = 50, accounts: int = 0) -> list[str]:
+        arguments = (address, record, per_second, accounts)
+        return [sys.executable, "-m", __spec__.name, *map(str, arguments)]
 
     def commits(self) -> list[Commit]:
         with open(self._record, "rb") as record:
@@ -92,7 +97,8 @@ def by_former_primaries(commits: Iterable[Commit]) -> list[Commit]:
     return [commit for commit in commits if commit.sent > superseded[commit.timeline]]
 
 
-def main(address: str, record: Path, per_second: float) -> None:
+def main(address: str, record: Path, per_second: float, accounts: int) -> None:
+    statement = (_UPDATE.format(accounts) if accounts else "") + _INSERT
     numbers = itertools.count(1)
     with open(record, "a", buffering=1) as output:
         while True:
@@ -104,12 +110,12 @@ def main(address: str, record: Path, per_second: float) -> None:
                         time.sleep(1 / per_second)
                     for number in numbers:
                         sent = time.monotonic_ns()
-                        [(timeline,)] = connection.execute(_INSERT, (record.name, number))
+                        [(timeline,)] = connection.execute(statement, (record.name, number))
                         output.write(f"{number} {sent} {time.monotonic_ns()} {int(timeline, 16)}\n")
-                        time.sleep(1 / per_second)
+                        time.sleep(max(0, 1 / per_second - (time.monotonic_ns() - sent) / SECOND))
             except (psycopg.Error, OSError):
                 time.sleep(1 / per_second)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], Path(sys.argv[2]), float(sys.argv[3]))
+    main(sys.argv[1], Path(sys.argv[2]), float(sys.argv[3]), int(sys.argv[4]))

@@ -1,0 +1,127 @@
+"""Benchmark the PostgreSQL driver against Patroni, with the same faults, data and writers.
+
+Example: `make crm-bench ROWS=primary-cut,switchover RUNS=3`
+"""
+
+import json
+import sys
+import time
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+import click
+
+from hamgr.lab.spec import LabError
+from tests.bench.batches import benchmark_lock
+from tests.bench.crm.hamgr_system import Hamgr, running_hamgr
+from tests.bench.crm.patroni import Patroni, running_patroni
+from tests.bench.crm.rows import ROWS
+from tests.bench.crm.system import System
+
+Results = dict[str, dict[str, list[float]]]
+"""The measured values by system and row."""
+_OTHERS_END_WITHIN_S = 3600.0
+_STEADY_S = 0.5
+_GOLDEN = 0.6180339887
+"""Spreads the faults evenly over Patroni's one-second cycle, for any number of runs."""
+
+
+def _rows(context: click.Context, option: click.Parameter, value: str) -> tuple[str, ...]:
+    names = tuple(name for name in value.split(",") if name) or tuple(ROWS)
+    if unknown := set(names) - set(ROWS):
+        raise click.BadParameter(f"unknown row {min(unknown)}; choose from {', '.join(ROWS)}")
+    return names
+
+
+@click.command(help=__doc__)
+@click.option("--rows", default="", callback=_rows, help=f"Some of {', '.join(ROWS)}.")
+@click.option("--runs", default=0, help="Runs per row. 0 uses the default of each row.")
+@click.option("--patroni-runs", type=int, help="Patroni's runs per row. 0 leaves Patroni out.")
+@click.option("--scale", default=20, show_default=True, help="pgbench's scale factor.")
+@click.option("--without-tryton", is_flag=True, help="Run only the database of the example.")
+@click.option("--json", "file", default="build/crm-bench.json", type=click.Path(path_type=Path))
+def main(
+    rows: tuple[str, ...],
+    runs: int,
+    patroni_runs: int | None,
+    scale: int,
+    without_tryton: bool,
+    file: Path,
+) -> None:
+    """Run the benchmark and print the results. Exit with status 1 if a run fails."""
+    rows = tuple(row for row in rows if not (without_tryton and row == "tryton"))
+    compared = dict.fromkeys(filter(None, (ROWS[row].compared_with for row in rows)))
+    plans: dict[str, tuple[Callable[[], AbstractContextManager[System]], Iterable[str], int]] = {
+        Hamgr.name: (lambda: running_hamgr(not without_tryton), rows, runs),
+        Patroni.name: (
+            running_patroni,
+            () if patroni_runs == 0 else compared,
+            patroni_runs or runs,
+        ),
+    }
+    results: Results = {name: {} for name in plans}
+    failures = 0
+    try:
+        with benchmark_lock(_OTHERS_END_WITHIN_S, _log):
+            for name, (running, selected, count) in plans.items():
+                try:
+                    if selected:
+                        _log(f"starting {name}")
+                        with running() as system:
+                            _measure(system, selected, count, scale, results[name])
+                except (AssertionError, LabError, OSError) as error:
+                    failures += 1
+                    _log(f"{name} failed: {error}")
+    finally:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(json.dumps(results, indent=2) + "\n")
+        click.echo("\n".join(_table(results)))
+    sys.exit(bool(failures))
+
+
+def _measure(
+    system: System, rows: Iterable[str], runs: int, scale: int, values: dict[str, list[float]]
+) -> None:
+    _log(f"loading pgbench's tables at scale {scale}")
+    system.load(scale)
+    for name in rows:
+        row = ROWS[name]
+        for number in range(runs or row.runs):
+            system.restore()
+            system.wait_writing()
+            system.wait_replayed()
+            time.sleep(_STEADY_S + number * _GOLDEN % 1)
+            values.setdefault(name, []).append(round(row.measure(system), 3))
+            _log(f"{system.name}  {name} {number + 1}: {values[name][-1]} {row.unit}")
+    system.restore()
+    lost = len(system.lost())
+    if isinstance(system, Hamgr) and system.crm is not None:
+        lost += len(system.crm.lost())
+    _log(f"{system.name}: all replicate; acknowledged {len(system.cluster.commits())}  lost {lost}")
+    assert not lost, "acknowledged commits were lost"
+
+
+def _table(results: Results) -> Iterable[str]:
+    yield "| Measurement | Runs | hamgr | Patroni | Target | Met |"
+    yield "| --- | --- | --- | --- | --- | --- |"
+    for name, values in results[Hamgr.name].items():
+        row = ROWS[name]
+        value, limit, patroni = row.summarize(values), row.limit, ""
+        if others := results[Patroni.name].get(row.compared_with):
+            limit *= row.summarize(others)
+            patroni = f"{row.summarize(others):.2f} {row.unit}"
+        has_target = bool(others) or not row.compared_with
+        target = f"{limit:.2f} {row.unit} | {'yes' if value <= limit else 'NO'}"
+        yield (
+            f"| {row.title} | {len(values)} | {value:.2f} {row.unit} | {patroni} | "
+            f"{target if has_target else ' | '} |"
+        )
+
+
+def _log(text: str) -> None:
+    click.echo(f"{time.strftime('%H:%M:%S')}  {text}", err=True)
+
+
+if __name__ == "__main__":
+    main()
