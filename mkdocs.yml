@@ -52,6 +52,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/status.md
+      - reference/import.md
       - reference/http-api.md
       - Drivers:
           - reference/drivers/hook.md

@@ -45,6 +45,7 @@ class Subcommand(NamedTuple):
 COMMANDS: Mapping[str, Subcommand] = {
     "init": Subcommand("hamgr.cli.provision:init", "Create a cluster on its first node."),
     "join": Subcommand("hamgr.cli.provision:join", "Make this machine a node of a cluster."),
+    "import": Subcommand("hamgr.cli.migrate:import_", "Translate Keepalived or Pacemaker files."),
     "agent": Subcommand("hamgr.cli.agent:agent", "Run the agent on this node."),
     "status": Subcommand("hamgr.cli.status:status", "Show nodes, groups, VIPs and problems."),
     "switchover": Subcommand("hamgr.cli.operate:switchover", "Move a group to another node."),

@@ -63,13 +63,13 @@ def _node_entry(text: str) -> NodeEntry:
     return NodeEntry(name.strip(), tuple(part.strip() for part in addresses.split(",")))
 
 
-def _node_entries(
-    _: click.Context, option: click.Parameter, texts: Sequence[str]
-) -> list[NodeEntry]:
+def parse_nodes(_: click.Context, option: click.Parameter, texts: Sequence[str]) -> list[NodeEntry]:
+    """Convert the values of --node or --witness. Raises click.BadParameter."""
     return [_node_entry(text)._replace(witness=option.name == "witnesses") for text in texts]
 
 
-def _interval(_: click.Context, __: click.Parameter, text: str | None) -> TimeSpan | None:
+def parse_interval(_: click.Context, __: click.Parameter, text: str | None) -> TimeSpan | None:
+    """Convert the value of --timing. Raises click.BadParameter."""
     if text is None or text in document.PRESETS:
         return document.PRESETS.get(text or "")
     try:
@@ -87,7 +87,7 @@ def _interval(_: click.Context, __: click.Parameter, text: str | None) -> TimeSp
     "nodes",
     multiple=True,
     metavar="NAME=ADDRESS",
-    callback=_node_entries,
+    callback=parse_nodes,
     help="A node that can run the group. Repeat it for each node. For several heartbeat rings, "
     "separate the addresses with commas.",
 )
@@ -96,7 +96,7 @@ def _interval(_: click.Context, __: click.Parameter, text: str | None) -> TimeSp
     "witnesses",
     multiple=True,
     metavar="NAME=ADDRESS",
-    callback=_node_entries,
+    callback=parse_nodes,
     help="A node that only votes.",
 )
 @click.option(
@@ -111,7 +111,7 @@ def _interval(_: click.Context, __: click.Parameter, text: str | None) -> TimeSp
     "--timing",
     "interval",
     metavar="PRESET",
-    callback=_interval,
+    callback=parse_interval,
     help="`bare-metal` (heartbeats every 100 ms), `virtual-machine` (500 ms), `emulated` (2 s), or "
     "an interval such as `250ms`. The default depends on whether this is a virtual machine.",
 )

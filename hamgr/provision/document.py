@@ -105,7 +105,7 @@ def complete(
             additions["cluster"]["zookeeper"] = _colocated_servers(_nodes(tree))
         additions["zookeeper"] |= _MANAGED_ACCESS
     if interval is not None:
-        for table, keys in _timing(interval).items():
+        for table, keys in timing_tables(interval).items():
             additions.setdefault(table, {}).update(keys)
     for table, keys in additions.items():
         missing = {key: value for key, value in keys.items() if key not in _subtable(tree, table)}
@@ -127,7 +127,7 @@ def validated(text: str, source: str | None) -> Config:
     raise ProvisionError("\n".join(f"{error.key}: {error.text}" for error in result.errors))
 
 
-def _timing(interval: TimeSpan) -> dict[str, dict[str, object]]:
+def timing_tables(interval: TimeSpan) -> dict[str, dict[str, object]]:
     """Return the keys that let ZooKeeper and the VIPs survive any pause that a lease survives."""
     tables: dict[str, dict[str, object]] = {"heartbeat": {"interval": str(interval)}}
     session = TimeSpan(_INTERVALS_PER_SESSION * interval)

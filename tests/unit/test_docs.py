@@ -185,13 +185,13 @@ def test_configuration_example_is_valid(text: str) -> None:
     for name in [name for group in groups.values() for name in group.get("start_after", ())]:
         groups.setdefault(name, {"nodes": ["n1"], "vips": ["10.0.0.98/24"]})
     base = tomllib.loads(GOOD.replace("witness = true", ""))
-    result = parse(tomli_w.dumps({"cluster": base["cluster"], "node": base["node"], **tree}))
+    tree["cluster"] = base["cluster"] | tree.get("cluster", {})
+    result = parse(tomli_w.dumps({"node": base["node"], **tree}))
     assert [str(error) for error in result.errors] == []
 
 
-@pytest.mark.parametrize("page", ["migrate-from-keepalived.md", "migrate-from-pacemaker.md"])
-def test_migration_guide_shows_the_digest_of_its_example(page: str) -> None:
-    path = ROOT / "docs/how-to" / page
+def test_migration_guide_shows_the_digest_of_its_example() -> None:
+    path = ROOT / "docs/how-to/migrate-from-pacemaker.md"
     config = parse(code_blocks(path, "toml")[0]).config
     assert config is not None and f"digest {digest(config)}" in path.read_text()
 

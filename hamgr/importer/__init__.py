@@ -1,0 +1,1 @@
+"""Translates the configurations of Keepalived and Pacemaker into a hamgr configuration."""

@@ -1,0 +1,1 @@
+"""Reads keepalived.conf(5) and translates it."""

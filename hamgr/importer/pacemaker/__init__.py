@@ -1,0 +1,1 @@
+"""Reads a Pacemaker CIB and corosync.conf(5), and translates them."""

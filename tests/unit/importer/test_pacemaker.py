@@ -1,0 +1,223 @@
+"""The translation of a CIB and of corosync.conf."""
+
+import pytest
+from click.testing import CliRunner
+
+from hamgr.cli.main import main
+from hamgr.config.load import parse
+from hamgr.importer.draft import Options
+from hamgr.importer.notes import InputError, Kind
+from hamgr.importer.pacemaker.translate import translate
+from hamgr.model.spec import FORBIDDEN
+from hamgr.model.types import SECOND
+
+COROSYNC = (
+    "totem {\n# A comment with a } brace.\ncluster_name: Shop\ntoken: 7000\n}\nnodelist {\n"
+    + "".join(
+        f"node {{\nnodeid: {n}\nname: n{n}\nring0_addr: 10.0.0.{n}\nring1_addr: fd00::{n}\n}}\n"
+        for n in (1, 2, 3)
+    )
+    + "}\n"
+)
+
+
+def pairs(tag, **values):
+    items = (f'<nvpair name="{k.replace("__", "-")}" value="{v}"/>' for k, v in values.items())
+    return f"<{tag}>{''.join(items)}</{tag}>"
+
+
+def primitive(name, body="", agent="ocf:heartbeat:Dummy", **parameters):
+    standard, *provider, kind = agent.split(":")
+    return (
+        f'<primitive id="{name}" class="{standard}" provider="{"".join(provider)}" type="{kind}">'
+        f"{pairs('instance_attributes', **parameters)}{body}</primitive>"
+    )
+
+
+def cib(resources, constraints="", more="", **properties):
+    nodes = "".join(f'<node id="{n}" uname="n{n}"/>' for n in (1, 2, 3))
+    settings = pairs("cluster_property_set", **{"stonith__enabled": "false", **properties})
+    return (
+        f"<cib><configuration><crm_config>{settings}</crm_config><nodes>{nodes}</nodes>\n"
+        f"<resources>{resources}</resources>\n<constraints>{constraints}</constraints>\n{more}"
+        "</configuration></cib>"
+    )
+
+
+@pytest.fixture
+def run(tmp_path):
+    def run(text):
+        (tmp_path / "cib.xml").write_text(text)
+        (tmp_path / "corosync.conf").write_text(COROSYNC)
+        result = translate(
+            tmp_path / "cib.xml", tmp_path / "corosync.conf", Options(zookeeper=["z"])
+        )
+        assert result.is_valid, result.notes
+        return parse(result.text).config, result
+
+    return run
+
+
+def dropped(result):
+    return sorted(note.subject for note in result.notes if note.kind is Kind.DROPPED)
+
+
+def test_corosync_supplies_the_name_the_rings_and_the_timing(run):
+    config, _ = run(cib(primitive("a")))
+    assert config.cluster.name == "shop" and config.timing.failure_timeout == 7 * SECOND
+    assert [*map(str, config.node["n2"].addresses)] == ["10.0.0.2", "fd00::2"]
+
+
+def test_group_keeps_its_order_around_the_vip_and_its_operations(run):
+    operations = (
+        '<operations><op name="start" timeout="2min" interval="0"/>'
+        '<op name="monitor" interval="5s" timeout="7"/></operations>'
+    ) + pairs("meta_attributes", migration__threshold=3, failure__timeout="PT10M")
+    vip = primitive(
+        "ip", agent="ocf:heartbeat:IPaddr2", ip="10.0.0.100", cidr_netmask="255.255.255.0"
+    )
+    members = primitive("fs", operations) + vip + primitive("web", agent="systemd:nginx")
+    config, result = run(cib(f'<group id="G">{members}</group>'))
+    first, second = config.group["g"].service
+    assert str(config.group["g"].vips[0].address) == "10.0.0.100/24"
+    assert (first.after_vips, second.after_vips, second.settings.unit) == (
+        False,
+        True,
+        "nginx.service",
+    )
+    assert (first.start_timeout, first.stop_timeout) == (120 * SECOND, 20 * SECOND)
+    assert (first.monitor.interval, first.monitor.timeout) == (5 * SECOND, 7 * SECOND)
+    assert (first.max_restarts, first.restart_window) == (2, 600 * SECOND)
+    assert result.is_complete
+
+
+def test_clones_and_their_constraints(run):
+    meta = pairs("meta_attributes", promotable="true", notify="true")
+    config, result = run(
+        cib(
+            f'<clone id="db-clone">{meta}{primitive("db")}</clone>'
+            f'<clone id="lb-clone">{primitive("lb")}</clone>{primitive("app")}',
+            '<rsc_colocation rsc="app" with-rsc="db-clone" with-rsc-role="Master" score="1000000"/>'
+            '<rsc_colocation rsc="app" with-rsc="lb-clone" score="50"/>'
+            '<rsc_order first="db-clone" first-action="promote" then="app"/>'
+            '<rsc_location rsc="db-clone" role="Promoted" node="n3" score="-INFINITY"/>'
+            '<rsc_location rsc="app" node="n1" score="-INFINITY"/>',
+        )
+    )
+    database, application = config.group["db"], config.group["app"]
+    assert database.service[0].promotable and database.service[0].settings.notify
+    assert "n3" in database.nodes and database.prefer == {"n3": FORBIDDEN}
+    assert config.group["lb"].mode == "clone" and application.nodes == ("n2", "n3")
+    assert [(c.group, c.score) for c in application.colocate_with] == [("db", 10**6), ("lb", 50)]
+    assert application.start_after == ("db",) and result.is_complete
+
+
+def test_connectivity_rule_becomes_an_attribute_rule(run):
+    rule = (
+        '<rsc_location rsc="a"><rule score="-INFINITY" boolean-op="or">'
+        '<expression attribute="pingd" operation="not_defined"/>'
+        '<expression attribute="pingd" operation="lte" value="0"/></rule></rsc_location>'
+    )
+    config, _ = run(cib(primitive("a"), rule))
+    assert config.group["a"].node_attributes == {"pingd": "> 0"}
+
+
+def test_only_the_constraint_that_closes_a_cycle_is_dropped(run):
+    members = "".join(f'<resource_ref id="{name}"/>' for name in "abc")
+    config, result = run(
+        cib(
+            "".join(map(primitive, "abc")),
+            f'<rsc_order id="set"><resource_set>{members}</resource_set></rsc_order>'
+            '<rsc_order id="back" first="c" then="a"/>',
+        )
+    )
+    assert [config.group[name].start_after for name in "abc"] == [(), ("a",), ("b",)]
+    assert dropped(result) == ["rsc_order back"]
+
+
+def test_unknown_elements_attributes_and_settings_are_reported(run):
+    body = pairs("meta_attributes", novel="1") + pairs("utilization", cpu=1)
+    disabled = primitive("off", pairs("meta_attributes", target__role="Stopped"))
+    config, result = run(
+        cib(
+            primitive("a", body) + disabled + '<bundle id="b"><docker image="x"/></bundle>',
+            '<rsc_location id="l" rsc="a" node="n1" score="1" future="x"/>',
+        )
+    )
+    assert [*config.group] == ["a"]
+    assert dropped(result) == [
+        "bundle b",
+        "novel",
+        "primitive off",
+        "rsc_location l",
+        "utilization",
+    ]
+
+
+DEVICES = primitive(
+    "pdu", agent="stonith:fence_apc", pcmk_host_map="n1:1;n2:2;n3:3", ip="pdu", passwd="hunter2"
+) + primitive("ipmi", agent="stonith:fence_ipmilan", pcmk_host_list="n1", pcmk_delay_base="5s")
+
+
+def levels(config, node):
+    return {fence.agent: fence.level for fence in config.fence.values() if node in fence.nodes}
+
+
+def test_devices_without_a_topology_are_alternatives(run):
+    config, _ = run(cib(DEVICES + primitive("a"), stonith__enabled="true"))
+    assert levels(config, "n1") == {"fence_apc": 1, "fence_ipmilan": 2}
+    assert config.group["a"].fencing == "required" and config.fence["pdu"].nodes["n2"] == "2"
+
+
+def test_topology_can_give_a_device_another_level_for_each_node(run):
+    topology = (
+        '<fencing-topology><fencing-level target="n1" index="5" devices="pdu"/>'
+        '<fencing-level target="n1" index="2" devices="ipmi"/></fencing-topology>'
+    )
+    config, _ = run(cib(DEVICES, more=topology))
+    assert levels(config, "n1") == {"fence_ipmilan": 1, "fence_apc": 2}
+    assert levels(config, "n2") == {"fence_apc": 1}
+
+
+def test_lost_fencing_is_reported(run):
+    _, result = run(cib(primitive("a"), stonith__enabled="true"))
+    assert dropped(result) == ["primitive a"]
+
+
+def test_passwords_go_to_private_files_and_are_never_printed(run, tmp_path):
+    config, _ = run(cib(DEVICES + primitive("a", db_password="hunter3")))
+    directory = tmp_path / "secrets"
+    arguments = ["import", "pacemaker", str(tmp_path / "cib.xml"), "--secrets-dir", str(directory)]
+    assert "hunter" not in CliRunner().invoke(main, arguments).output
+    file = directory / config.fence["pdu"].secrets["password"].rpartition("/")[2]
+    assert file.read_text() == "hunter2\n" and file.stat().st_mode & 0o777 == 0o600
+    file.write_text("another\n")
+    assert CliRunner().invoke(main, arguments).exit_code == 1
+    assert file.read_text() == "another\n"
+
+
+def test_values_cannot_add_toml(run):
+    config, _ = run(cib(primitive("a&#10;[x]", text="&quot;&#10;[y]&#x85;")))
+    (group,) = config.group.values()
+    assert group.service[0].settings.parameters == {"text": '"\n[y]\x85'}
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        ('\n<!DOCTYPE c [<!ENTITY a "b"><!ENTITY b "&a;&a;">]><cib>&b;</cib>', 2),
+        ('<!DOCTYPE c SYSTEM "file:///etc/passwd"><cib/>', 1),
+        ('<?xml version="1.0" encoding="none"?><cib/>', 1),
+        ("<cib>\n<a></cib>", 2),
+        ("\n<html/>", 2),
+        ("<a>" * 1000, 1),
+        (cib('<primitive id="a" template="none"/>'), 2),
+        (cib(primitive("a", '<operations id-ref="none"/>')), 2),
+        (cib(primitive("a"), '<rsc_location rsc="a" node="n1" score="much"/>'), 3),
+    ],
+    ids=lambda value: str(value)[:20],
+)
+def test_malformed_input_gets_a_located_error(run, text, line):
+    with pytest.raises(InputError) as error:
+        run(text)
+    assert error.value.location.line == line
