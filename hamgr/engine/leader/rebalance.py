@@ -225,7 +225,9 @@ def _partitioned_handovers(
                 draft.plan.groups.get(report.group, UNPLANNED),
             )
             if (
-                report.epoch
+                # A former holder that is still stopping the group must not make it move again.
+                group.holder is not None
+                and (heartbeat.sender, report.epoch) == (group.holder.node, group.holder.epoch)
                 and not report.eligible
                 and report.group not in moves
                 and (

@@ -327,6 +327,14 @@ def test_successor_must_wait_in_asynchronous_mode() -> None:
     assert violations_with_frozen_holder(Mode.ASYNCHRONOUS, SECOND) == []
 
 
+@pytest.mark.parametrize("seed", range(3, 6))
+def test_former_primary_that_resumes_causes_no_second_move(seed: int) -> None:
+    stall = Fault(at=12 * SECOND, kind="stall_agent", target="holder", duration=SECOND)
+    world = DatabaseWorld(Scenario(seed=seed, groups=("replicas",), faults=(stall,)))
+    assert world.run().violations == ()
+    assert world.site.ledger.promotions == 2
+
+
 def test_operator_lets_a_primary_continue_without_the_other_voters() -> None:
     run = started()
     run.switch_off("n2")
