@@ -247,7 +247,12 @@ class OcfDriver(Driver[OcfSettings]):
         if effect.action == "promote":
             self._notifications.discard(key)
         elif effect.action == "start" and agent.promotable:
-            self._markers.record_start(key, self._topology().locate(*key).promoted)
+
+            def primaries() -> tuple[NodeName, ...]:
+                return self._topology().locate(*key).promoted
+
+            await self._markers.wait_for_primary(key, primaries, timeout_s / 4)
+            self._markers.record_start(key, primaries())
 
         notifies = agent.promotable and agent.notify
         if notifies and effect.action in _PRE_NOTIFIED:

@@ -7,7 +7,7 @@ notification and then kills it. A notification with a later epoch replaces a que
 A new primary may publish attributes that its replicas need, such as NAME_REPL_INFO of the mysql
 agent. These travel through ZooKeeper, which is slower than the heartbeat that announces the
 promotion. The notification therefore waits for them for up to READY_TIMEOUT_S. If it has to be sent
-without them, it is repeated when they arrive.
+without them, it is repeated when they arrive. The start of a replica waits for them in the same way.
 
 Otherwise each promotion is notified only once, because the mysql agent stops replication when it is
 notified of the same primary twice.
@@ -28,8 +28,8 @@ from hamgr.model.types import Epoch, NodeName
 log = logging.getLogger(__name__)
 
 PROMOTED = "-promoted"
-"""Suffix of the cluster attribute that holds the epoch of the last promotion. It is written after
-the primary's own attributes and to the same record, so a node that sees it has those as well."""
+"""Suffix of the cluster attribute that holds the last promotion as "EPOCH NODE". It is written
+after the primary's own attributes and to the same record, so a node that sees it has those too."""
 NOTIFIED = "-notified"
 """Suffix of the private attribute that holds the epoch of the last promotion notified locally."""
 QUEUE_LENGTH_MAX = 4
@@ -39,6 +39,7 @@ NOTIFY_TIMEOUT_S = 90.0
 READY_TIMEOUT_S = 10.0
 """How long a notification waits for the primary's attributes. ZooKeeper needs 1 to 4 s to recover
 if one of its servers died together with the old primary."""
+_POLL_S = 0.05
 
 
 class NotificationMarkers:
@@ -52,11 +53,29 @@ class NotificationMarkers:
     def record_promotion(self, key: ServiceKey, epoch: Epoch) -> None:
         """Publish that the service was promoted on this node."""
         self._primaries_at_start.pop(key, None)
-        self._set(CLUSTER, instance_name(*key) + PROMOTED, str(epoch), Lifetime.FOREVER)
+        self._set(
+            CLUSTER, instance_name(*key) + PROMOTED, f"{epoch} {self._node}", Lifetime.FOREVER
+        )
+
+    async def wait_for_primary(
+        self, key: ServiceKey, primaries: Callable[[], tuple[NodeName, ...]], wait_s: float
+    ) -> None:
+        """Wait until the attributes of the current primary have arrived, or there is no primary.
+
+        The wait ends after `wait_s` or READY_TIMEOUT_S, whichever is shorter.
+        """
+        deadline = _now() + min(wait_s, READY_TIMEOUT_S)
+        while _now() < deadline and {*primaries()} - {self._node, self._last_promoted(key)}:
+            await asyncio.sleep(_POLL_S)
 
     def record_start(self, key: ServiceKey, primaries: tuple[NodeName, ...]) -> None:
-        """Record that a local replica is starting, with these primaries in its environment."""
-        self._primaries_at_start[key] = primaries
+        """Record that a local replica is starting, with these primaries in its environment.
+
+        A replica cannot follow a primary whose attributes are missing, so it is notified later.
+        """
+        self._primaries_at_start[key] = tuple(
+            node for node in primaries if node == self._last_promoted(key)
+        )
         self._set(self._node, instance_name(*key) + NOTIFIED, None, Lifetime.REBOOT)
 
     def record_notification(self, key: ServiceKey, effect: NotifyReplicas) -> None:
@@ -85,8 +104,12 @@ class NotificationMarkers:
         name = instance_name(*key) + PROMOTED
         return effect.epoch <= self._epoch(CLUSTER, name, Lifetime.FOREVER)
 
+    def _last_promoted(self, key: ServiceKey) -> NodeName:
+        value = self._attributes.get(CLUSTER, instance_name(*key) + PROMOTED, Lifetime.FOREVER)
+        return (value or "").partition(" ")[2]
+
     def _epoch(self, node: NodeName, name: str, lifetime: Lifetime) -> Epoch:
-        value = self._attributes.get(node, name, lifetime) or ""
+        value = (self._attributes.get(node, name, lifetime) or "").partition(" ")[0]
         return int(value) if value.isascii() and value.isdigit() else 0
 
     def _set(self, node: NodeName, name: str, value: str | None, lifetime: Lifetime) -> None:

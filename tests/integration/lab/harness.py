@@ -41,7 +41,12 @@ def running_lab(purpose: str, **options: Any) -> Iterator[Lab]:
     spec = LabSpec(name=f"t{purpose}{os.getpid()}", **options)
     try:
         with Lab.running(spec) as lab:
-            yield lab
+            try:
+                yield lab
+            except Exception as error:
+                for node in lab.nodes.values():
+                    error.add_note(node.tail("agent"))
+                raise
     finally:
         assert leftovers(spec.name) == {}
 

@@ -44,9 +44,9 @@ def serve(
     ocf_service.serve(folder, agent, wrapper, root)
 
 
-def promoted(service: Service, epoch: int) -> None:
+def promoted(service: Service, epoch: int, node: str = "n2") -> None:
     """Simulate the arrival of the attributes of the primary with this epoch."""
-    service.attributes.set(CLUSTER, f"{INSTANCE}-promoted", str(epoch), Lifetime.FOREVER)
+    service.attributes.set(CLUSTER, f"{INSTANCE}-promoted", f"{epoch} {node}", Lifetime.FOREVER)
 
 
 def set_three_nodes(service: Service) -> None:
@@ -318,12 +318,37 @@ def test_known_promotion_is_not_notified_again(tmp_path: Path) -> None:
     serve(tmp_path, PROMOTABLE, scenario, write_agent(tmp_path, LINES.format(tmp_path)))
 
 
+@pytest.mark.parametrize("arrive", [True, False])
+def test_start_of_a_replica_waits_for_the_attributes_of_the_primary(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arrive: bool
+) -> None:
+    """A replica that starts without them follows the former primary, and needs a notification."""
+    monkeypatch.setattr(notifications, "READY_TIMEOUT_S", 60 if arrive else 0.5)
+
+    async def scenario(service: Service) -> None:
+        promoted(service, 4, "n1")
+        set_three_nodes(service)
+        start = asyncio.ensure_future(service.run("start"))
+        if arrive:
+            await asyncio.sleep(0.5)
+            assert not (tmp_path / "calls").exists()
+            promoted(service, 5)
+        assert (await start).ok
+        promoted(service, 5)
+        service.driver.notify(notification("n2", epoch=5))
+        await wait_notified(service, 5)
+        calls = [call.split()[0] for call in await lines(tmp_path / "calls", 1)]
+        assert calls == (["start"] if arrive else ["start", "notify", "notify"])
+
+    serve(tmp_path, PROMOTABLE, scenario, write_agent(tmp_path, LINES.format(tmp_path)))
+
+
 def test_promotion_is_published_as_a_cluster_attribute(tmp_path: Path) -> None:
     async def scenario(service: Service) -> None:
         promoted(service, 7)
         for action in ("start", "promote"):
             assert (await service.run(action)).ok
-        assert service.attributes.get(CLUSTER, f"{INSTANCE}-promoted", Lifetime.FOREVER) == "42"
+        assert service.attributes.get(CLUSTER, f"{INSTANCE}-promoted", Lifetime.FOREVER) == "42 n1"
 
     serve(tmp_path, PROMOTABLE, scenario, write_agent(tmp_path, LINES.format(tmp_path)))
 
