@@ -61,8 +61,23 @@ class LocalState:
         if report.promised > self.stored.promised:
             self.store(promised=report.promised)
         offered, own = report.sync_set, self.stored.sync_set
+        if own is None and report.state is not State.PROMOTING:
+            offered = self._first_record(now)
+        elif own is None and offered is not None and offered.ballot != report.promised:
+            offered = None  # The candidate has not yet read the record from a majority.
         if offered is not None and self.accepts(offered) and (not own or offered.order > own.order):
             self.store(sync_set=offered)
+
+    def _first_record(self, now: Instant) -> SyncSet | None:
+        """Return the record with which a node that has none may begin (rule R4).
+
+        A voter may have lost a newer record with its disk, which any other voter may also have.
+        """
+        peers = self.peers(now)
+        record = election.newest_sync_set(peers)
+        if record is None or self.node not in record.voters:
+            return record
+        return record if {self.node, *(peer.node for peer in peers)} >= {*record.voters} else None
 
     def accepts(self, record: SyncSet) -> bool:
         """Return whether storing the record is compatible with this node's promise."""
@@ -80,7 +95,7 @@ class LocalState:
             if self.final:
                 seen = replace(seen, offset=before.offset, unused=before.unused)
         else:
-            self.final = self.detached and seen.ready and seen.settled and not seen.primary
+            self.final = self.detached and seen.settled and not seen.primary
         self.seen = seen
 
     def observe_stopped(self) -> None:
@@ -103,6 +118,11 @@ class LocalState:
         """Return the system identifier of the cluster's database, or "" if there is none yet."""
         record = self.stored.sync_set or election.newest_sync_set(self.peers(now))
         return record.system if record is not None else ""
+
+    @property
+    def is_recovered(self) -> bool:
+        """Whether the running server has replayed enough of its log to be promoted."""
+        return self.seen.ready or self.seen.settled
 
     @property
     def history(self) -> History:

@@ -78,7 +78,7 @@ class Member:
         self.local = LocalState(node, policy, stored)
         self.goal = Goal.UNKNOWN
         self.paused = False
-        """The group is in maintenance, so the server must not be touched."""
+        """The group is in maintenance, so only the sync set is maintained."""
         self.disk_error = ""
         """Why `stored` cannot be written. The member then only stops the server when needed."""
         self.failure = ""
@@ -168,7 +168,7 @@ class Member:
             return State.REWINDING
         if self._promotion is not None:
             return State.PROMOTING
-        if not local.seen.ready:
+        if not local.is_recovered:
             return State.STARTING if local.seen.running else State.STOPPED
         return State.STREAMING if self._follower.is_streaming else State.WAITING
 
@@ -179,7 +179,11 @@ class Member:
     def problem(self, now: Instant) -> str:
         """Return the local fault that an operator should know of, or ""."""
         problem = self.disk_error or self._follower.data_problem(now)
-        return problem or self.local.seen.problem or self.error
+        problem = problem or self.local.seen.problem or self.error
+        if self._manager is None or self.stored.sync_set is None:
+            return problem
+        waiting = self._manager.problem(self.local.policy, self.stored.sync_set, now)
+        return "; ".join(filter(None, (problem, waiting)))
 
     def score(self, now: Instant) -> Score:
         """Return how suitable this node is as primary. Scores give no safety (rule R9)."""
@@ -194,7 +198,7 @@ class Member:
         is_empty = local.examined and not local.seen.system and not local.system(now)
         if self._promotion is not None and self._promotion.is_complete:
             return Score(FULL_SCORE)
-        if not (is_empty or local.seen.ready) or not self.is_demoted:
+        if not (is_empty or local.is_recovered) or not self.is_demoted:
             return Score(-1, self.problem(now) or f"the database is {state}")
         if not forced and (problem := self._follower.data_problem(now)):
             return Score(-1, problem)
@@ -270,7 +274,7 @@ class Member:
             self._fail("an operator has accepted the loss of the other voters")
         elif self.is_primary or any(peer.state is State.PRIMARY for peer in peers):
             return "the database has a primary; use `hamgr switchover` to move it"
-        if not local.seen.ready:
+        if not local.is_recovered:
             return f"the database on {local.node} is {self.state()}, so it cannot be promoted"
         if problem := self._follower.data_problem(now):
             return problem
@@ -317,6 +321,8 @@ class Member:
             self.error = self.error if now < self._retry_at else ""
         if self.goal is not Goal.UNKNOWN and not self.paused:
             self.action = self._next_action(now)
+        elif self._manager is not None and not self.disk_error:
+            self.action = self._maintain_sync_set(self._manager, now)
         if isinstance(self.action, Promote):
             self._may_be_primary = True
         elif isinstance(self.action, Start):
@@ -390,7 +396,7 @@ class Member:
             return Start() if may_retry else None
         if promotion is None:
             return follower.follow(now) if seen.running and may_retry else None
-        if (seen.system and not seen.ready) or not may_retry:
+        if (local.detached and not local.is_recovered) or not may_retry:
             return None
         action = promotion.decide(now, forced=now < self._forced_until)
         if promotion.failure:
@@ -399,8 +405,7 @@ class Member:
 
     def _act_as_primary(self, manager: SyncSetManager, now: Instant) -> Action | None:
         local = self.local
-        seen, record = local.seen, self.stored.sync_set
-        assert record is not None
+        seen = local.seen
         if self._restart and manager.standbys is not None:
             if not seen.running and not self._stop_cleanly and now >= self._retry_at:
                 return Start(manager.standbys)
@@ -411,7 +416,13 @@ class Member:
             self._fail(seen.problem or "the server has exited")
         elif seen.ready and not (seen.primary and local.position):
             self._fail("the server is no longer the primary that hamgr promoted")
-        if self._manager is None or not seen.ready:
+        return None if self._manager is None else self._maintain_sync_set(manager, now)
+
+    def _maintain_sync_set(self, manager: SyncSetManager, now: Instant) -> Action | None:
+        local = self.local
+        seen, record = local.seen, self.stored.sync_set
+        assert record is not None
+        if not (seen.ready and seen.primary and local.position):
             return None
         local.primary_position = Position(self._ballot, seen.offset)
         reports = {report.node: report for report in (*local.peers(now), self.report(now))}

@@ -138,7 +138,10 @@ class Observation(Struct, frozen=True, kw_only=True):
     offset: int = 0
     """The end of the log that a primary has flushed, or that a replica has replayed."""
     settled: bool = False
-    """The replica has no source, cannot reconnect to one, and has replayed all of its log."""
+    """The replica has no source, cannot reconnect to one, and has replayed all of its log.
+
+    It need not be `ready`: after some crashes, a replica answers no query until it is promoted.
+    """
     streaming: int = 0
     """The timeline that the replica is receiving, or 0."""
     source_reachable: bool = False

@@ -46,7 +46,7 @@ class Promotion:
         self._loss = Loss.NONE
 
     def decide(self, now: Instant, forced: bool) -> Action | None:
-        """Return the next action. The server answers queries, unless there is no data yet."""
+        """Return the next action. A detached server has finished its recovery."""
         local = self._local
         if self._goal is not None and self._is_catching_up(self._goal, now):
             return None

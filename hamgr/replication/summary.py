@@ -71,7 +71,7 @@ def summarize(
         for node in policy.members
         for report in (reports.get(node),)
     )
-    ready = [report for report in reports.values() if report.ready]
+    ready = [report for report in reports.values() if report.ready or report.state is State.WAITING]
     obstacles = {
         report.node: election.judge(
             policy, report, [peer for peer in reports.values() if peer is not report], final=False

@@ -72,6 +72,26 @@ class SyncSetManager:
         self._joining: set[NodeName] = set()
         self._barrier: int | None = None
         self._committed: SyncSet | None = None
+        self._waiting_since: Instant | None = None
+        """Since when no replica that commits wait for has been streaming."""
+
+    def problem(self, policy: Policy, record: SyncSet, now: Instant) -> str:
+        """Return a message if commits have waited for longer than the sync set takes to shrink."""
+        if self._waiting_since is None or now - self._waiting_since < (
+            policy.replica_timeout + JOIN_LAG
+        ):
+            return ""
+        replicas = [node for node in policy.members if node not in policy.never_promote]
+        replicas = [node for node in replicas if node != record.primary]
+        remedy = (
+            'set replication = "synchronous"'
+            if policy.mode is Mode.STRICT
+            else f"if most voters are lost, run `hamgr database accept-loss` for {record.primary}"
+        )
+        return (
+            "commits wait because no synchronous replica is streaming; bring back "
+            f"{' or '.join(replicas)}, or {remedy}"
+        )
 
     def decide(
         self,
@@ -86,6 +106,11 @@ class SyncSetManager:
         `reports` are the current reports of all nodes, including the primary's own.
         """
         target = self._target(policy, record, seen, reports, now)
+        setting = self.standbys or standbys_for(policy, record.primary, record.members)
+        if not setting.required or any(name in seen.flushed for name in setting.names):
+            self._waiting_since = None
+        elif self._waiting_since is None:
+            self._waiting_since = now
         if record != self._committed and not is_committed(record, reports.values()):
             return None
         self._committed = record
@@ -143,12 +168,14 @@ class SyncSetManager:
 
 
 def _change_voters(
-    policy: Policy, record: SyncSet, present: Collection[NodeName]
+    policy: Policy, record: SyncSet, reports: Mapping[NodeName, Report]
 ) -> SyncSet | None:
     """Return a record whose voters are one node closer to the configured ones, or None.
 
     Majorities of two sets that differ by one node always overlap.
     """
+    # A node without a record might not store the new one (rule R4).
+    present = [node for node, report in reports.items() if report.sync_set is not None]
     added = [node for node in policy.voters if node not in record.voters and node in present]
     removed = [node for node in record.voters if node not in policy.voters]
     if added:

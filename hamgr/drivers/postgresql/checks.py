@@ -18,7 +18,7 @@ from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.settings import Diagnosis, ServiceConfig
 
 Service = ServiceConfig[PostgresqlSettings]
-PROGRAMS = ("initdb", "pg_basebackup", "pg_controldata", "pg_rewind", "pg_waldump")
+PROGRAMS = ("initdb", "pg_basebackup", "pg_controldata", "pg_isready", "pg_rewind", "pg_waldump")
 _OFF = ("off", "false", "no", "0")
 
 

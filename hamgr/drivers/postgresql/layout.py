@@ -33,7 +33,7 @@ class Layout(NamedTuple):
     @property
     def staging(self) -> Path:
         """The directory in which new data is prepared, on the same file system as `data`."""
-        return self.data.with_name(f"{self.data.name}.new")
+        return self.data.with_name(f"{self.data.name}.hamgr-new")
 
 
 def find_layout(settings: PostgresqlSettings) -> Layout:

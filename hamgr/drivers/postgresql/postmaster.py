@@ -133,6 +133,16 @@ class Postmaster:
         if (process := self.find()) and process.status:
             _signal(process.pid, signal.SIGHUP)
 
+    async def promote(self) -> None:
+        """Request a promotion as pg_ctl does, and wait until the server opens. Raises OSError."""
+        if process := self.find():
+            (self._layout.data / "promote").touch()
+            _signal(process.pid, signal.SIGUSR1)
+        while process := self.find():
+            if process.status == "ready":
+                return
+            await asyncio.sleep(_POLL_S)
+
     async def stop_cleanly(self, is_shut_down: Callable[[], Awaitable[bool]]) -> None:
         """Perform a fast shutdown, and escalate it if it hangs."""
         if process := self.find():

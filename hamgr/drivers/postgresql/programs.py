@@ -96,6 +96,13 @@ class ControlData:
         except (KeyError, ValueError):
             raise ServerError(f"pg_controldata does not report {name!r}") from None
 
+    def location(self, name: str) -> int:
+        """Return a field that is a log offset. Raises ServerError if it is missing."""
+        try:
+            return parse_lsn(self._fields[name])
+        except (KeyError, ValueError):
+            raise ServerError(f"pg_controldata does not report {name!r}") from None
+
     @property
     def is_shut_down(self) -> bool:
         """Whether the server has written its shutdown checkpoint or restartpoint."""
@@ -132,3 +139,9 @@ def wal_file_offset(name: str, segment_bytes: int) -> int:
 def format_lsn(offset: int) -> str:
     """Return a log offset in PostgreSQL's notation."""
     return f"{offset >> 32:X}/{offset & 0xFFFFFFFF:X}"
+
+
+def parse_lsn(text: str) -> int:
+    """Return the log offset that `text` gives in PostgreSQL's notation. Raises ValueError."""
+    high, low = text.split("/")
+    return (int(high, 16) << 32) + int(low, 16)

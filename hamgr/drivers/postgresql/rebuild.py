@@ -54,7 +54,7 @@ async def fetch(layout: Layout, conninfo: str, on_progress: Callable[[str], None
 async def install(layout: Layout, keep: bool) -> None:
     """Replace the data with the staging directory. Raises OSError."""
     data = layout.data
-    old = _dated(data, "kept") if keep else data.with_name(f"{data.name}.replaced")
+    old = _dated(data, "kept") if keep else data.with_name(f"{data.name}.hamgr-replaced")
     await _remove(old)
     if data.exists() and os.listdir(data):
         data.rename(old)

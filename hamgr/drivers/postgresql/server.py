@@ -9,7 +9,7 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from hamgr.drivers.postgresql import programs, rebuild
+from hamgr.drivers.postgresql import programs, rebuild, wal
 from hamgr.drivers.postgresql.configuration import Configuration, Role
 from hamgr.drivers.postgresql.layout import Layout
 from hamgr.drivers.postgresql.postmaster import Postmaster, Process
@@ -19,7 +19,7 @@ from hamgr.drivers.postgresql.settings import standby_name
 from hamgr.drivers.postgresql.upkeep import Upkeep
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.store import sync_directory
-from hamgr.drivers.replicated.worker import ServerError
+from hamgr.drivers.replicated.worker import ServerError, exit_if_failed
 from hamgr.replication import model
 from hamgr.replication.model import Action, Mode, Observation, Report, Standbys, State
 from hamgr.replication.summary import ERROR, PENDING_RESTART, TRANSACTIONS
@@ -34,9 +34,29 @@ FREE_BYTES_MIN = 16 << 20
 RELOAD_TIMEOUT_S = 10.0
 FOREIGN_STOP_PAUSE_S = 2.0
 """The time in which systemd runs ExecStop= for a server of its own that hamgr has stopped."""
+STREAMING_S = 0.3
+"""How long a WAL receiver must survive. One that fails also shows as streaming until it exits."""
+SILENT_STREAMING_S = 3.0
+"""The same for a WAL receiver that has not received any message."""
+STALLED_RECOVERY_S = 2.0
+"""The time in one WAL file after which a server that has not opened may have reached the end."""
 _IDLE = "RecoveryRetrieveRetryInterval"
 """The wait event of a startup process that has no WAL receiver. It reloads before it starts one."""
 _POLL_S = 0.003
+
+
+class _Age:
+    """Measures for how long a value has been the same."""
+
+    def __init__(self) -> None:
+        self._value: object = None
+        self._since = 0.0
+
+    def seconds(self, value: object) -> float:
+        """Return the time since the first of the consecutive calls with this value."""
+        if value != self._value:
+            self._value, self._since = value, time.monotonic()
+        return time.monotonic() - self._since
 
 
 class PostgresServer:
@@ -57,6 +77,9 @@ class PostgresServer:
         """The system identifier, and the control data as of the last start or stop."""
         self._seen = Observation()
         self._unused: bool | None = None
+        self._receiver_age, self._recovery_age = _Age(), _Age()
+        self._wal_end: tuple[object, int | None] = None, None
+        """The result of `wal.find_end`, after the postmaster and the file that it is valid for."""
         self._may_have_processes = True
         self._is_waiting_enabled = False
         """Whether the checkpointer is known to have told the backends to wait for standbys."""
@@ -109,11 +132,15 @@ class PostgresServer:
         except (ServerError, OSError) as error:
             seen = replace(seen, system=self._seen.system or "unreadable", problem=str(error))
         self._error = ""
-        if process is not None and is_managed and process.status == "ready":
+        if process is not None and is_managed:
             try:
-                seen = await self._observe_server(seen)
-            except ServerError as error:
-                self._error = str(error)
+                if process.status == "ready":
+                    seen = await self._observe_server(seen)
+                else:
+                    seen = await self._observe_recovery(seen, process)
+            except (ServerError, OSError) as error:
+                # A new copy would not help a server that does not answer.
+                seen, self._error = replace(seen, source_reachable=False), str(error)
         if not is_managed:
             await self._forget_server()
             if self._seen.running and not seen.running:
@@ -164,11 +191,32 @@ class PostgresServer:
             )
         return ""
 
+    async def _observe_recovery(self, seen: Observation, process: Process) -> Observation:
+        """Find the position of a replica that has replayed its WAL, but does not open.
+
+        It cannot open if a transaction with more than 64 subtransactions was open at the last
+        checkpoint (PostgreSQL manual, "Hot Standby", Caveats).
+        """
+        file = self._postmaster.recovering_file(process.pid)
+        key = process.pid, file, self._files.role
+        is_stalled = self._recovery_age.seconds(key) > STALLED_RECOVERY_S
+        if not (is_stalled and file and self._files.role == Role()):
+            self._wal_end = None, None
+            return seen
+        if self._wal_end[0] != key:
+            self._wal_end = key, await wal.find_end(self._layout, file)
+        end = self._wal_end[1]
+        return seen if end is None else replace(seen, offset=end, settled=True)
+
     async def _observe_server(self, seen: Observation) -> Observation:
+        if self._upkeep.connection_error:
+            raise ServerError(self._upkeep.connection_error)
         query = self._session.query
-        [(is_replica, wait_type, wait_event, streaming)] = await query(
+        [(is_replica, wait_type, wait_event, receiver)] = await query(
             "SELECT pg_is_in_recovery(), max(wait_event_type), max(wait_event), "
-            "(SELECT received_tli FROM pg_stat_wal_receiver WHERE status = 'streaming') "
+            # A new WAL receiver sets both times to the same value.
+            "(SELECT ARRAY[pid, received_tli, (last_msg_send_time <> last_msg_receipt_time)::int] "
+            "FROM pg_stat_wal_receiver WHERE status = 'streaming') "
             "FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup'"
         )
         if not is_replica:
@@ -178,6 +226,9 @@ class PostgresServer:
             "SELECT pg_last_wal_replay_lsn() - '0/0', pg_last_wal_receive_lsn() - '0/0'"
         )
         offset, settled = int(replayed), False
+        pid, streaming, has_received = receiver or (0, 0, 0)
+        if self._receiver_age.seconds(pid) < (STREAMING_S if has_received else SILENT_STREAMING_S):
+            streaming = 0
         if not self._files.role.source:
             settled = wait_event == _IDLE and await self._has_replayed_all(offset, received)
             if not settled and not self._files.service.paused:
@@ -220,24 +271,8 @@ class PostgresServer:
         if received is None or replayed >= received:
             return True
         assert self._control is not None
-        wal, size = self._layout.data / "pg_wal", self._control[1].segment_bytes
-        name = f"{replayed >> 32:08X}{(replayed & 0xFFFFFFFF) // size:08X}"
-        timeline = max((int(file.name[:8], 16) for file in wal.glob("?" * 8 + name)), default=1)
-        output = ""
-
-        def on_output(text: str) -> None:
-            nonlocal output
-            output = text
-
-        with suppress(ServerError):
-            await programs.run(
-                self._layout.bin / "pg_waldump",
-                *("-p", wal, "-t", timeline, "-s", programs.format_lsn(replayed), "-n", 1),
-                on_output=on_output,
-            )
+        if await wal.has_record(self._layout, replayed, self._control[1].segment_bytes):
             return False
-        if not output:
-            raise ServerError("pg_waldump failed without a message")
         # As a second line of defence, the offset must have survived a wake-up.
         return self._seen.ready and self._seen.offset == replayed
 
@@ -283,6 +318,7 @@ class PostgresServer:
     async def _restart_upkeep(self) -> None:
         await self._stop_upkeep()
         self._upkeep_task = asyncio.create_task(self._keep_up())
+        self._upkeep_task.add_done_callback(exit_if_failed)
 
     async def _keep_up(self) -> None:
         rounds = 0
@@ -290,9 +326,12 @@ class PostgresServer:
             seen = self._seen
             is_urgent = not seen.ready or (seen.primary and not self._upkeep.serves_copies)
             await asyncio.sleep(UPKEEP_INTERVAL_S / 5 if is_urgent else UPKEEP_INTERVAL_S)
-            if self._files.service.paused:
-                continue
             try:
+                await self._upkeep.check_connection(self._seen.ready)
+                if self._files.service.paused:
+                    if self._seen.ready:
+                        await self._upkeep.maintain_slots(is_replica=not self._seen.primary)
+                    continue
                 if self._files.write():
                     self._postmaster.reload()
                 if not self._seen.ready:
@@ -451,9 +490,16 @@ class PostgresServer:
             await asyncio.sleep(_POLL_S)
 
     async def _promote(self, standbys: Standbys) -> None:
-        await self._set_role(Role(standbys=standbys))
+        role = Role(standbys=standbys)
         self._is_waiting_enabled = standbys.required
-        await self._session.query("SELECT pg_promote(false)")
+        if self._seen.ready:
+            await self._set_role(role)
+            await self._session.query("SELECT pg_promote(false)")
+        else:
+            # Until the server has reloaded, it has a replica's setting, which admits no commit.
+            self._write_role(role)
+            await self._postmaster.promote()
+            await self._set_role(role)
         while True:
             if not (await self._session.query("SELECT pg_is_in_recovery()"))[0][0]:
                 break
@@ -475,7 +521,7 @@ class PostgresServer:
                 break
             await asyncio.sleep(_POLL_S)
         else:
-            raise ServerError("a WAL sender does not stop")
+            raise ServerError("a WAL sender does not stop; look for a hung walsender process")
         if standbys.required and not self._is_waiting_enabled:
             # Commits begin to wait when the checkpointer has reloaded, as it does before this.
             await self._session.query("CHECKPOINT", timeout_s=None)

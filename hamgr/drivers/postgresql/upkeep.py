@@ -4,12 +4,13 @@ import asyncio
 import logging
 import re
 import shlex
+import time
 from contextlib import suppress
 
 from hamgr.drivers.postgresql import programs
 from hamgr.drivers.postgresql.configuration import REPLICATION_USER, Configuration, password
 from hamgr.drivers.postgresql.programs import LIMITS, format_lsn
-from hamgr.drivers.postgresql.session import Session
+from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, Session
 from hamgr.drivers.postgresql.settings import standby_name
 from hamgr.drivers.replicated.worker import ServerError
 from hamgr.model.types import NodeName
@@ -17,6 +18,7 @@ from hamgr.model.types import NodeName
 log = logging.getLogger(__name__)
 
 ARCHIVE_TIMEOUT_S = 30.0
+CONNECTION_CHECK_S = 5.0
 _REWIND_FUNCTIONS = (
     "pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean), pg_read_binary_file(text), "
     "pg_read_binary_file(text, bigint, bigint, boolean)"
@@ -33,6 +35,9 @@ class Upkeep:
         self.source_reachable = False
         self.source_error = ""
         """Why the replica cannot connect to its source."""
+        self.connection_error = ""
+        """Why the local server accepts no new connection."""
+        self._connected_at = time.monotonic()
         self.pending_restart: list[str] = []
         self.config_error = ""
         self.transactions = 0
@@ -49,7 +54,7 @@ class Upkeep:
     def reset(self) -> None:
         """Forget what was known about a server that has stopped."""
         self.serves_copies = self.source_reachable = False
-        self.source_error = self.config_error = ""
+        self.source_error = self.config_error = self.connection_error = ""
         self.pending_restart, self._password_key, self.transactions = [], b"", 0
         self._session.close()
 
@@ -63,7 +68,7 @@ class Upkeep:
         )
         if not is_replica:
             await self._maintain_user()
-        await self._maintain_slots(is_replica)
+        await self.maintain_slots(is_replica=is_replica)
         await self._read_settings()
         if is_replica:
             await self.check_source(is_streaming)
@@ -110,7 +115,7 @@ class Upkeep:
         )
         self._password_key = self._configuration.primary_key = key
 
-    async def _maintain_slots(self, is_replica: bool) -> None:
+    async def maintain_slots(self, *, is_replica: bool) -> None:
         """Keep a slot for each other member, on replicas too, because slots do not fail over."""
         service, query = self._configuration.service, self._session.query
         wanted = {
@@ -153,6 +158,21 @@ class Upkeep:
             "WHERE error IS NOT NULL"
         )
         self.config_error = rows[0][0] if rows else ""
+
+    async def check_connection(self, is_ready: bool) -> None:
+        """Find out whether the postmaster answers. Open sessions keep working if it hangs.
+
+        For pg_isready, a refusal because of too many clients is an answer.
+        """
+        is_due = is_ready and time.monotonic() - self._connected_at > CONNECTION_CHECK_S
+        if not (is_due or self.connection_error):
+            return
+        program = self._configuration.layout.bin / "pg_isready"
+        try:
+            await programs.run(program, "-d", self._conninfo, "-t", CONNECT_TIMEOUT_S)
+            self.connection_error, self._connected_at = "", time.monotonic()
+        except ServerError as error:
+            self.connection_error = f"the server accepts no connections: {error}"
 
     async def check_source(self, is_streaming: bool) -> None:
         """Find out whether a replica that does not stream can connect to its source."""

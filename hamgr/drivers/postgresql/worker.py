@@ -16,6 +16,9 @@ from hamgr.drivers.replicated.worker import ReplicatedHandler, Server, ServerErr
 class PostgresqlHandler(ReplicatedHandler):
     """Runs as root until it opens the server, and as the database's user from then on."""
 
+    _cgroup: int | None = None
+    """Kept between attempts to open the server, because only root can open it."""
+
     def open_server(self, configure: Configure) -> Server:
         """Change to the database's user and return the server. Raises ServerError or OSError."""
         settings = convert(
@@ -24,24 +27,24 @@ class PostgresqlHandler(ReplicatedHandler):
         try:
             from hamgr.drivers.postgresql.server import PostgresServer
 
-            layout = find_layout(settings)
             user = pwd.getpwnam(settings.user)
         except ImportError as error:
             raise ServerError(f"{error}; install hamgr with the extra `postgresql`") from None
-        except LayoutError as error:
-            raise ServerError(str(error)) from None
         except KeyError:
             raise ServerError(f"user {settings.user} does not exist; install PostgreSQL") from None
-        cgroup = _open_cgroup(configure.cgroup)
+        if self._cgroup is None:
+            self._cgroup = _open_cgroup(configure.cgroup)
         try:
             _become(user)
         except PermissionError:
-            if cgroup is not None:
-                os.close(cgroup)
             raise ServerError(
                 f"cannot run as {settings.user}; hamgr.service needs CAP_SETUID and CAP_SETGID"
             ) from None
-        return PostgresServer(layout, configure, cgroup)
+        try:
+            # Under hamgr.service, root cannot read files that are private to the database's user.
+            return PostgresServer(find_layout(settings), configure, self._cgroup)
+        except LayoutError as error:
+            raise ServerError(str(error)) from None
 
 
 def _open_cgroup(directory: str) -> int | None:

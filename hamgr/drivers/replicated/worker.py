@@ -224,14 +224,10 @@ class Runtime:
         return result
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        def on_done(task: asyncio.Task[None]) -> None:
-            self._tasks.discard(task)
-            if not task.cancelled() and (error := task.exception()):
-                _exit("".join(traceback.format_exception(error)))
-
         task = asyncio.create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(on_done)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(exit_if_failed)
 
     def _hurry(self) -> None:
         self._changed_at = time.monotonic()
@@ -369,6 +365,12 @@ class Runtime:
             log.error("%s: %s", name, report.problem)
         if members and members != logged_members:
             log.info("%s: the sync set is %s", name, ", ".join(members))
+
+
+def exit_if_failed(task: asyncio.Task[None]) -> None:
+    """End the worker if a background task has ended with an exception."""
+    if not task.cancelled() and (error := task.exception()):
+        _exit("".join(traceback.format_exception(error)))
 
 
 def _exit(message: str) -> None:

@@ -1,30 +1,40 @@
 """Tests the worker with one real server and no agent."""
 
 import asyncio
+import itertools
+import os
 import shutil
+import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
+import psycopg
 import pytest
+from msgspec.structs import replace
 
 from hamgr.adapters.process.client import CommandRunner
 from hamgr.adapters.process.worker import Worker
 from hamgr.drivers.postgresql.driver import PostgresqlDriver
+from hamgr.drivers.postgresql.programs import parse_lsn
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Status
+from hamgr.drivers.replicated.store import StateFile
+from hamgr.drivers.replicated.transport import Envelope, seal
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
-from hamgr.replication.model import Policy
-from hamgr.replication.summary import OPERATION, PENDING_RESTART, MemberSummary
+from hamgr.replication.model import Branch, Policy, Report, State
+from hamgr.replication.summary import ERROR, OPERATION, PENDING_RESTART, MemberSummary
 from tests.integration.postgresql.cluster import AS_POSTGRES, WAIT_S, programs
 
 pytestmark = pytest.mark.timeout(600)
+KEY = b"k" * 32
 
 
 class Machine:
@@ -40,6 +50,8 @@ class Machine:
         }
         self.state_file = base / "state/db"
         self.statuses: list[Status] = []
+        self.members: tuple[str, ...] = ("n1",)
+        self.pg_hba: tuple[str, ...] = ()
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -60,15 +72,16 @@ class Machine:
             socket_directory=str(self.base),
             port=self.port,
             parameters=self.parameters,
+            pg_hba=self.pg_hba,
         )
         configure = Configure(
             cluster="test",
             name="db",
             node="n1",
-            policy=Policy(members=("n1",), voters=("n1",)),
-            addresses={"n1": ("127.0.0.1",)},
+            policy=Policy(members=self.members, voters=("n1",)),
+            addresses=dict.fromkeys(self.members, ("127.0.0.1",)),
             port=self.port,
-            keys=(b"k" * 32,),
+            keys=(KEY,),
             state_file=str(self.state_file),
             cgroup="",
             paused=False,
@@ -90,9 +103,50 @@ class Machine:
         assert (await self.act("start")).ok
         assert await self.act("promote", epoch) == Result(True)
 
+    @property
+    def own(self) -> MemberSummary:
+        return self.statuses[-1].summary.members[0]
+
+    @asynccontextmanager
+    async def hearing_of_primary(self, *branches: Branch) -> AsyncIterator[None]:
+        """Send the reports of a primary n2, whose address leads to this machine's own server."""
+        copy = Path(shutil.copy(self.state_file, self.base / "state-copy"))
+        with closing(StateFile(copy)) as file:
+            stored = file.stored
+        assert stored.sync_set is not None
+        history = (*stored.history, *branches)
+        report = Report(
+            node="n2",
+            state=State.PRIMARY,
+            promised=history[-1].ballot,
+            sync_set=replace(stored.sync_set, ballot=history[-1].ballot, primary="n2"),
+            history=history,
+            system=stored.sync_set.system,
+            ready=True,
+            timeline=history[-1].timeline,
+            serves_copies=True,
+        )
+
+        async def send() -> None:
+            with socket.socket(type=socket.SOCK_DGRAM) as endpoint:
+                for sequence in itertools.count(1):
+                    envelope = Envelope("run", sequence, report, {}, "", (), ("", ""))
+                    endpoint.sendto(seal(envelope, KEY), ("127.0.0.1", self.port))
+                    await asyncio.sleep(0.1)
+
+        self.members = ("n1", "n2")
+        task = asyncio.create_task(send())
+        try:
+            yield
+        finally:
+            task.cancel()
+
+    def crash(self) -> None:
+        self.program("pg_ctl", "-D", self.data, "-mi", "stop")
+
     async def wait(self, condition: Callable[[MemberSummary], object]) -> None:
         deadline = time.monotonic() + WAIT_S
-        while not any(map(condition, self.statuses[-1].summary.members)):
+        while not condition(self.own):
             assert time.monotonic() < deadline, self.statuses[-1]
             await asyncio.sleep(0.05)
 
@@ -202,3 +256,91 @@ def test_missing_server_fails_only_its_start(machine: Machine) -> None:
             assert (await machine.act("stop")).ok
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("last", ["SELECT 1", "SELECT pg_switch_wal()"], ids=["within", "switch"])
+def test_server_that_cannot_open_after_a_crash_is_promoted(machine: Machine, last: str) -> None:
+    machine.parameters["listen_addresses"] = "127.0.0.1"
+    machine.pg_hba = ("host all postgres 127.0.0.1/32 trust",)
+
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            machine.sql("CREATE TABLE t (n int)")
+            conninfo = f"host=127.0.0.1 port={machine.port} user=postgres"
+            with closing(psycopg.connect(conninfo)) as connection:
+                connection.execute(b"SAVEPOINT s; INSERT INTO t VALUES (1);" * 100)
+                machine.sql("CHECKPOINT")
+                machine.sql("INSERT INTO t VALUES (0)")
+                machine.sql(last)
+                await machine.worker.close()
+                machine.crash()
+        async with machine.running():
+            assert (await machine.act("start")).ok
+            await machine.wait(lambda own: own.state == "waiting")
+            assert "ready" not in (machine.data / "postmaster.pid").read_text()
+            await machine.wait(lambda own: machine.statuses[-1].score > 0)
+            await machine.promote(2)
+            assert machine.sql("SELECT n FROM t") == "0"
+        with closing(StateFile(machine.state_file)) as file:
+            branch = file.stored.history[-1]
+        history = (machine.data / f"pg_wal/{branch.timeline:08X}.history").read_text()
+        assert parse_lsn(history.splitlines()[-1].split()[1]) == branch.start
+
+    asyncio.run(scenario())
+
+
+def test_replica_whose_source_refuses_it_is_never_streaming(machine: Machine) -> None:
+    machine.parameters["listen_addresses"] = "127.0.0.1"
+
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            await machine.wait(lambda own: machine.sql(r"\du hamgr_replication"))
+            assert (await machine.act("demote", 1)).ok
+            async with machine.hearing_of_primary():  # The source has no slot for n1.
+                assert (await machine.act("monitor")).ok
+                await machine.wait(lambda own: own.state == "cloning")
+        assert all(each.summary.members[0].state != "streaming" for each in machine.statuses)
+
+    asyncio.run(scenario())
+
+
+def test_monitor_does_not_succeed_while_the_postmaster_hangs(machine: Machine) -> None:
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            await machine.wait(lambda own: (machine.data / "standby.signal").exists())
+            pid = int((machine.data / "postmaster.pid").read_text().split()[0])
+            os.kill(pid, signal.SIGSTOP)
+            try:
+                await machine.wait(lambda own: "pg_isready" in own.details.get(ERROR, ""))
+                monitor = asyncio.create_task(machine.act("monitor", 1))
+                assert not (await asyncio.wait([monitor], timeout=1))[0]
+            finally:
+                os.kill(pid, signal.SIGCONT)
+            assert (await monitor).ok
+
+    asyncio.run(scenario())
+
+
+def test_private_configuration_file_is_read_without_the_capabilities_of_root(
+    machine: Machine,
+) -> None:
+    file = machine.base / "15/main/postgresql.conf"
+    file.parent.mkdir(parents=True)
+    file.write_text(f"data_directory = '{machine.data}'\n")
+    shutil.chown(file, "postgres", "postgres")
+    file.chmod(0o640)
+    machine.base.chmod(0o755)
+    script = f"""
+from pathlib import Path
+from types import SimpleNamespace
+from hamgr.drivers.postgresql import layout, server, worker
+layout.DEBIAN_CONFIG = Path("{machine.base}")
+server.PostgresServer = lambda found, *rest: print(found.data)
+settings = dict(version=15, bin_directory="{machine.programs}")
+worker.PostgresqlHandler(print).open_server(SimpleNamespace(settings=settings, cgroup=""))
+"""
+    argv = ["setpriv", "--bounding-set=-all,+setuid,+setgid", sys.executable, "-c", script]
+    assert subprocess.check_output(argv, text=True).strip() == str(machine.data)

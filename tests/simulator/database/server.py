@@ -33,6 +33,8 @@ class Data:
     consistent_at: int = 0
     """The server answers no query before it has replayed this far."""
     is_damaged: bool = False
+    opens_at: int = 0
+    """A replica answers no query before it has replayed this far, but it can be promoted."""
 
     def copy(self) -> "Data":
         return Data(self.system, list(self.log), self.timeline, len(self.log))
@@ -97,7 +99,9 @@ class Server:
     @property
     def ready(self) -> bool:
         data = self.data
-        return self.running and data is not None and self._replayed >= data.consistent_at
+        if not self.running or data is None:
+            return False
+        return self.primary or self._replayed >= max(data.consistent_at, data.opens_at)
 
     def observe(self) -> Observation:
         data = self.data
@@ -110,7 +114,9 @@ class Server:
             primary=self.primary,
             timeline=data.timeline,
             offset=self._replayed,
-            settled=not (self._source or self.primary) and self._replayed == len(data.log),
+            settled=not (self._source or self.primary)
+            and self.running
+            and self._replayed == len(data.log) >= data.consistent_at,
             streaming=self._streaming,
             source_reachable=self._reaches(self._source) and not (self._streaming or self.lags),
             unused=len(data.log) == 1,

@@ -353,3 +353,62 @@ def test_last_member_commits_alone_without_waiting_for_the_failed_primary() -> N
     run.switch_off("n1")
     run.promote("n2")
     assert commits_during(run, 2)
+
+
+def test_sync_set_is_maintained_in_maintenance() -> None:
+    run = started(WITNESSED)
+    for name in run.site.nodes:
+        member(run, name).paused = True
+    run.site.servers["n2"].kill()
+    run.wait(8)
+    assert commits_during(run, 2)
+    assert not run.site.servers["n2"].running
+
+
+@pytest.mark.parametrize(
+    ("policy", "waits"),
+    [(THREE, True), (replace(WITNESSED, mode=Mode.STRICT), True), (WITNESSED, False)],
+)
+def test_primary_reports_that_commits_wait(policy: Policy, waits: bool) -> None:
+    run = started(policy)
+    for name in policy.members[1:]:
+        run.switch_off(name)
+    problems = set()
+    for _ in range(20):
+        run.wait(0.5)
+        problems.add(member(run, "n1").problem(run.now))
+    assert any(problems) is waits
+    assert member(run, "n1").score(run.now).value > 0
+    run.heal()
+    assert run.recover() == ""
+    assert not member(run, "n1").problem(run.now)
+
+
+@pytest.mark.parametrize("policy", [THREE, WITNESSED])
+def test_voter_that_lost_its_state_does_not_confirm_an_outdated_sync_set(policy: Policy) -> None:
+    run = started(policy)
+    isolate(run, "n2")
+    run.wait(10)
+    run.switch_off("n3")
+    run.site.nodes["n3"].disk = Stored()
+    run.heal()
+    run.switch_off("n1")
+    run.wait(3)
+    assert member(run, "n2").score(run.now).value < 0
+    run.promote("n2")
+    assert commits_during(run, 10) == 0
+    run.heal()
+    assert run.recover() == ""
+    assert member(run, "n3").stored.sync_set is not None
+
+
+def test_cold_start_succeeds_although_no_replica_opens() -> None:
+    run = started()
+    run.cut("log", "n1", "n3")
+    run.wait(1)
+    for name, each in run.site.servers.items():
+        run.site.power_off(name)
+        assert each.data is not None
+        each.data.opens_at = len(run.site.servers["n1"].data.log) + 1  # type: ignore[union-attr]
+    run.heal()
+    assert run.recover() == ""
