@@ -31,7 +31,7 @@ MODE ?= synchronous
 SOAK ?=
 
 .PHONY: help demo demo-vip demo-lab demo-vip-lab demo-simulated check format docs deb test test-integration test-vagrant test-all \
-	sim soak fuzz fence-soak crm-soak bench crm-bench clean
+	sim soak fuzz fence-soak crm-soak bench crm-bench web-bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -83,6 +83,7 @@ format: $(VENV) ## format the code and sort its imports
 docs: $(VENV) ## regenerate the reference pages and build the manual in build/site
 	@$(BIN)/python docs/generate_cli.py
 	@$(BIN)/python docs/generate_configuration.py
+	@$(BIN)/python docs/generate_monitoring.py
 	@$(BIN)/mkdocs build --strict --quiet
 
 deb: $(VENV) ## build the Debian package in build/
@@ -130,6 +131,10 @@ bench: $(VENV) ## compare with Keepalived; SCENARIOS=node_crash RUNS=5 for a par
 crm-bench: $(VENV) ## compare with Patroni; ROWS=switchover RUNS=3 for a part (needs root)
 	@.ci/setup --suites postgresql
 	@$(BIN)/python -m tests.bench.crm --rows "$(ROWS)" --runs $(RUNS) $(BENCH)
+
+web-bench: $(VENV) ## compare the role endpoints with Patroni's; RUNS=3 (needs root)
+	@.ci/setup --suites postgresql bench
+	@$(BIN)/python -m tests.bench.roles --runs $(RUNS) $(BENCH)
 
 clean: ## remove everything that was built, including .venv
 	rm -rf .venv build *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis

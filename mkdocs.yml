@@ -32,6 +32,8 @@ nav:
       - how-to/install-with-pip.md
       - how-to/operate.md
       - how-to/dashboard.md
+      - how-to/alerts.md
+      - how-to/monitoring.md
       - how-to/change-configuration.md
       - how-to/health-checks.md
       - how-to/network.md
@@ -54,6 +56,7 @@ nav:
       - reference/status.md
       - reference/import.md
       - reference/http-api.md
+      - reference/metrics.md
       - Drivers:
           - reference/drivers/hook.md
           - reference/drivers/systemd.md

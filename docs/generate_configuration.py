@@ -13,7 +13,7 @@ from typing import Annotated, Any, get_args, get_origin, get_type_hints
 from msgspec import NODEFAULT, Struct, structs
 
 from hamgr.checks.settings import Check
-from hamgr.config import schema
+from hamgr.config import monitoring, schema
 from hamgr.config.web import WebSettings
 from hamgr.drivers import registry
 from hamgr.drivers.postgresql.settings import Tls
@@ -48,6 +48,10 @@ SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Address", "[address]", schema.AddressSettings),
     ("Watchdog", "[watchdog]", schema.WatchdogSettings),
     ("Web", "[web]", WebSettings),
+    ("Alerts", "[alerts]", monitoring.AlertSettings),
+    ("Consul", "[consul]", monitoring.ConsulSettings),
+    ("Datadog", "[datadog]", monitoring.DatadogSettings),
+    ("Log", "[log]", monitoring.LogSettings),
     ("Node", "[node.NAME]", schema.Node),
     ("Fencing", "[fencing]", schema.FencingSettings),
     ("Fence", "[fence.NAME]", schema.Fence),

@@ -29,7 +29,7 @@ from hamgr.replication.summary import Summary
 SOCKET = "control.sock"
 """File name of the control socket in the run directory."""
 STATUS_SOCKET = "status.sock"
-"""File name of the socket that accepts only queries, and `action` with a valid token."""
+"""File name of the socket that accepts only queries, `monitor`, and `action` with a valid token."""
 STATUS_GROUP = "hamgr"
 """The system group whose members may connect to the status socket."""
 SCHEMA = 2
@@ -135,6 +135,8 @@ class Outage(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The node on which the group ran before."""
     target: NodeName = ""
     """The node on which it became active again."""
+    epoch: int = 0
+    """The epoch under which it became active again."""
     began: Instant
     released: Instant | None = None
     """When the origin had stopped the group, or was found to have failed."""
@@ -161,6 +163,43 @@ class Timeline(Struct, frozen=True, kw_only=True):
     """The periods for which `outages` is complete."""
     online: tuple[Period, ...] = ()
     """The parts of `running` in which the agent was in contact with a majority of the voters."""
+
+
+LINKS = "links"
+"""The counters about heartbeat links. They are the only ones that peers receive."""
+ANOMALIES_MAX = 16
+LEDGER_KEYS_MAX = 256
+_Key = Annotated[str, Meta(max_length=80)]
+
+
+class Anomaly(Struct, frozen=True, kw_only=True):
+    """A measurement of one node that has left its usual range."""
+
+    signal: _Key
+    text: Annotated[str, Meta(max_length=300, pattern=r"^[ -~]*\Z")]
+    """The evidence: the current value, the usual value and the limit."""
+
+
+class AlertLedger(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the receivers of alerts have been told. The highest (term, sender, revision) counts."""
+
+    term: int = 0
+    sender: _Key = ""
+    """The node that sends the notices."""
+    revision: int = 0
+    firing: Annotated[tuple[_Key, ...], Meta(max_length=LEDGER_KEYS_MAX)] = ()
+    """The conditions that have had an alert and no recovery notice."""
+    epochs: Annotated[dict[_Key, int], Meta(max_length=1024)] = {}
+    """The epoch of the last reported failover of each group."""
+
+
+class MonitorState(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a node's web process tells the others. It affects no decision of the cluster."""
+
+    can_send: bool = False
+    """The process has receivers for alerts, and its node is in contact with the cluster."""
+    ledger: AlertLedger = field(default_factory=AlertLedger)
+    anomalies: Annotated[tuple[Anomaly, ...], Meta(max_length=ANOMALIES_MAX)] = ()
 
 
 class AgentStatus(Struct, frozen=True, kw_only=True):
@@ -208,6 +247,7 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     """The details that the drivers have reported, by group and service."""
     checks: tuple[CheckStatus, ...] = ()
     timeline: Timeline = Timeline()
+    monitor: MonitorState = field(default_factory=MonitorState)
     peer_statuses: dict[NodeName, str] | None = None
     """The status of each peer that answered, as the JSON text of an AgentStatus without the data
     that all nodes share. None if the peers were not asked."""
@@ -253,6 +293,12 @@ class ActionCommand(_Command, frozen=True, kw_only=True, tag="action"):
     client: Annotated[str, Meta(pattern=r"^[0-9a-fA-F.:]{0,45}\Z")] = ""
     """The IP address of the HTTP client, for the history."""
     within_s: float = 60.0
+
+
+class MonitorCommand(_Command, frozen=True, tag="monitor"):
+    """Publish the state of the web process in this agent's status. Reply: {}."""
+
+    state: MonitorState
 
 
 class ExplainCommand(_Command, frozen=True, tag="explain"):
@@ -427,6 +473,7 @@ ControlCommand = (
     | WatchCommand
     | RequestCommand
     | ActionCommand
+    | MonitorCommand
     | ConfigurationCommand
     | ApplyCommand
     | RebuildCommand

@@ -104,6 +104,7 @@ def add_system_files(tree: Tree) -> None:
         tree.write(name, file.read_text().replace(PIP_PREFIX, PREFIX))
     tree.write("etc/needrestart/conf.d/hamgr.conf", (DEBIAN / "needrestart.conf").read_text())
     tree.write("usr/share/lintian/overrides/hamgr", (DEBIAN / "lintian-overrides").read_text())
+    tree.copy("usr/share/hamgr/monitoring", ROOT / "etc/monitoring")
     (tree.root / "etc/hamgr").mkdir()
 
 

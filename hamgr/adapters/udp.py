@@ -30,7 +30,7 @@ from hamgr.model.codec import (
 )
 from hamgr.model.events import HeartbeatReceived
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.types import SECOND, NodeName
+from hamgr.model.types import MICROSECOND, SECOND, NodeName
 from hamgr.ports import Post
 
 log = logging.getLogger(__name__)
@@ -49,6 +49,7 @@ COUNT_DROPS_S = 5
 """The interval at which the kernel's drop counters are read."""
 OUTAGE = 50
 """A gap of this many heartbeats counts as a ring outage, not as packet loss."""
+TRANSIT_AGE_MAX = 2 * SECOND
 
 
 class UdpTransport:
@@ -81,6 +82,8 @@ class UdpTransport:
         self._rings = _WindowCounter()
         self._newest: dict[tuple[NodeName, int], tuple[int, int, int]] = {}
         """The incarnation, sequence and fragment of the newest datagram, by peer and ring."""
+        self._arrivals: dict[tuple[NodeName, int], tuple[int, int, int]] = {}
+        """By peer and ring: the number of heartbeats, and when the newest was sent and arrived."""
         self._keys: dict[NodeName, bytes] = {}
         """The key identifiers in each peer's last authenticated datagram."""
         self._kernel_drops: WeakKeyDictionary[socket.socket, int] = WeakKeyDictionary()
@@ -228,6 +231,20 @@ class UdpTransport:
         """
         return self._rings.sum()
 
+    def link_statistics(self) -> Mapping[str, int]:
+        """Return the counter `received.<peer>.<ring>` and the time `transit_us.<peer>.<ring>`.
+
+        The transit time is that of the newest heartbeat, if it is recent. It includes the
+        difference between the monotonic clocks of the two nodes.
+        """
+        statistics, now = {}, time.monotonic_ns()
+        for (peer, ring), (count, sent, arrived) in self._arrivals.items():
+            if peer in self._peers:
+                statistics[f"received.{peer}.{ring}"] = count
+                if now - arrived < TRANSIT_AGE_MAX:
+                    statistics[f"transit_us.{peer}.{ring}"] = (arrived - sent) // MICROSECOND
+        return statistics
+
     async def close(self) -> None:
         """Close the sockets."""
         for task in self._binding:
@@ -330,6 +347,8 @@ class UdpTransport:
         if number[:2] == newest[:2]:
             return  # This is another fragment of the same heartbeat.
         self._rings.count(f"heard.{peer}.{ring}")
+        count = self._arrivals.get((peer, ring), (0, 0, 0))[0]
+        self._arrivals[peer, ring] = (count + 1, heartbeat.sent, time.monotonic_ns())
         lost = heartbeat.sequence - newest[1] - 1
         if heartbeat.incarnation == newest[0] and lost:
             self._counters[f"lost.{peer}.{ring}"] += lost

@@ -28,6 +28,7 @@ from hamgr.agent.dispatch import Dispatcher
 from hamgr.agent.fence_test import FenceTester
 from hamgr.agent.housekeeping import Housekeeping
 from hamgr.agent.loop import EngineLoop
+from hamgr.agent.monitor import PublishedMonitorState
 from hamgr.agent.rebuild import Rebuilder
 from hamgr.agent.reconfigure import ConfigManager
 from hamgr.agent.record_source import RecordSource
@@ -144,7 +145,9 @@ class Agent:
             self._reader,
             self._requests.submit,
         )
+        self._monitor = PublishedMonitorState()
         handlers = ControlHandlers(
+            monitor=self._monitor.publish,
             action=actions.submit,
             status=self._status,
             peer_statuses=self._peer_statuses,
@@ -517,7 +520,9 @@ class Agent:
             disk_error=self._disk.problem,
             worst_lateness=self._loop.worst_lateness,
         )
-        return structs.replace(status, timeline=self._timeline.timeline(now))
+        return structs.replace(
+            status, timeline=self._timeline.timeline(now), monitor=self._monitor.current()
+        )
 
     async def _peer_statuses(self) -> dict[NodeName, str]:
         engine = self.current_engine()

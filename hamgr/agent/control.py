@@ -36,6 +36,8 @@ from hamgr.control import (
     ExplainCommand,
     FenceTestCommand,
     FenceTestResult,
+    MonitorCommand,
+    MonitorState,
     RebuildCommand,
     RecorderCommand,
     RecoverCommand,
@@ -94,6 +96,7 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     peer_statuses: Callable[[], Awaitable[dict[NodeName, str]]]
     request: Callable[[Request, Progress, float], Awaitable[Request | None]]
     action: Callable[[ActionCommand, Progress, float], Awaitable[Request | None]]
+    monitor: Callable[[MonitorState], None]
     explain: Callable[[GroupName, NodeName], Explanation]
     attributes: AttributesHandler
     stop: Callable[[str], None]
@@ -244,6 +247,9 @@ class ControlServer:
                 await client.send({"explanation": handlers.explain(group, node)})
             case ConfigurationCommand():
                 await client.send(handlers.configuration())
+            case MonitorCommand(state=state):
+                handlers.monitor(state)
+                await client.send({})
             case (
                 RequestCommand()
                 | ActionCommand()
@@ -373,6 +379,9 @@ class StatusServer(ControlServer):
                 reply = self._status_reply(peers)
             case ConfigurationCommand():
                 reply = self._handlers.configuration()
+            case MonitorCommand(state=state):
+                self._handlers.monitor(state)
+                reply = {}
             case ExplainCommand(group=group, node=node):
                 reply = {"explanation": self._handlers.explain(group, node)}
             case _:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from hamgr.agent.fence_test import wall_clock
 from hamgr.agent.reconfigure import ConfigManager
 from hamgr.agent.recorder import Recorder
-from hamgr.control import DEADMAN, DEADMAN_CHILD, WATCHDOG, AgentStatus, ProcessStatus
+from hamgr.control import DEADMAN, DEADMAN_CHILD, LINKS, WATCHDOG, AgentStatus, ProcessStatus
 from hamgr.engine.inspect import GroupView, Snapshot
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, NodeName
 from hamgr.ports import AdapterStatus, KernelAddress, Ports
@@ -155,7 +155,7 @@ def encode_for_peers(status: AgentStatus) -> bytes:
             spec=replace(status.spec, nodes=(), groups=(), devices=()),
             snapshot=snapshot,
             rings={},
-            counters={},
+            counters={LINKS: status.counters.get(LINKS, {})},
             keys={},
             fence_tests={},
         )

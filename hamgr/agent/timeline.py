@@ -126,18 +126,19 @@ class TimelineRecorder:
             }
             up = [node for node, report in reports.items() if report.up]
             if up:
-                self._end_outage(group.name, up, now, is_exclusive=not group.clone)
+                epoch = reports[up[0]].epoch
+                self._end_outage(group.name, up, now, epoch, is_exclusive=not group.clone)
             elif group.name not in unmanaged or group.name in self._open:
                 self._continue_outage(group.name, reports, heartbeats, now)
         configured = {group.name for group in spec.groups}
         for removed in (self._open.keys() | self._serving.keys()) - configured:
-            self._end_outage(removed, [""], now, is_exclusive=False)
+            self._end_outage(removed, [""], now, 0, is_exclusive=False)
             del self._serving[removed]
         while len(self._closed) > OUTAGES_KEPT + len(spec.groups):
             self._complete_since = self._closed.popleft().ended or 0
 
     def _end_outage(
-        self, group: GroupName, up: list[NodeName], now: Instant, *, is_exclusive: bool
+        self, group: GroupName, up: list[NodeName], now: Instant, epoch: int, *, is_exclusive: bool
     ) -> None:
         previous = self._serving.get(group)
         if previous in up:
@@ -151,6 +152,7 @@ class TimelineRecorder:
                 replace(
                     outage,
                     target=up[0],
+                    epoch=epoch,
                     released=outage.released or outage.starting or now,
                     starting=outage.starting or now,
                     ended=now,

@@ -17,6 +17,7 @@ from litestar.types import Guard
 
 import hamgr
 from hamgr.api.actions import SECURITY_SCHEME, action_router
+from hamgr.api.metrics import metrics_router
 from hamgr.api.queries import query_router
 from hamgr.api.roles import role_router
 from hamgr.config.schema import Config
@@ -44,7 +45,11 @@ def full_app(config: Config, source: AgentSource, collector: Collector) -> Lites
     machine = os.uname().nodename
     names = ("localhost", machine, machine.partition(".")[0], *config.node, *config.web.host_names)
     guard = _host_guard({name.lower() for name in names})
-    routers = [query_router(config.web, source, collector), action_router(source)]
+    routers = [
+        query_router(config.web, source, collector),
+        action_router(source),
+        metrics_router(config.cluster.name, collector),
+    ]
     for router in routers:
         router.guards.append(guard)
     return Litestar(
@@ -64,9 +69,10 @@ def full_app(config: Config, source: AgentSource, collector: Collector) -> Lites
     )
 
 
-def probe_app(source: AgentSource) -> Litestar:
-    """Return the endpoints for load balancers."""
-    return Litestar([role_router(source)], openapi_config=None, logging_config=None)
+def probe_app(config: Config, source: AgentSource, collector: Collector) -> Litestar:
+    """Return the endpoints for load balancers and Prometheus."""
+    routers = [role_router(source), metrics_router(config.cluster.name, collector)]
+    return Litestar(routers, openapi_config=None, logging_config=None)
 
 
 def _asset(path: str, guard: Guard) -> HTTPRouteHandler:

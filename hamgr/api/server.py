@@ -6,18 +6,23 @@ import logging
 import signal
 import socket
 import ssl
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import uvicorn
 from litestar import Litestar
 
+from hamgr.adapters.ecs_log import add_ecs_handler
 from hamgr.api.app import full_app, probe_app
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.config.load import digest, load, parse
 from hamgr.config.schema import Config
 from hamgr.config.web import parse_listener
+from hamgr.monitoring.alerts.delivery import receivers
+from hamgr.monitoring.alerts.notices import Notice
 from hamgr.monitoring.collector import POLL_S, Collector
+from hamgr.monitoring.integrations import integrations
 from hamgr.monitoring.source import AgentSource
 from hamgr.options.secrets import resolve_path
 
@@ -46,12 +51,14 @@ async def serve(config_file: Path, run_dir: Path, state_dir: Path) -> bool:
     source = AgentSource(run_dir)
     config = await _applied_config(source) or load(config_file)
     web = config.web
+    if address := config.log.ecs_address:
+        add_ecs_handler(parse_listener(address), config.cluster.name, "", "hamgr.web")
     collector = Collector(source, state_dir, web.retention_days)
     listeners = [
         _listener(full_app(config, source, collector), web.listen, web.cert_file, web.key_file)
     ]
     if web.probe_listen:
-        listeners.append(_listener(probe_app(source), web.probe_listen))
+        listeners.append(_listener(probe_app(config, source, collector), web.probe_listen))
     log.info("the dashboard is at %s://%s/", "https" if web.cert_file else "http", web.listen)
 
     ended: asyncio.Queue[bool] = asyncio.Queue()
@@ -65,6 +72,7 @@ async def serve(config_file: Path, run_dir: Path, state_dir: Path) -> bool:
         background = [
             tasks.create_task(collector.run()),
             tasks.create_task(_await_change(config, source, collector, ended)),
+            *map(tasks.create_task, integrations(config, source, collector)),
         ]
         restart = await ended.get()
         for task in background:
@@ -74,9 +82,27 @@ async def serve(config_file: Path, run_dir: Path, state_dir: Path) -> bool:
     return restart
 
 
+async def send_test_alert(config_file: Path, run_dir: Path) -> dict[str, str]:
+    """Send a notice to each receiver once, and return the error or "" for each.
+
+    Raises ConfigError and IntegrationError.
+    """
+    config = await _applied_config(AgentSource(run_dir)) or load(config_file)
+    notice = Notice(
+        cluster=config.cluster.name,
+        sender=socket.gethostname(),
+        time=time.time(),
+        state="event",
+        key="test",
+        severity="info",
+        text="This is a test of the alerts of hamgr.",
+    )
+    return {receiver.name: await receiver.send(notice) for receiver in receivers(config.alerts)}
+
+
 def _own_settings(config: Config) -> object:
     """Return the part of the configuration that this process reads only when it starts."""
-    return config.web, tuple(config.node)
+    return config.web, config.alerts, config.consul, config.datadog, config.log, tuple(config.node)
 
 
 async def _await_change(

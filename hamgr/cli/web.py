@@ -31,27 +31,31 @@ _state_dir_option = click.option(
 @config_option
 @run_dir_option
 @_state_dir_option
-def web(config: Path, run_dir: Path, state_dir: Path) -> None:
+@click.option("--test-alert", is_flag=True, help="Send a test notice to each receiver, and exit.")
+def web(config: Path, run_dir: Path, state_dir: Path, test_alert: bool) -> None:
     """Run the dashboard, the HTTP API and the monitoring integrations.
 
     Start it with `systemctl enable --now hamgr-web` on every node. It needs no privileges except
     membership in the group `hamgr`, and follows the applied configuration. SIGHUP restarts it.
 
-    Exit status: 0 stopped; 1 it cannot start.
+    Exit status: 0 stopped; 1 it cannot start, or a test notice was not delivered.
     """
     import asyncio
     import logging
 
     from hamgr.adapters.systemd import log_handler
+    from hamgr.monitoring.integration import IntegrationError
 
     try:
-        from hamgr.api.server import ListenError, serve
+        from hamgr.api.server import ListenError, send_test_alert, serve
     except ModuleNotFoundError as error:
         _missing_extra(error)
     logging.basicConfig(level=logging.INFO, handlers=[log_handler()], force=True)
     try:
+        if test_alert:
+            _show_test_results(asyncio.run(send_test_alert(config, run_dir)))
         restart = asyncio.run(serve(config, run_dir, state_dir))
-    except (ConfigError, ListenError) as error:
+    except (ConfigError, IntegrationError, ListenError) as error:
         screen.fail(f"error: {error}", 1)
     if restart:
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
@@ -105,6 +109,14 @@ def report(since: str, until: str, form: str | None, state_dir: Path) -> None:
             _missing_extra(error)
     else:
         screen.echo(presentation.as_text(built))
+
+
+def _show_test_results(errors: dict[str, str]) -> NoReturn:
+    if not errors:
+        screen.fail("error: there is no receiver; set urls_file or command in [alerts]", 1)
+    for receiver, error in errors.items():
+        click.echo(f"{receiver}: {error or 'delivered'}")
+    sys.exit(1 if any(errors.values()) else 0)
 
 
 def _missing_extra(error: ModuleNotFoundError) -> NoReturn:

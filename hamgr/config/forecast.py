@@ -20,6 +20,7 @@ from hamgr.placement.scheduler import place
 READ_AT_STARTUP = {
     ("cluster", "zookeeper"): "cluster.zookeeper",
     ("cluster", "key_file"): "cluster.key_file",
+    ("log", "ecs_address"): "log.ecs_address",
     **{
         ("zookeeper", key): f"zookeeper.{key}"
         for key in (
@@ -405,7 +406,7 @@ def _other_settings(old: Config, new: Config) -> Iterator[Consequence]:
             yield _effect(
                 "setting", f"fence device {name} uses the new settings for its next action"
             )
-    for table in ("fencing", "watchdog", "web"):
+    for table in ("fencing", "watchdog", "web", "alerts", "consul", "datadog"):
         if getattr(old, table) != getattr(new, table):
             yield _effect("setting", f"the new [{table}] settings take effect immediately")
     for (table, key), name in READ_AT_STARTUP.items():

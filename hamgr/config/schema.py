@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from msgspec import Meta, Struct, field
 
 from hamgr.checks.settings import Check, gateway_check
+from hamgr.config.monitoring import AlertSettings, ConsulSettings, DatadogSettings, LogSettings
 from hamgr.config.web import WebSettings
 from hamgr.drivers import registry
 from hamgr.drivers.settings import Monitor, PlaceholderSettings
@@ -492,6 +493,10 @@ class Config(Struct, frozen=True, kw_only=True):
     address: AddressSettings = AddressSettings()
     watchdog: WatchdogSettings = WatchdogSettings()
     web: WebSettings = WebSettings()
+    alerts: AlertSettings = AlertSettings()
+    consul: ConsulSettings = field(default_factory=ConsulSettings)
+    datadog: DatadogSettings = DatadogSettings()
+    log: LogSettings = LogSettings()
     node: dict[NodeName, Node] = field(default_factory=dict)
     fencing: FencingSettings = FencingSettings()
     fence: dict[DeviceName, Fence] = field(default_factory=dict)

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from hamgr.config.monitoring import check_addresses, check_consul
 from hamgr.config.schema import Config, Fence, Group, Service, WatchdogSettings
 from hamgr.config.specs import group_spec, service_config
 from hamgr.config.validate_checks import check_health_checks
@@ -786,6 +787,8 @@ def check(config: Config, issues: Issues) -> None:
     check_stop_within(config, issues)
     check_watchdog(config, issues)
     check_web(config.web, issues)
+    check_consul(config.consul, set(config.group), issues)
+    check_addresses(config.datadog, config.log, issues)
     _names(config, issues)
     check_policies(config, issues)
 

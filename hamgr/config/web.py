@@ -18,7 +18,7 @@ class WebSettings(Struct, frozen=True, kw_only=True):
     """IP address and port of the dashboard and the whole API. Write IPv6 as `"[::1]:7411"`."""
     probe_listen: Annotated[str, Meta(examples=['"0.0.0.0:7412"'])] = ""
     """IP address and port of a second listener for load balancers. It serves only
-    the role endpoints, without TLS."""
+    the role endpoints and `/metrics`, without TLS."""
     host_names: tuple[str, ...] = ()
     """DNS names under which the dashboard is opened, besides `localhost` and the node names.
     Other names are refused, which prevents DNS rebinding."""

@@ -8,6 +8,7 @@ from contextlib import closing
 from dataclasses import replace
 
 import hamgr
+from hamgr.adapters.ecs_log import add_ecs_handler
 from hamgr.adapters.runtime.lock import RunLock
 from hamgr.adapters.runtime.realtime import RealTime, become_realtime
 from hamgr.adapters.runtime.timer import PreciseTimer
@@ -20,6 +21,7 @@ from hamgr.agent.cleanup import Cleanup, feed_watchdog_during
 from hamgr.agent.status import AgentInfo
 from hamgr.config.diff import groups_exempt_from_cleanup
 from hamgr.config.load import cluster_spec, digest
+from hamgr.config.web import parse_listener
 from hamgr.daemon.reload import loaded_config
 from hamgr.daemon.startup import StartupConfig
 from hamgr.daemon.wiring import (
@@ -49,6 +51,9 @@ def run(startup: StartupConfig) -> int:
     deadman (the process that removes VIPs on lease expiry) does not exit.
     """
     configure_logging()
+    if address := startup.config.log.ecs_address:
+        cluster = startup.config.cluster.name
+        add_ecs_handler(parse_listener(address), cluster, startup.node, "hamgr.agent")
     lock = RunLock(startup.run_dir)
     lock.take()
     _check_maintenance(startup, create_store(startup))

@@ -38,6 +38,7 @@ from hamgr.config.network import group_network, group_networks, local_vip
 from hamgr.config.schema import Config, Group
 from hamgr.config.specs import drivers_config
 from hamgr.config.wiring import configured_devices, fence_device_digests, zookeeper_access
+from hamgr.control import LINKS
 from hamgr.daemon.expiry import CertificateExpiry
 from hamgr.daemon.protections import ProtectionMonitor
 from hamgr.daemon.reload import LoadedConfig, NodeState, check_config, rings
@@ -379,6 +380,8 @@ class _Diagnostics:
                 "heartbeats": dict(transport.counters()),
                 "dropped_last_minute": dict(transport.recent_drops()),
                 "rings_last_minute": dict(transport.recent_ring_counts()),
+                LINKS: dict(transport.link_statistics()),
+                "zookeeper": adapters.coordinator.statistics(),
                 "deadman": {"deaths": deadman.deaths, "acts": deadman.acts},
                 "garbage": {"longest_us": adapters.garbage.longest // 1000},
             },

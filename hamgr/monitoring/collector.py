@@ -1,19 +1,33 @@
 """Polls the agent, stores what it reports, and passes each observation to subscribers."""
 
 import asyncio
+import contextlib
 import logging
+import os
 import sqlite3
 import time
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.control import AgentStatus, Timeline
-from hamgr.model.types import SECOND
+from hamgr.control import (
+    ANOMALIES_MAX,
+    AgentStatus,
+    AlertLedger,
+    MonitorCommand,
+    MonitorState,
+    Outage,
+    Timeline,
+)
+from hamgr.model.types import SECOND, NodeName
+from hamgr.monitoring.anomalies import AnomalyDetector, SignalReader
+from hamgr.monitoring.failovers import FailoverTracker
 from hamgr.monitoring.report import Report, build_report
 from hamgr.monitoring.samples import Sampler, Series
 from hamgr.monitoring.source import TIMEOUT_S, AgentSource
@@ -44,6 +58,17 @@ class Observation:
     agent: AgentStatus | None
     """None if the agent did not respond."""
     samples: Mapping[Series, float]
+    peers: Mapping[NodeName, AgentStatus] = field(default_factory=dict)
+    """The other agents that responded."""
+    failovers: tuple[Outage, ...] = ()
+    """The outages that have ended since the previous observation."""
+    host: str = os.uname().nodename
+    """Stands in for the node's name until the agent has responded."""
+
+    @property
+    def agents(self) -> dict[NodeName, AgentStatus]:
+        """All agents that responded, including the local one."""
+        return {self.agent.node: self.agent, **self.peers} if self.agent else {}
 
 
 def status_inputs(status: AgentStatus) -> StatusInputs:
@@ -60,28 +85,52 @@ class Collector:
         self.latest = _without_agent("the agent has not been asked yet")
         self.subscribers: list[Callable[[Observation], None]] = []
         """Called in the event loop with each observation. They must not block."""
+        self.node = self.latest.host
+        """The local node's name, which is remembered while the agent is down."""
+        self.failovers = FailoverTracker()
+        self.alert_failures = 0
+        self.broken_integrations: list[str] = []
+        self._signals, self._detector = SignalReader(), AnomalyDetector()
+        self._monitor = MonitorState()
         self._sampler = Sampler()
         self._offsets: dict[str, tuple[float, float]] = {}
         """For each agent run: its offset to Unix time, and when that was measured."""
         self._writer = ThreadPoolExecutor(1, "database")
+        self._writing: Future[None] | None = None
         self._store: Store | None = None
         self._store_error = ""
         self._pruned_at = -PRUNE_S
 
     async def run(self) -> None:
-        """Poll until cancelled. A slow or failing disk loses measurements and delays nothing."""
-        writing = None
+        """Poll until cancelled."""
         while True:
             started = time.monotonic()
-            self.latest, timelines = await self._observe()
-            if self.latest.agent is not None and (writing is None or writing.done()):
-                writing = self._writer.submit(self._save, self.latest, timelines)
-            for subscriber in self.subscribers:
-                try:
-                    subscriber(self.latest)
-                except Exception:
-                    log.exception("internal error in a monitoring integration; please report it")
+            await self.poll()
             await asyncio.sleep(max(POLL_S / 10, started + POLL_S - time.monotonic()))
+
+    async def poll(self) -> None:
+        """Ask the agent once. A slow or failing disk loses measurements and delays nothing."""
+        self.latest, timelines = await self._observe()
+        if self.latest.agent is not None and (self._writing is None or self._writing.done()):
+            self._writing = self._writer.submit(self._save, self.latest, timelines)
+        for subscriber in self.subscribers:
+            try:
+                subscriber(self.latest)
+            except Exception:
+                log.exception("internal error in a monitoring integration; please report it")
+        await self._publish()
+
+    def set_alert_state(self, can_send: bool, ledger: AlertLedger) -> None:
+        """Set what the other nodes learn about this node's alerts after the next poll."""
+        self._monitor = replace(self._monitor, can_send=can_send, ledger=ledger)
+
+    async def _publish(self) -> None:
+        if (local := self.latest.agent) is None:
+            return
+        self._monitor = replace(self._monitor, anomalies=self._detector.anomalies[:ANOMALIES_MAX])
+        if self._monitor != MonitorState() or local.monitor.anomalies:
+            with contextlib.suppress(AgentDown, AgentRefused):
+                await self._source.call(MonitorCommand(self._monitor))
 
     def report(self, since: float, until: float) -> Report:
         """Return the report for a period. Blocks, and raises sqlite3.Error."""
@@ -102,8 +151,13 @@ class Collector:
             status=status,
             agent=local,
             samples=self._sampler.sample(local.spec, status, time.monotonic()),
+            peers=inputs.peers or {},
+            failovers=self.failovers.update(local, status),
         )
-        timelines = [local.timeline, *(peer.timeline for peer in (inputs.peers or {}).values())]
+        self.node = local.node
+        signals = self._signals.read(local, observation.peers, observation.samples)
+        self._detector.add(time.monotonic(), signals)
+        timelines = [each.timeline for each in observation.agents.values()]
         return observation, list(self._with_offsets(timelines, now))
 
     def _with_offsets(

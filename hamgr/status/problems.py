@@ -101,6 +101,8 @@ def find_notes(
             yield from group_notes(inputs, group)
         yield from check_notes(inputs)
         yield from _drop_notes(agent)
+        for name, each in inputs.agents.items():
+            yield from (f"anomaly on {name}: {anomaly.text}" for anomaly in each.monitor.anomalies)
         yield from identity_notes(agent.snapshot)
     yield from _overdue_fence_tests(inputs, nodes, required=False)
 

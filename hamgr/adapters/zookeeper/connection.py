@@ -5,11 +5,12 @@ stops permanently after one refused login, although the next server may accept t
 only logs the reason. This handler tries the next server and reports each refusal.
 """
 
+import time
 from collections.abc import Callable
 from typing import Any
 
 from kazoo.exceptions import ConnectionDropped, SASLException
-from kazoo.protocol.connection import STOP_CONNECTING, ConnectionHandler
+from kazoo.protocol.connection import PING_XID, STOP_CONNECTING, ConnectionHandler
 from kazoo.protocol.serialization import SASL, Exists
 from kazoo.retry import ForceRetryError
 
@@ -48,6 +49,7 @@ class LoginConnection(ConnectionHandler):  # type: ignore[misc]  # kazoo has no 
         self._failed = failed
         self._servers = servers
         self._round = DialRound(servers, self.handler.dial)
+        self._ping_sent = 0.0
 
     def _connect_loop(self, retry: Any) -> Any:
         """Try the servers in the order in which they accept a connection, and use the first."""
@@ -88,6 +90,16 @@ class LoginConnection(ConnectionHandler):  # type: ignore[misc]  # kazoo has no 
         except self.handler.timeout_exception:
             self._failed(server, "")
             raise
+
+    def _send_ping(self, connect_timeout: float) -> None:
+        self._ping_sent = time.monotonic()
+        super()._send_ping(connect_timeout)
+
+    def _read_header(self, timeout: float) -> Any:
+        header, buffer, offset = super()._read_header(timeout)
+        if header.xid == PING_XID:
+            self._servers.ping_s = time.monotonic() - self._ping_sent
+        return header, buffer, offset
 
     def _submit(self, request: Any, timeout: float, xid: int | None = None) -> Any:
         if isinstance(request, SASL) and xid is not None and xid > _SASL_STEPS:

@@ -202,6 +202,11 @@ class ZooKeeper:
         """The error of each server name that cannot be resolved."""
         return self._servers.failures()
 
+    def statistics(self) -> dict[str, int]:
+        """Return `ping_us`, the response time of the latest ping, while there is a connection."""
+        ping_s = self._servers.ping_s
+        return {"ping_us": round(ping_s * 1e6)} if self._connected and ping_s is not None else {}
+
     @property
     def rejected(self) -> dict[str, RejectedRecord]:
         """Some of the records that are rejected now or were repaired recently, by path."""

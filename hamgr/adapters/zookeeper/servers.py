@@ -52,6 +52,8 @@ class ServerList:
         """When each lookup in progress began."""
         self._errors: dict[str, str] = {}
         self._last_used: dict[Address, float] = {}
+        self.ping_s: float | None = None
+        """How long the server in use took to answer the latest ping."""
 
     def addresses(self) -> list[Address]:
         """Return the known addresses. The one that was used last comes last."""

@@ -122,7 +122,10 @@ function showStatus({ status, actions_enabled: actions }) {
   byId("health").className = `badge ${status.health}`;
   byId("summary").textContent = `seen from ${status.node} · ${status.voters_reachable} of ` +
     `${status.voters} voters · ZooKeeper ${status.zookeeper}`;
-  patch(byId("problems"), status.problems.map((problem) => h("li", { class: problem.severity }, problem.text)));
+  patch(byId("problems"), [
+    ...status.problems.map((problem) => h("li", { class: problem.severity }, problem.text)),
+    ...status.notes.map((note) => h("li", { class: "unknown" }, note)),
+  ]);
   patch(byId("nodes"), status.nodes.map((node) => nodeCard(node, status, actions)));
   const checks = table("Health checks", ["Check", "Node", "State", "Latency", "Error"],
     status.nodes.flatMap((node) => (node.checks ?? []).map((check) => checkRow(node, check))));

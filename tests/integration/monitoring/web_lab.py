@@ -94,6 +94,18 @@ class WebLab:
         reply = self.request(node, "/api/v1/status")
         return str(reply.json["status"]["health"]) if reply.status == 200 else ""
 
+    def alert_sender(self) -> str:
+        """Return the node that all nodes name as the sender of alerts, or ""."""
+        senders = {self._monitor(node).get("ledger", {}).get("sender", "") for node in NODES}
+        return str(senders.pop()) if len(senders) == 1 else ""
+
+    def anomalies(self, node: str) -> list[str]:
+        """Return the signals about which a node warns."""
+        return [anomaly["signal"] for anomaly in self._monitor(node).get("anomalies", ())]
+
+    def _monitor(self, node: str) -> dict[str, Any]:
+        return dict((self.lab.nodes[node].status() or {}).get("monitor", {}))
+
     def heal(self) -> None:
         """Undo all faults, and wait until every server reports a healthy cluster."""
         self.lab.heal()

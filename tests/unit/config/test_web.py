@@ -25,3 +25,19 @@ TLS = 'cert_file = "/c"\nkey_file = "/k"\n'
 )
 def test_rejected_keys(table: str, rejected: list[str]) -> None:
     assert [error.key for error in parse(f"{GOOD}[web]\n{table}\n").errors] == rejected
+
+
+@pytest.mark.parametrize(
+    ("tables", "rejected"),
+    [
+        ('[consul]\nurl = "https://consul.example:8501"\n[datadog]\naddress = "/run/dsd.sock"', []),
+        ('[alerts]\ncommand = "/bin/page ops"\n[log]\necs_address = "[::1]:7413"', []),
+        ('[consul]\nurl = "127.0.0.1:8500"', ["consul.url"]),
+        ('[consul]\nurl = "http://a:secret@host"', ["consul.url"]),
+        ('[consul]\nports = { other = 80 }\nttl = "1s"', ["consul.ports.other", "consul.ttl"]),
+        ('[datadog]\naddress = "localhost"', ["datadog.address"]),
+        ('[log]\necs_address = "logs.example:514"', ["log.ecs_address"]),
+    ],
+)
+def test_rejected_keys_of_integrations(tables: str, rejected: list[str]) -> None:
+    assert [error.key for error in parse(f"{GOOD}{tables}\n").errors] == rejected

@@ -1,0 +1,29 @@
+"""Keeps the state that `hamgr web` publishes, so that the other nodes can read it (rule 1.9)."""
+
+import time
+
+from msgspec.structs import replace
+
+from hamgr.control import MonitorState
+from hamgr.model.types import SECOND, Duration
+
+FRESH_FOR: Duration = 8 * SECOND
+"""A web process that publishes nothing for this long counts as stopped."""
+
+
+class PublishedMonitorState:
+    """The latest `MonitorState`. It never reaches the engine."""
+
+    def __init__(self) -> None:
+        self._state = MonitorState()
+        self._fresh_until = 0
+
+    def publish(self, state: MonitorState) -> None:
+        """Replace the state."""
+        self._state, self._fresh_until = state, time.monotonic_ns() + FRESH_FOR
+
+    def current(self) -> MonitorState:
+        """Return the state. Only the ledger outlasts the web process, for its next run."""
+        if time.monotonic_ns() < self._fresh_until:
+            return self._state
+        return replace(self._state, can_send=False, anomalies=())

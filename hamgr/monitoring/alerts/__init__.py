@@ -1,0 +1,1 @@
+"""Notices about failovers and problems, sent once for the cluster."""

@@ -1,0 +1,157 @@
+"""Delivers notices to each receiver in order, with retries.
+
+Every attempt runs in its own process. That gives it a firm time limit, and keeps Apprise's plugins
+out of the web process's memory.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import sys
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from importlib.util import find_spec
+from typing import NamedTuple, NoReturn
+
+import msgspec
+
+from hamgr.config.monitoring import AlertSettings
+from hamgr.monitoring.alerts.notices import Notice
+from hamgr.monitoring.integration import IntegrationError, read_credential
+
+log = logging.getLogger(__name__)
+
+ATTEMPT_TIMEOUT_S = 60.0
+RETRY_FIRST_S = 2.0
+RETRY_MAX_S = 120.0
+GIVE_UP_S = 3600.0
+QUEUE_MAX = 200
+_APPRISE = (sys.executable, "-P", "-c", "from apprise.cli import main; main()")
+_APPRISE_TYPES = {"info": "info", "warning": "warning", "critical": "failure"}
+
+
+class Receiver(NamedTuple):
+    """A destination of notices."""
+
+    name: str
+    """Describes the receiver without its secrets."""
+    send: Callable[[Notice], Awaitable[str]]
+    """Makes one attempt, and returns the error or ""."""
+
+
+def receivers(settings: AlertSettings) -> list[Receiver]:
+    """Return the configured receivers. Raises IntegrationError."""
+    found = []
+    if settings.command is not None:
+        found.append(Receiver(settings.command[0], partial(_run_command, settings.command)))
+    if settings.urls_file:
+        if find_spec("apprise") is None:
+            raise IntegrationError(
+                "apprise is not installed; install hamgr with the extra [alerts]"
+            )
+        lines = read_credential(settings.urls_file).splitlines()
+        for number, url in enumerate(map(str.strip, lines), 1):
+            if url and not url.startswith("#"):
+                name = f"line {number} of {settings.urls_file}"
+                found.append(Receiver(name, partial(_run_apprise, url)))
+    return found
+
+
+class Outbox:
+    """The notices that wait for one receiver. A failing receiver delays no other."""
+
+    def __init__(self, receiver: Receiver) -> None:
+        self._receiver = receiver
+        self._queue: deque[tuple[Notice, Callable[[], None], float]] = deque()
+        self._has_work = asyncio.Event()
+        self.failures = 0
+        """The number of failed attempts."""
+
+    def put(self, notice: Notice, on_delivery: Callable[[], None]) -> None:
+        """Queue a notice. If the queue is full, its oldest notice is dropped."""
+        if len(self._queue) >= QUEUE_MAX:
+            self._log_dropped(self._queue.popleft()[0])
+        self._queue.append((notice, on_delivery, time.monotonic() + GIVE_UP_S))
+        self._has_work.set()
+
+    async def run(self) -> NoReturn:
+        """Deliver until cancelled."""
+        while True:
+            await self._has_work.wait()
+            notice, on_delivery, deadline = self._queue.popleft()
+            if not self._queue:
+                self._has_work.clear()
+            if await self._deliver(notice, deadline):
+                on_delivery()
+            else:
+                self._log_dropped(notice)
+
+    async def _deliver(self, notice: Notice, deadline: float) -> bool:
+        pause_s, name = RETRY_FIRST_S, self._receiver.name
+        while error := await self._receiver.send(notice):
+            self.failures += 1
+            if time.monotonic() >= deadline:
+                return False
+            log.warning(
+                "cannot send %s to %s: %s; retrying in %g s", notice.key, name, error, pause_s
+            )
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, RETRY_MAX_S)
+        log.info("sent %s (%s) to %s", notice.key, notice.state, name)
+        return True
+
+    def _log_dropped(self, notice: Notice) -> None:
+        log.error(
+            "gave up sending %s to %s; test the receiver with `hamgr web --test-alert`",
+            notice.key,
+            self._receiver.name,
+        )
+
+
+async def _run_command(command: Sequence[str], notice: Notice) -> str:
+    variables = {
+        f"HAMGR_ALERT_{name.upper()}": getattr(notice, name)
+        for name in ("state", "key", "severity", "title")
+    }
+    return await _run(command, msgspec.json.encode(notice) + b"\n", variables)
+
+
+async def _run_apprise(url: str, notice: Notice) -> str:
+    kind = "success" if notice.state == "resolved" else _APPRISE_TYPES[notice.severity]
+    options = (f"--title={notice.title}", f"--notification-type={kind}", "--storage-mode=memory")
+    when = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(notice.time))
+    body = f"{notice.text}\n\nReported by {notice.sender} at {when}."
+    # Other users can read a command line, but not the environment.
+    error = await _run((*_APPRISE, *options, "-v"), body.encode(), {"APPRISE_URLS": url})
+    return error.replace(url, "the URL")
+
+
+async def _run(argv: Sequence[str], stdin: bytes, variables: Mapping[str, str]) -> str:
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *argv,
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+            env={**os.environ, **variables},
+            start_new_session=True,
+        )
+    except OSError as error:
+        return f"cannot run {argv[0]}: {error.strerror}"
+    try:
+        async with asyncio.timeout(ATTEMPT_TIMEOUT_S):
+            output, _ = await process.communicate(stdin)
+    except TimeoutError:
+        return f"no result within {ATTEMPT_TIMEOUT_S:g} s"
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        await process.wait()
+    if process.returncode == 0:
+        return ""
+    text = " ".join(output[-400:].decode(errors="replace").split())
+    return f"exit status {process.returncode}: {text}"

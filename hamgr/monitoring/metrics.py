@@ -1,0 +1,146 @@
+"""The metrics of one node, independent of the system that receives them.
+
+docs/reference/metrics.md lists them. The names follow the conventions of Prometheus.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from enum import Enum
+from typing import NamedTuple
+
+from hamgr.control import AgentStatus, OutageCause
+from hamgr.monitoring.anomalies import SIGNALS
+from hamgr.monitoring.collector import Collector, Observation
+from hamgr.monitoring.failovers import is_in_contact
+from hamgr.monitoring.links import link_counts, round_trips_s, zookeeper_latency_s
+from hamgr.status.model import ClusterStatus, Health
+
+_GROUP, _LINK, _CHECK = ("group",), ("peer", "ring"), ("check", "group", "service")
+_SERVICE = ("group", "service")
+
+
+class Family(Enum):
+    """A metric, with its description and its labels. A name that ends in _TOTAL is a counter."""
+
+    AGENT_UP = "1 if the local agent responds.", ()
+    IN_CONTACT = "1 if this node hears a majority of the voters or has a lease.", ()
+    HEALTH = "1 for the cluster's current health, and 0 for the other states.", ("state",)
+    PROBLEMS = "The number of problems in `hamgr status`.", ("code", "severity")
+    LEADER = "1 if this node is the leader.", ()
+    FAILURE_TOLERANCE = "The number of further voters that can fail.", ()
+    MEMBER_ALIVE = "1 if this node considers the member alive.", ("member",)
+    MEMBER_STANDBY = "1 if the member is in standby.", ("member",)
+    ZOOKEEPER_CONNECTED = "1 if this node can use ZooKeeper.", ()
+    ZOOKEEPER_LATENCY_SECONDS = "The time that ZooKeeper took to answer the latest ping.", ()
+    LOOP_LATENESS_MAX_SECONDS = "The longest delay of the agent's event loop since its start.", ()
+    HEARTBEATS_RECEIVED_TOTAL = "Heartbeats that arrived.", _LINK
+    HEARTBEATS_LOST_TOTAL = "Heartbeats that are missing from the sequence.", _LINK
+    HEARTBEAT_ROUND_TRIP_SECONDS = "The latest round-trip time of heartbeats.", _LINK
+    GROUP_ACTIVE = "1 if the group is active on this node.", _GROUP
+    GROUP_ACTIVE_NODES = "The number of nodes on which the group is active.", _GROUP
+    GROUP_MAINTENANCE = "1 if the group is in maintenance.", _GROUP
+    GROUP_EPOCH = "The epoch of the holder's grant.", _GROUP
+    GROUP_FAILOVERS_TOTAL = "Interruptions of the group that this node saw end.", ("group", "cause")
+    SERVICE_RUNNING = "1 if the service runs on this node, in any role.", _SERVICE
+    REPLICATION_LAG_BYTES = "The log that the local replica has yet to replay.", _SERVICE
+    DATABASE_TRANSACTIONS_TOTAL = "Transactions that the local database finished.", _SERVICE
+    CHECK_PASSING = "1 if the health check passes on this node.", _CHECK
+    CHECK_SAMPLES_TOTAL = "Samples of the health check.", _CHECK
+    CHECK_FAILURES_TOTAL = "Failed samples of the health check.", _CHECK
+    CHECK_DURATION_SECONDS_TOTAL = "The total duration of the health check's samples.", _CHECK
+    ANOMALIES = "The number of anomalous series of a signal on this node.", ("signal",)
+    BROKEN_INTEGRATIONS = "The number of configured integrations that could not start.", ()
+    ALERT_FAILURES_TOTAL = "Failed attempts to deliver a notice.", ()
+
+    def __init__(self, description: str, labels: tuple[str, ...]) -> None:
+        self.description, self.labels = description, labels
+
+    @property
+    def is_counter(self) -> bool:
+        """Whether the value only increases, until the agent or the web process restarts."""
+        return self.name.endswith("_TOTAL")
+
+
+class Value(NamedTuple):
+    """The current value of one series."""
+
+    family: Family
+    value: float
+    labels: tuple[str, ...] = ()
+    """The values of `family.labels`."""
+
+
+def current_values(collector: Collector) -> Iterator[Value]:
+    """Yield all series. Without the agent, unknown values are omitted instead of repeated."""
+    observation = collector.latest
+    status, agent = observation.status, observation.agent
+    yield Value(Family.AGENT_UP, agent is not None)
+    yield Value(Family.IN_CONTACT, is_in_contact(agent, status))
+    yield Value(Family.ALERT_FAILURES_TOTAL, collector.alert_failures)
+    yield Value(Family.BROKEN_INTEGRATIONS, len(collector.broken_integrations))
+    for health in Health:
+        yield Value(Family.HEALTH, status.health is health, (health.value,))
+    problems = Counter((each.code.value, each.severity.value) for each in status.problems)
+    for labels, count in problems.items():
+        yield Value(Family.PROBLEMS, count, labels)
+    if agent is None or agent.snapshot is None:
+        return
+    yield from _node_values(observation, agent)
+    yield from _group_values(status)
+    yield from _check_values(agent)
+    for group in status.groups:
+        for cause in OutageCause:
+            if cause is not OutageCause.UNKNOWN:
+                count = collector.failovers.counts[group.name, cause]
+                yield Value(Family.GROUP_FAILOVERS_TOTAL, count, (group.name, cause.value))
+    anomalies = Counter(anomaly.signal for anomaly in agent.monitor.anomalies)
+    for signal in SIGNALS:
+        yield Value(Family.ANOMALIES, anomalies[signal.name], (signal.name,))
+
+
+def _node_values(observation: Observation, agent: AgentStatus) -> Iterator[Value]:
+    status = observation.status
+    yield Value(Family.LEADER, status.leader == agent.node)
+    yield Value(Family.ZOOKEEPER_CONNECTED, bool(status.zookeeper_connected))
+    yield Value(Family.LOOP_LATENESS_MAX_SECONDS, agent.process.worst_lateness_ms / 1000)
+    if status.failure_tolerance is not None:
+        yield Value(Family.FAILURE_TOLERANCE, status.failure_tolerance)
+    if (latency_s := zookeeper_latency_s(agent)) is not None:
+        yield Value(Family.ZOOKEEPER_LATENCY_SECONDS, latency_s)
+    for node in status.nodes:
+        yield Value(Family.MEMBER_ALIVE, node.alive, (node.name,))
+        yield Value(Family.MEMBER_STANDBY, node.standby, (node.name,))
+    for link, counts in link_counts(agent).items():
+        yield Value(Family.HEARTBEATS_RECEIVED_TOTAL, counts.received, link)
+        yield Value(Family.HEARTBEATS_LOST_TOTAL, counts.lost, link)
+    for link, seconds in round_trips_s(agent, observation.peers).items():
+        yield Value(Family.HEARTBEAT_ROUND_TRIP_SECONDS, seconds, link)
+
+
+def _group_values(status: ClusterStatus) -> Iterator[Value]:
+    details = {
+        "lag_bytes": Family.REPLICATION_LAG_BYTES,
+        "transactions": Family.DATABASE_TRANSACTIONS_TOTAL,
+    }
+    for group in status.groups:
+        active, labels = group.active or (), (group.name,)
+        yield Value(Family.GROUP_ACTIVE, status.node in active, labels)
+        yield Value(Family.GROUP_ACTIVE_NODES, len(active), labels)
+        yield Value(Family.GROUP_MAINTENANCE, group.in_maintenance, labels)
+        if group.epoch:
+            yield Value(Family.GROUP_EPOCH, group.epoch, labels)
+        for service in (each for each in group.services if each.node == status.node):
+            names = (group.name, service.name)
+            yield Value(Family.SERVICE_RUNNING, service.state in ("started", "promoted"), names)
+            for key, family in details.items():
+                if isinstance(value := service.details.get(key), int | float):
+                    yield Value(family, value, names)
+
+
+def _check_values(agent: AgentStatus) -> Iterator[Value]:
+    for check in agent.checks:
+        labels = (check.name, check.group, check.service)
+        yield Value(Family.CHECK_PASSING, check.state == "passing", labels)
+        yield Value(Family.CHECK_SAMPLES_TOTAL, check.samples, labels)
+        yield Value(Family.CHECK_FAILURES_TOTAL, check.failed_samples, labels)
+        yield Value(Family.CHECK_DURATION_SECONDS_TOTAL, check.latency_sum_ms / 1000, labels)

@@ -1,0 +1,79 @@
+"""The delivery of notices by webhook, mail and command."""
+
+import asyncio
+import json
+import socket
+from pathlib import Path
+
+import pytest
+from aiosmtpd.handlers import Mailbox
+from aiosmtpd.smtp import SMTP
+
+from hamgr.config.monitoring import AlertSettings
+from hamgr.monitoring.alerts import delivery
+from hamgr.monitoring.alerts.notices import Notice
+from hamgr.options.values import Command
+from tests.unit.monitoring.receivers import webhook
+
+NOTICE = Notice(
+    cluster="crm",
+    sender="n2",
+    time=0,
+    state="firing",
+    key="node_offline/n1",
+    severity="warning",
+    text="n1 is down",
+)
+
+
+async def deliver(settings: AlertSettings, count: int) -> None:
+    """Send NOTICE to all receivers, until `count` of them have accepted it."""
+    outboxes = [delivery.Outbox(receiver) for receiver in delivery.receivers(settings)]
+    accepted = asyncio.Semaphore(0)
+    tasks = [asyncio.create_task(outbox.run()) for outbox in outboxes]
+    for outbox in outboxes:
+        outbox.put(NOTICE, accepted.release)
+    for _ in range(count):
+        await accepted.acquire()
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+
+
+def test_receivers_are_retried_and_a_hanging_one_delays_no_other(tmp_path: Path) -> None:
+    async def run(hook_port: int, hanging_port: int) -> None:
+        handler, loop = Mailbox(tmp_path / "mail"), asyncio.get_running_loop()
+        async with await loop.create_server(
+            lambda: SMTP(handler, hostname="localhost"), "127.0.0.1"
+        ) as smtp:
+            (tmp_path / "urls").write_text(
+                f"# A comment.\njson://127.0.0.1:{hanging_port}/?rto=600\njson://127.0.0.1:{hook_port}/\n"
+                f"mailto://127.0.0.1:{smtp.sockets[0].getsockname()[1]}?from=ha@example.com&to=ops@example.com\n"
+            )
+            command = Command(["/usr/bin/tee", str(tmp_path / "stdin")])
+            await deliver(AlertSettings(urls_file=str(tmp_path / "urls"), command=command), 3)
+
+    with webhook(refusals=1) as hook, socket.create_server(("127.0.0.1", 0)) as hanging:
+        asyncio.run(run(hook.port, hanging.getsockname()[1]))
+    ((body,), (mail,)) = hook.received, (tmp_path / "mail/new").iterdir()
+    assert (body["type"], body["title"]) == ("warning", NOTICE.title)
+    assert NOTICE.text in body["message"]
+    assert NOTICE.key in mail.read_text()
+    assert json.loads((tmp_path / "stdin").read_text())["key"] == NOTICE.key
+
+
+def test_command_that_hangs_is_killed_and_repeated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(delivery, "ATTEMPT_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(delivery, "RETRY_FIRST_S", 0.01)
+    script = f"if mkdir {tmp_path}/first; then sleep 600; fi"
+    asyncio.run(deliver(AlertSettings(command=Command(["/bin/sh", "-c", script])), 1))
+
+
+def test_error_does_not_reveal_the_password(tmp_path: Path) -> None:
+    (tmp_path / "urls").write_text("nonsense://user:hunter2hunter2@127.0.0.1/")
+    (receiver,) = delivery.receivers(AlertSettings(urls_file=str(tmp_path / "urls")))
+    error = asyncio.run(receiver.send(NOTICE))
+    assert error
+    assert "hunter2" not in error + receiver.name
