@@ -18,6 +18,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from weakref import WeakKeyDictionary
 
+from hamgr.adapters.hardware import read_hardware_id
 from hamgr.adapters.net.port_owner import describe_udp_owner
 from hamgr.adapters.net.source_filter import accept_only, kernel_drops
 from hamgr.model.codec import (
@@ -185,6 +186,10 @@ class UdpTransport:
     def has_address(self) -> bool:
         """Return whether this machine has the node's address on at least one ring."""
         return any(_is_local(family, end) for family, end in self._own)
+
+    def hardware_id(self) -> str:
+        """Return what identifies this machine across boots, or "" if unknown (rule 26.5)."""
+        return read_hardware_id([end[0] for _, end in self._own])
 
     def source_addresses(self) -> tuple[str, ...]:
         """Return the local addresses from which this machine would reach its peers."""

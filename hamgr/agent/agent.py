@@ -262,7 +262,7 @@ class Agent:
             await asyncio.wait((self._ended,), timeout=ADDRESS_POLL_S)
             self._has_address = self._ports.transport.has_address()
             if self._has_address:
-                self.post(NodeAddressFound())
+                self.post(NodeAddressFound(hardware_id=self._ports.transport.hardware_id()))
         return await self._ended
 
     async def _run_steps(self, *steps: tuple[str, Step]) -> EndCause | None:
@@ -383,6 +383,7 @@ class Agent:
             version=self._info.version,
             fresh_cluster_id=secrets.token_hex(8),
             boot=self._info.boot,
+            hardware_id=self._ports.transport.hardware_id(),
             machine=self._info.machine,
             has_address=self._has_address,
         )

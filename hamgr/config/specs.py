@@ -172,7 +172,7 @@ def _service_spec(service: Service) -> ServiceSpec:
         monitor_fall=(monitor or Monitor()).fall,
         monitor_fall_on_timeout=(monitor or Monitor()).fall_on_timeout,
         max_restarts=service.max_restarts,
-        restart_primary=service.restart_primary or not service.promotable,
+        restart_primary=service.restart_primary,
         restart_window=int(service.restart_window),
         on_failure=OnFailure(service.on_failure),
         after_vips=service.after_vips,

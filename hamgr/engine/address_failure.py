@@ -1,4 +1,4 @@
-"""Decides how long a failed address operation makes a node ineligible (protocol rule 12.4).
+"""Decides how long a failed address operation makes a node ineligible (protocol rule 12.16).
 
 The address adapter and the simulator share this decision. It applies to failures whose cause the
 adapter cannot observe, such as a route that the kernel rejects. Only another attempt can show that

@@ -1,9 +1,9 @@
 """Keeps a second machine from joining under the name of a running node (rule 26).
 
-A member record names the boot of the machine that wrote it. An agent in any other boot cannot know
-whether it runs on the same machine after a reboot, or on a clone. If the record is still live, the
-agent therefore writes a claim into it and waits. The recorded machine, and every node that still
-receives its heartbeats, refuses the claim. A refused agent exits.
+A member record names the boot of the machine that wrote it. An agent in any other boot may run on a
+copy of that machine, even one with the same hardware ID. If the record is still live, the agent
+therefore writes a claim into it and waits. The recorded machine, and every node that still receives
+its heartbeats, refuses the claim. A refused agent exits.
 """
 
 from collections.abc import Callable

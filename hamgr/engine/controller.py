@@ -13,8 +13,10 @@ from msgspec.structs import replace
 from hamgr.engine.dampening import Samples, assess
 from hamgr.engine.dependencies import (
     colocation_step_down_reason,
+    has_network_failure,
     is_serving,
     is_up,
+    may_fail_back,
     may_step_down,
     must_stop_nonexclusive,
     start_wait_reason,
@@ -158,8 +160,7 @@ class GroupController:
         return all(
             group.local.is_steady
             and not group.maintenance.is_changing
-            and not group.eligibility.condition_failure
-            and not group.eligibility.ring_failure
+            and not group.eligibility.network_failure
             and not group.local.failure_reason
             for group in self.groups.values()
         )
@@ -405,9 +406,7 @@ class GroupController:
             effects += local.tick(now)
         effects += group.maintenance.advance(plan, view, lease, now)
         if plan is not None:
-            condition_failed = bool(
-                group.eligibility.condition_failure or group.eligibility.ring_failure
-            )
+            condition_failed = group.eligibility.network_failure is not None
             group.grants.abandon_unusable(plan, view, lease, condition_failed=condition_failed)
         if local.is_active:
             effects += self._keep_or_stop(group, plan, now, shutting_down)
@@ -597,9 +596,9 @@ class GroupController:
             return []
         is_constrained = cluster.has_mandatory_constraint(group.name)
         may_leave = colocation_reason is not None or not cluster.is_dependent(group.local.spec)
-        if may_leave and may_step_down(group, plan, view, now):
+        if may_leave and may_step_down(group, self.groups, plan, view, now):
             effects = self._stop(group, plan, reason, now, planned=False)
-            if not group.eligibility.undampened_failure:
+            if not has_network_failure(group, self.groups, cluster):
                 group.backoff.record_step_down(now)
             group.backoff.start(reason, now, is_constrained=is_constrained)
             return [*effects, self._log(group, Code.STEPPING_DOWN(cause=reason))]
@@ -620,6 +619,9 @@ class GroupController:
         planned: bool,
     ) -> list[Effect]:
         group.grants.abandon(group.local.epoch)
+        failure = reason if reason.code is Code.VIPS_LATE else group.eligibility.network_failure
+        if failure and may_fail_back(group.local.spec, self._view.spec):
+            group.backoff.record_network_failure(failure, now)
         target = plan.successor.node if plan is not None and plan.successor is not None else ""
         is_urgent = is_superseded(group.local, plan, self._view, self._lease_manager, now)
         cause = Cause(reason, planned, self._view.node, target)

@@ -37,21 +37,21 @@ class Samples:
         self.checks: dict[str, CheckChanged] = {}
 
 
-class Fault(NamedTuple):
+class Exclusion(NamedTuple):
     """A check or attribute that excludes this node from running a group."""
 
     reason: Reason
     delay: Duration
     state: CheckState = CheckState.FAILING
     is_initial: bool = False
-    """No value has been sampled yet, so the end of this fault is not a recovery."""
+    """No value has been sampled yet, so the end of this exclusion is not a recovery."""
     allows_last_resort: bool = False
 
 
 class Assessment(NamedTuple):
     """What the samples mean for one group, before dampening."""
 
-    faults: Mapping[tuple[str, str], Fault]
+    exclusions: Mapping[tuple[str, str], Exclusion]
     score: int
     score_delay: Duration
 
@@ -59,7 +59,7 @@ class Assessment(NamedTuple):
 def assess(spec: GroupSpec, samples: Samples, latency: Duration) -> Assessment:
     """Evaluate the samples for a group. `latency` is the time that a report needs to arrive."""
     attributes = samples.attributes
-    faults: dict[tuple[str, str], Fault] = {}
+    exclusions: dict[tuple[str, str], Exclusion] = {}
     score, score_delay = health_score(attributes), spec.dampen
 
     def delay_of(name: str) -> Duration:
@@ -69,11 +69,11 @@ def assess(spec: GroupSpec, samples: Samples, latency: Duration) -> Assessment:
         if name.startswith(HEALTH_PREFIX):
             score_delay = max(score_delay, delay_of(name))
         if reason := red_health_attribute({name: value}):
-            faults["health", name] = Fault(reason, delay_of(name))
+            exclusions["health", name] = Exclusion(reason, delay_of(name))
     for name, rule in spec.node_attributes.items():
         if reason := unmet_attribute_rule({name: rule}, attributes):
             is_initial = name not in attributes and name not in samples.overrides
-            faults["rule", name] = Fault(reason, delay_of(name), is_initial=is_initial)
+            exclusions["rule", name] = Exclusion(reason, delay_of(name), is_initial=is_initial)
     for check in spec.checks:
         result = samples.checks.get(check.name) or CheckChanged(name=check.name)
         passes, delay = result.state is CheckState.PASSING, check.skew + latency
@@ -82,13 +82,15 @@ def assess(spec: GroupSpec, samples: Samples, latency: Duration) -> Assessment:
             score_delay = max(score_delay, delay + check.rise_time)
         elif result.state is CheckState.PENDING:
             pending = Code.CHECK_PENDING(check=check.name)
-            faults["check", check.name] = Fault(pending, delay, result.state, is_initial=True)
+            exclusions["check", check.name] = Exclusion(
+                pending, delay, result.state, is_initial=True
+            )
         elif not passes:
             failed = Code.CHECK(check=check.name, detail=result.reason)
-            faults["check", check.name] = Fault(
+            exclusions["check", check.name] = Exclusion(
                 failed, delay, result.state, allows_last_resort=check.tests_network
             )
-    return Assessment(faults, score, score_delay)
+    return Assessment(exclusions, score, score_delay)
 
 
 class Dampener:
@@ -97,7 +99,7 @@ class Dampener:
     def __init__(self) -> None:
         self._current = Assessment({}, 0, 0)
         self._since: dict[tuple[str, str], Instant] = {}
-        """When each current fault began."""
+        """When each current exclusion began."""
         self._recovery: tuple[Instant, Reason] | None = None
         """The end of the delay after the latest recovery, and the reason to report until then."""
         self._former_scores: deque[tuple[Instant, int]] = deque(maxlen=SCORES_MAX)
@@ -105,7 +107,7 @@ class Dampener:
         self.failure: Reason | None = None
         """Why this node reports itself as ineligible, or None."""
         self.lasting_failure: Reason | None = None
-        """A fault that has outlasted its delay, and so justifies stopping something here."""
+        """An exclusion that has outlasted its delay, and so justifies stopping something here."""
         self.is_last_resort = False
         """The group is up nowhere, and only checks of the network exclude this node."""
         self.score = 0
@@ -113,20 +115,22 @@ class Dampener:
         """When `update` may give another result without a new assessment."""
 
     @property
-    def fault(self) -> Reason | None:
-        """The first current fault, without any dampening."""
-        return next((fault.reason for fault in self._current.faults.values()), None)
+    def exclusion(self) -> Reason | None:
+        """The first current exclusion, without any dampening."""
+        return next((exclusion.reason for exclusion in self._current.exclusions.values()), None)
 
     @property
     def is_pending(self) -> bool:
         """Whether this node is excluded only because checks have no result yet."""
-        faults = self._current.faults.values()
-        return bool(faults) and all(fault.state is CheckState.PENDING for fault in faults)
+        exclusions = self._current.exclusions.values()
+        return bool(exclusions) and all(
+            exclusion.state is CheckState.PENDING for exclusion in exclusions
+        )
 
     @property
     def is_unsettled(self) -> bool:
-        """Whether a fault exists or has ended only recently."""
-        return bool(self._current.faults) or self._recovery is not None
+        """Whether an exclusion exists or has ended only recently."""
+        return bool(self._current.exclusions) or self._recovery is not None
 
     @property
     def is_idle(self) -> bool:
@@ -136,14 +140,16 @@ class Dampener:
     def observe(self, assessment: Assessment, now: Instant) -> None:
         """Record a new assessment. Call `update` afterwards."""
         previous, self._current = self._current, assessment
-        for key, fault in previous.faults.items():
-            has_recovered = key not in assessment.faults and not fault.is_initial
-            if has_recovered and (self._recovery is None or self._recovery[0] < now + fault.delay):
-                self._recovery = (now + fault.delay, Code.RECOVERED(cause=fault.reason))
+        for key, exclusion in previous.exclusions.items():
+            has_recovered = key not in assessment.exclusions and not exclusion.is_initial
+            if has_recovered and (
+                self._recovery is None or self._recovery[0] < now + exclusion.delay
+            ):
+                self._recovery = (now + exclusion.delay, Code.RECOVERED(cause=exclusion.reason))
         self._since = {
             key: self._since.get(key, now)
-            for key, fault in assessment.faults.items()
-            if fault.state is not CheckState.PENDING
+            for key, exclusion in assessment.exclusions.items()
+            if exclusion.state is not CheckState.PENDING
         }
         if assessment.score != previous.score:
             self._former_scores.append((now, previous.score))
@@ -157,23 +163,25 @@ class Dampener:
         self.wake = NEVER
         if self._recovery is not None and not self._is_ahead(self._recovery[0], now):
             self._recovery = None
-        faults = self._current.faults
+        exclusions = self._current.exclusions
         # A check that has passed again may have seen a short failure that the other nodes missed.
         lasting = [
-            fault.reason
-            for key, fault in faults.items()
-            if fault.state is CheckState.FAILING
-            and not self._is_ahead(self._since[key] + fault.delay, now)
+            exclusion.reason
+            for key, exclusion in exclusions.items()
+            if exclusion.state is CheckState.FAILING
+            and not self._is_ahead(self._since[key] + exclusion.delay, now)
         ]
         self.lasting_failure = lasting[0] if lasting else None
         if is_serving:
             self.failure = self.lasting_failure
         else:
-            self.failure = self.fault or (self._recovery[1] if self._recovery and is_up else None)
+            self.failure = self.exclusion or (
+                self._recovery[1] if self._recovery and is_up else None
+            )
         self.is_last_resort = (
             self.failure is not None
             and not is_up
-            and all(fault.allows_last_resort for fault in faults.values())
+            and all(exclusion.allows_last_resort for exclusion in exclusions.values())
         )
         self._update_score(now, is_serving, is_up, failback)
 

@@ -87,7 +87,21 @@ def would_wait(spec: GroupSpec, groups: Groups, cluster: ClusterSpec) -> bool:
     )
 
 
-def may_step_down(group: ManagedGroup, plan: GroupPlan, view: ClusterView, now: Instant) -> bool:
+def has_network_failure(group: ManagedGroup, groups: Groups, cluster: ClusterSpec) -> bool:
+    """Return whether this node's network fails for a group or for one that must run with it."""
+    colocated = (groups[name] for name in cluster.colocated(group.local.spec) if name in groups)
+    return any(each.eligibility.network_failure for each in (group, *colocated))
+
+
+def may_fail_back(spec: GroupSpec, cluster: ClusterSpec) -> bool:
+    """Return whether a group, or one that must run with it, has failback enabled."""
+    colocated = filter(None, map(cluster.group, cluster.colocated(spec)))
+    return any(each.failback is not None for each in (spec, *colocated))
+
+
+def may_step_down(
+    group: ManagedGroup, groups: Groups, plan: GroupPlan, view: ClusterView, now: Instant
+) -> bool:
     """Return whether this node may stop a group now so that another node takes it over.
 
     The node chosen in advance to take over must be ready. If this node could not read the leader's
@@ -96,7 +110,9 @@ def may_step_down(group: ManagedGroup, plan: GroupPlan, view: ClusterView, now: 
     if plan.holder is None or plan.holder.epoch != group.local.epoch:
         return False
     # A holder that clients cannot reach gains nothing by keeping the group, so it has no limit.
-    if not group.eligibility.undampened_failure and group.backoff.is_step_down_limit_reached(now):
+    if group.backoff.is_step_down_limit_reached(now) and not has_network_failure(
+        group, groups, view.spec
+    ):
         return False
     # A peer with another configuration may not know the check or attribute rule that fails here.
     peers = [
@@ -152,7 +168,7 @@ def colocation_step_down_reason(
         elif (
             not has_leader
             and other.local.spec.priority >= spec.priority
-            and may_step_down(other, plan, view, now)
+            and may_step_down(other, groups, plan, view, now)
             and (
                 other.eligibility.step_down_reason()
                 or _missing_clone(other.local.spec, groups, cluster, now)
@@ -188,11 +204,11 @@ def must_stop_nonexclusive(
     if not spec.clone:
         return is_draining
     dampener = group.eligibility.dampener
-    is_excluded = is_draining or group.eligibility.undampened_failure is not None
+    is_excluded = is_draining or group.eligibility.network_failure is not None
     if not any(service.is_probed and service.may_be_running for service in group.local.services):
         return (
             is_excluded
-            or dampener.fault is not None
+            or dampener.exclusion is not None
             or start_wait_reason(spec, groups, view, now) is not None
             or _clone_violates_constraint(spec, groups, view, now)
         )

@@ -43,6 +43,8 @@ class Backoff:
         """When to decide on an early retry."""
         self.may_retry = False
         """Whether an early retry currently overrides the backoff."""
+        self._first_network_failure: Epoch = 0
+        """The epoch that the first recent network failure ended, or 0."""
         self._step_downs: list[Instant] = []
         """The times of the latest step-downs, newest first."""
 
@@ -72,13 +74,26 @@ class Backoff:
         `is_constrained` by a mandatory colocation or anti-colocation.
         """
         local = self._local
-        until = local.failures_expire_at()
         if local.failure_reason and (is_constrained or local.spec.failback is not None):
-            self.failed_epochs.add(local.epoch)
-            doublings = min(len(self.failed_epochs) - 1, MAX_BACKOFF_DOUBLINGS)
-            until = max(until, now + (BACKOFF_BASE << doublings))
-        self.extend(until)
+            self._double(now)
+        self.extend(local.failures_expire_at())
         self.reason = local.failure_reason or reason
+
+    def record_network_failure(self, reason: Reason, now: Instant) -> None:
+        """Record that a group that would fail back stops here during a network failure.
+
+        The first failure delays nothing, because only a failback can show that it was repaired.
+        Each further one starts the doubling backoff (protocol rule 12.19).
+        """
+        self._first_network_failure = self._first_network_failure or self._local.epoch
+        if self._local.epoch != self._first_network_failure:
+            self._double(now)
+            self.reason = reason
+
+    def _double(self, now: Instant) -> None:
+        self.failed_epochs.add(self._local.epoch)
+        doublings = min(len(self.failed_epochs) - 1, MAX_BACKOFF_DOUBLINGS)
+        self.extend(now + (BACKOFF_BASE << doublings))
 
     def extend(self, until: Instant) -> None:
         """Make the backoff last at least until the given time."""
@@ -94,11 +109,13 @@ class Backoff:
             self.until = 0
             if now >= self._local.active_since + BACKOFF_BASE:
                 self.failed_epochs.clear()
+                self._first_network_failure = 0
 
     def clear(self) -> None:
         """End the backoff, and forget all failures and step-downs."""
         self.until = 0
         self.failed_epochs.clear()
+        self._first_network_failure = 0
         self._step_downs.clear()
 
     def schedule_retry(self, now: Instant) -> None:
@@ -136,17 +153,17 @@ class Eligibility:
     @property
     def node_failure(self) -> Reason | None:
         """The precondition, check or attribute rule that excludes this node, or None."""
-        return self.undampened_failure or self.dampener.failure
+        return self.network_failure or self.dampener.failure
 
     @property
     def fails_only_network_checks(self) -> bool:
         """Whether the group is up nowhere, and only a check of another host excludes this node."""
         return self.dampener.is_last_resort and not (
-            self.undampened_failure or self._local.is_unconfigured or self.service_ineligibility()
+            self.network_failure or self._local.is_unconfigured or self.service_ineligibility()
         )
 
     @property
-    def undampened_failure(self) -> Reason | None:
+    def network_failure(self) -> Reason | None:
         """The failed precondition or ring that excludes this node without a delay, or None."""
         return self.condition_failure or self.ring_failure
 
@@ -256,7 +273,7 @@ class Eligibility:
         A replica that has failed does not count as starting. A check without a result does.
         """
         services, is_pending = self._local.services, self.dampener.is_pending
-        if self._local.is_active or self.undampened_failure:
+        if self._local.is_active or self.network_failure:
             return False
         if self.dampener.failure and not is_pending:
             return False

@@ -69,6 +69,7 @@ class Engine:
         version: str = "",
         fresh_cluster_id: str = "",
         boot: str = "",
+        hardware_id: str = "",
         machine: str = "",
         has_address: bool = True,
     ) -> None:
@@ -79,13 +80,22 @@ class Engine:
         `in_place` gives the fencing token of each group that still runs here in maintenance
         (protocol rule 22.6). `fresh_cluster_id` is used if this node initializes the cluster.
 
-        `boot` identifies the current boot of this machine, and `machine` describes it to operators.
+        `boot` identifies the current boot of this machine, `hardware_id` identifies the machine
+        across boots, and `machine` describes it to operators.
         `has_address` says whether the machine has one of the node's addresses (protocol rule 26).
         """
         assert incarnation > 0
         self.node, self.incarnation = node, incarnation
         self.view = ClusterView(
-            spec, node, incarnation, now, known_cluster, known_revision, config_digest, boot
+            spec,
+            node,
+            incarnation,
+            now,
+            known_cluster,
+            known_revision,
+            config_digest,
+            boot,
+            hardware_id,
         )
         self._numbers = 0
         self.lease_manager = LeaseManager(self.view, self._number)
@@ -253,8 +263,9 @@ class Engine:
                 self.view.disk_failed = not ok
             case ev.ProtectionChanged(ok=ok):
                 self.view.protection_failed = not ok
-            case ev.NodeAddressFound():
+            case ev.NodeAddressFound(hardware_id=hardware_id):
                 self.admission.has_address = True
+                self.view.hardware_id = hardware_id
 
     def _decide(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Make all due decisions: on failed peers, local groups, the lease and group placement."""

@@ -140,8 +140,8 @@ def group_problem(group: ManagedGroup, now: Instant) -> Reason | None:
             failure = _service_problem(service, local)
     if local.is_steady:
         dampener = group.eligibility.dampener
-        is_dampened = dampener.fault is not None and dampener.failure is None
-        return failure or (Code.DAMPENED(cause=dampener.fault) if is_dampened else None)
+        is_dampened = dampener.exclusion is not None and dampener.failure is None
+        return failure or (Code.DAMPENED(cause=dampener.exclusion) if is_dampened else None)
     if local.stop_failure:
         return local.stop_failure
     failure = local.failure_reason or failure

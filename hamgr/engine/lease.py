@@ -505,7 +505,7 @@ class LeaseManager:
         view, before = self._view, self.record
         is_same_boot = before is not None and before.boot == view.boot
         if before is not None and kind is not WriteKind.RESTORE:
-            is_clean = is_same_boot or before.state is MemberState.LEFT
+            is_clean = _is_same_machine(before, view) or before.state is MemberState.LEFT
             self._unconfirmed = before.unconfirmed if is_clean else before.incarnation
         record = MemberRecord(
             incarnation=view.incarnation,
@@ -514,6 +514,7 @@ class LeaseManager:
             by=view.node,
             reason=reason,
             boot=view.boot,
+            hardware_id=view.hardware_id,
             unconfirmed=min(self._unconfirmed, view.incarnation - 1),
             # A write by the recorded machine refuses a claim (rule 26.4).
             duplicate=(before.claim or before.duplicate) if before and is_same_boot else "",
@@ -532,3 +533,8 @@ class LeaseManager:
             return Op(kind=OpKind.CREATE, path=path, record=record)
         assert self._version is not None
         return Op(kind=OpKind.SET, path=path, version=self._version, record=record)
+
+
+def _is_same_machine(record: MemberRecord, view: ClusterView) -> bool:
+    """Return whether this machine wrote a member record, in this boot or another (rule 26.5)."""
+    return record.boot == view.boot or "" != record.hardware_id == view.hardware_id

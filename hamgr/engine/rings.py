@@ -1,8 +1,8 @@
 """Detects that this node is cut off from a ring although its link has carrier (rule 12.15).
 
-A silent ring alone does not show who is at fault. This node is cut off only if it exchanges
-heartbeats with no peer there while two other nodes do. Heartbeats on the remaining rings carry that
-evidence. Sets of rings are bit masks, in which bit 0 is the first ring.
+The lack of heartbeats on a ring does not show which node failed. This node is cut off only if it
+exchanges heartbeats with no peer there while two other nodes do. Heartbeats on the remaining rings
+carry that evidence. Sets of rings are bit masks, in which bit 0 is the first ring.
 """
 
 from hamgr.engine.view import ClusterView

@@ -358,10 +358,12 @@ class LocalService:
     def restart_limit(self) -> int:
         """The number of local restarts: `max_restarts`, or 0 if a restart is useless or unsafe.
 
-        A restarted primary may have lost data, and its replicas would copy the loss (rule 12.14).
+        A restarted primary may have lost data, and its replicas would copy the loss (rule 12.18).
         """
         spec = self.spec
-        prefers_replica = spec.on_failure is OnFailure.MOVE and not spec.restart_primary
+        prefers_replica = (
+            spec.promotable and spec.on_failure is OnFailure.MOVE and not spec.restart_primary
+        )
         if self._not_installed_for or (self._was_primary and prefers_replica):
             return 0
         return spec.max_restarts

@@ -82,9 +82,11 @@ class ClusterView:
         revision: int,
         digest: str = "",
         boot: str = "",
+        hardware_id: str = "",
     ) -> None:
         self.node = node
         self.boot = boot
+        self.hardware_id = hardware_id
         self.incarnation = incarnation
         self.started = now
 
@@ -201,7 +203,7 @@ class ClusterView:
             self._acks_known_since = now
 
     def replaced_lease_end(self, grant: Grant) -> Instant:
-        """Return until when a grant's lease may be valid although another boot has its node's name.
+        """Return until when a grant's lease may be valid although another machine has its name.
 
         The result is 0 if the grant's machine has not been replaced (rule 26.7).
         """
@@ -210,7 +212,7 @@ class ClusterView:
         return min(NEVER, self._acks_known_since + self.timing.failure_timeout)
 
     def is_replaced(self, grant: Grant) -> bool:
-        """Return whether a grant's node has rejoined from another boot without leaving first."""
+        """Return whether a grant's node has rejoined from another machine without leaving first."""
         member = self.records.members.get(grant.node)
         return member is not None and grant.incarnation <= member.record.unconfirmed
 
@@ -383,7 +385,7 @@ class ClusterView:
 
         It does if the node's membership record shows a newer lease, an agent restart or a clean
         shutdown. The node records these only after its groups have stopped (protocol rules 5.2,
-        21.1). An agent in another boot may run on another machine, and proves nothing (rule 26.5).
+        21.1). An agent on another machine proves nothing (rule 26.5).
         """
         member = self.records.members.get(grant.node)
         if member is None or self.is_replaced(grant):

@@ -214,6 +214,9 @@ class DeviceAnswered(Struct, frozen=True, kw_only=True):
 class NodeAddressFound(Struct, frozen=True, kw_only=True):
     """The machine now has one of its node's addresses. It had none at the start (rule 26.2)."""
 
+    hardware_id: str = ""
+    """The machine's hardware ID, which depends on the interfaces of those addresses."""
+
 
 class StopRequested(Struct, frozen=True, kw_only=True):
     """The agent was asked to stop. The engine begins a clean shutdown (rule 21.5)."""

@@ -77,9 +77,11 @@ class MemberRecord(BaseRecord, frozen=True, kw_only=True):
     reason: str = ""
     boot: str = ""
     """The boot of the machine on which the incarnation runs (rule 26.1)."""
+    hardware_id: str = ""
+    """Identifies that machine across boots, or is empty if it is unknown (rule 26.5)."""
     unconfirmed: int = 0
-    """Incarnations up to this one ran in another boot, so this record does not confirm that their
-    groups have stopped (rule 26.5)."""
+    """Incarnations up to this one may have run on another machine, so this record does not confirm
+    that their groups have stopped (rule 26.5)."""
     claim: str = ""
     """Describes another machine that asks to join as this node (rule 26.3)."""
     duplicate: str = ""

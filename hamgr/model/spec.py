@@ -53,7 +53,7 @@ class ServiceSpec(Struct, frozen=True, kw_only=True):
     """The same number if the latest monitor timed out. The higher of the two applies."""
     max_restarts: int = 3
     """The number of failures within `restart_window` that are recovered by a local restart."""
-    restart_primary: bool = True
+    restart_primary: bool = False
     """`max_restarts` also applies to a failed primary, which is otherwise replaced at once."""
     restart_window: Duration = 60 * SECOND
     on_failure: OnFailure = OnFailure.MOVE

@@ -259,6 +259,7 @@ class SimulatedAgent:
             config_digest=disk.document.digest if disk.document is not None else "",
             version=str(self.version),
             boot=host.boot_id,
+            hardware_id=host.hardware_id,
         )
         self._session = SimulatedSession(
             world.scheduler,

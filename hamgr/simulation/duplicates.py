@@ -42,7 +42,7 @@ def start_duplicate(
         return None
     original = world.hosts[target]
     host = Host(world, target, machine=f"{target}'")
-    host.boot_id = f"d{world.now // MILLISECOND}"
+    host.hardware_id = host.boot_id = f"d{world.now // MILLISECOND}"
     host.installed, host.version = original.installed, original.version
     if fault.amount < 2:
         host.disk.incarnation = max(0, original.disk.incarnation - int(fault.amount))

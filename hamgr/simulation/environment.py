@@ -182,6 +182,7 @@ class AgentHost(Protocol):
     machine: str
     was_refused: bool
     boot_id: str
+    hardware_id: str
     clock: Clock
     disk: Disk
     kernel: Kernel

@@ -26,6 +26,9 @@ RING_BUFFER = 64
 LOCK_RETRY: Duration = 20 * MILLISECOND
 """The interval at which a starting agent retries the run lock."""
 
+REPLACEMENT_SHARE = 0.3
+"""The share of boots after which a host has other hardware, as if it had been replaced."""
+
 
 class Host:
     """One machine of the cluster."""
@@ -44,6 +47,7 @@ class Host:
         self.stays_down = False
         self.disk = Disk()
         self.boot_id = f"{name[-3:]}.0"
+        self.hardware_id = self.boot_id
         self._boots = 0
         self.installed = world.spec
         """The local configuration file, used until the agent has stored an applied configuration.
@@ -252,6 +256,8 @@ class Host:
         self.powered = True
         self._boots += 1
         self.boot_id = f"{self.name[-3:]}.{self._boots}"
+        if self.world.rng(f"hardware/{self.name}/{self._boots}").random() < REPLACEMENT_SHARE:
+            self.hardware_id = self.boot_id
         self.clock.restart(int((0.5 + self.rng.random()) * SECOND))
         self.world.power_changed(self.name)
         self.world.scheduler.after(

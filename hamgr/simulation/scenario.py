@@ -70,6 +70,8 @@ class Scenario(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The maximum length of the period after the faults. See `convergence.SETTLED`."""
     stay_dead: int = 0
     """The number of crashed hosts that stay down, as long as a majority of voters remains."""
+    restart_primary: bool = False
+    """Whether a failed primary is restarted in place instead of being replaced."""
     faults: tuple[Fault, ...] = ()
 
     @property
@@ -123,7 +125,16 @@ def _device(name: str) -> DeviceSpec:
 
 
 def _with_policies(scenario: Scenario, groups: tuple[GroupSpec, ...]) -> tuple[GroupSpec, ...]:
-    first, *others = groups
+    first, *others = (
+        replace(
+            group,
+            services=tuple(
+                replace(service, restart_primary=scenario.restart_primary)
+                for service in group.services
+            ),
+        )
+        for group in groups
+    )
     if scenario.failback and not first.clone:
         first = replace(first, failback=scenario.failback, prefer={first.nodes[0]: 100})
     if others and scenario.constraint == "start_after":

@@ -214,6 +214,7 @@ def _cluster(seed: int, rng: random.Random, nodes: int, fault_period: Duration) 
         constraint=policies.choice(("", "", "", "colocate", "anti_colocate", "start_after")),
         devices=random.Random(f"{seed}/devices").random() < 0.25,
         failback=policies.choice((0, 0, 0, 2)) * SECOND,
+        restart_primary=random.Random(f"{seed}/restart").random() < 0.3,
         seed=seed,
         nodes=8 + seed % 2 if wide else nodes,
         voters=3 + 2 * (seed % 3) if wide else 0,

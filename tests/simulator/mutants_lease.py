@@ -373,7 +373,7 @@ def claims_not_refused(stack: ExitStack) -> None:
 
 
 def other_boot_confirms_stop(stack: ExitStack) -> None:
-    """A member record from another boot counts as proof that groups have stopped (rule 26)."""
+    """A member record from another machine counts as proof that groups have stopped (rule 26)."""
     patch_attribute(stack, ClusterView, "is_replaced", lambda self, grant: False)
 
 

@@ -1,4 +1,4 @@
-"""Report to the engine whether this node can serve each group (protocol rule 12.4)."""
+"""Report to the engine whether this node can serve each group (protocol rule 12.16)."""
 
 import asyncio
 

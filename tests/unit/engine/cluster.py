@@ -98,6 +98,8 @@ class Cluster:
         self.engines: dict[str, Engine] = {}
         self.incarnations: dict[str, int] = {}
         self.boots: dict[str, int] = {}
+        self.hardware: dict[str, str] = {}
+        """The hardware ID of each machine that has been replaced. The others use their name."""
         """The number of times that each node has lost power."""
         self.saved_maintenance: dict[str, dict[str, int]] = {node.name: {} for node in spec.nodes}
         self.saved_state: dict[str, tuple[str, int]] = {}
@@ -167,6 +169,7 @@ class Cluster:
             fresh_cluster_id="c1",
             config_digest=self._digest,
             boot=f"{node}.{self.boots[node]}" if node in self.boots else "",
+            hardware_id=self.hardware.get(node, node),
             has_address=node not in self.without_address,
         )
         self.deliver(node, Tick())

@@ -115,6 +115,10 @@ class ScriptRunner:
     def do_boot(self, node: str) -> None:
         self._cluster.boot(node)
 
+    def do_hardware(self, node: str, hardware_id: str = "") -> None:
+        """Give a machine another hardware ID, or an unknown one, from its next boot on."""
+        self._cluster.hardware[node] = hardware_id
+
     def do_duplicate(
         self, node: str, machine: str, disk: str = "copy", address: str = "yes"
     ) -> None:
@@ -126,7 +130,7 @@ class ScriptRunner:
 
     def do_add_address(self, machine: str) -> None:
         self._cluster.without_address.discard(machine)
-        self._cluster.deliver(machine, NodeAddressFound())
+        self._cluster.deliver(machine, NodeAddressFound(hardware_id=machine))
 
     def do_hang(self, node: str, *effects: str) -> None:
         """Let the node's adapters sit on effects of these classes, such as RunService."""
