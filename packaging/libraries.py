@@ -78,6 +78,9 @@ def _trim(target: Path) -> None:
     """Remove programs, tests and debugging symbols."""
     for unused in ("bin", "kazoo/tests", "kazoo/testing"):
         shutil.rmtree(target / unused, ignore_errors=True)
+    # PyYAML works without its copy of libyaml, which Debian's security updates would not cover.
+    for extension in target.glob("yaml/_yaml.*.so"):
+        extension.unlink()
     for path in target.rglob("*"):
         if path.is_file():
             path.chmod(0o644)

@@ -77,7 +77,7 @@ class Node:
     def __init__(self, site: "Site", number: int) -> None:
         self.name = f"n{number}"
         self.address = f"10.0.0.{10 + number}"
-        self._site, self.number = site, number
+        self.site, self.number = site, number
         self._directory = site.directory / self.name
         self.root = self._directory / "root"
         """The node's disk, which does not include /run and /tmp."""
@@ -175,13 +175,13 @@ class Node:
         if self.is_on:
             return
         self.power_off()
-        repository = f"--bind-ro={self._site.repository}:{REPOSITORY}"
+        repository = f"--bind-ro={self.site.repository}:{REPOSITORY}"
         container = [*systemd.command(self.name, self.root, self._machine), repository]
         # The machine's name must be unique on the host, and the host name must not depend on it.
         container += [f"--machine={self._machine}", f"--hostname={self.name}"]
         # linkwatch delays carrier changes if both ends of a veth pair have the same index.
         link = (self.name, str(1000 + self.number), f"02:00:00:00:00:{self.number:02x}")
-        script = ("sh", "-c", _POWER_SUPPLY, "sh", self._site.switch, self._machine)
+        script = ("sh", "-c", _POWER_SUPPLY, "sh", self.site.switch, self._machine)
         supply = systemd.in_cgroups(self._groups, [*script, *link, self.address, *container])
         with (self._directory / "console").open("ab") as console:
             subprocess.run(
@@ -210,7 +210,7 @@ class Node:
         """Cut the power. The node sends nothing more, not even TCP resets."""
         self.freeze()
         with suppress(LabError):  # The link does not exist if the node is off.
-            run("ip", "-n", self._site.switch, "link", "delete", self.name)
+            run("ip", "-n", self.site.switch, "link", "delete", self.name)
         self._cgroup.kill()
         for group in self._groups:
             wait_for(lambda: systemd.remove_cgroup_tree(group), f"{self.name} to go off")  # noqa: B023
@@ -234,11 +234,11 @@ class Node:
 
     def unplug(self) -> None:
         """Pull the cable, so that eth0 loses its carrier."""
-        run("ip", "-n", self._site.switch, "link", "set", self.name, "down")
+        run("ip", "-n", self.site.switch, "link", "set", self.name, "down")
 
     def plug(self) -> None:
         """Put the cable back."""
-        run("ip", "-n", self._site.switch, "link", "set", self.name, "up")
+        run("ip", "-n", self.site.switch, "link", "set", self.name, "up")
 
     def remove(self) -> None:
         """Switch the node off and unmount its disk."""

@@ -1,12 +1,15 @@
 """The package's contents, and the agent's startup, on a single fresh node."""
 
 import subprocess
+from contextlib import ExitStack
 
 import pytest
 
+from hamgr.lab import netns
 from tests.integration.install import images
 from tests.integration.install.cluster import install_package, status
-from tests.integration.install.nodes import CONTAINER_DROP_IN, fresh_nodes, wait_for
+from tests.integration.install.nodes import CLIENT_ADDRESS, CONTAINER_DROP_IN, fresh_nodes, wait_for
+from tests.unit.monitoring.receivers import webhook
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -104,3 +107,53 @@ def test_missing_capabilities_are_named_before_the_first_start(node):
     wait_for(lambda: status(node)["groups"][0]["active"], "the group")
     node.attempt("hamgr config apply --yes")
     wait_for(lambda: "data" in node.run("hamgr config show"), "the new configuration")
+
+
+WEB = """
+[web]
+cert_file = "/etc/hamgr/web/cert.pem"
+key_file = "/etc/hamgr/web/key.pem"
+[alerts]
+urls_file = "/etc/hamgr/web/alerts"
+delay = "1s"
+[datadog]
+address = "127.0.0.1:8125"
+[log]
+ecs_address = "127.0.0.1:7413"
+"""
+FETCH = """
+import ssl, urllib.request
+context = ssl.create_default_context(cafile="/etc/hamgr/web/cert.pem")
+print(urllib.request.urlopen("https://localhost:7411/metrics", context=context).read().decode())
+"""
+
+
+def test_unprivileged_web_unit_uses_private_files_and_the_bundled_integrations(node):
+    node.write("fetch.py", FETCH)
+
+    def metric(name):
+        lines = node.attempt("python3 fetch.py").stdout.splitlines()
+        return next((float(line.split()[-1]) for line in lines if line.startswith(name)), None)
+
+    with ExitStack() as stack:
+        with netns.entered(node.site.switch):
+            hook = stack.enter_context(webhook((CLIENT_ADDRESS, 0)))
+        init(node, SINGLE_NODE + WEB)
+        node.run(
+            "umask 077; mkdir /etc/hamgr/web; cd /etc/hamgr/web; "
+            f"echo json://{CLIENT_ADDRESS}:{hook.port}/ >alerts; "
+            "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost "
+            "-addext subjectAltName=DNS:localhost -keyout key.pem -out cert.pem; "
+            "systemctl start hamgr-zookeeper hamgr hamgr-web"
+        )
+        wait_for(lambda: metric("hamgr_group_active{"), "the group to be active")
+        assert metric("hamgr_broken_integrations") == 0
+        wait_for(lambda: metric("hamgr_zookeeper_latency_seconds"), "a ping of ZooKeeper")
+        assert node.run("ps -o user= -p $(systemctl show -P MainPID hamgr-web)").strip() != "root"
+        node.run("hamgr web --test-alert; systemctl stop hamgr")
+        wait_for(
+            lambda: any("no_contact/n1" in each["title"] for each in hook.received), "an alert"
+        )
+    assert metric("hamgr_agent_up") == 0
+    assert "crm" in node.run("hamgr report")
+    assert "Traceback" not in node.journal("-t", "hamgr")
