@@ -31,7 +31,7 @@ MODE ?= synchronous
 SOAK ?=
 
 .PHONY: help demo demo-vip demo-lab demo-vip-lab demo-simulated check format docs deb test test-integration test-vagrant test-all \
-	sim soak fuzz fence-soak crm-soak bench crm-bench web-bench clean
+	sim soak fuzz fence-soak crm-soak bench crm-bench web-bench balancer-bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -135,6 +135,10 @@ crm-bench: $(VENV) ## compare with Patroni; ROWS=switchover RUNS=3 for a part (n
 web-bench: $(VENV) ## compare the role endpoints with Patroni's; RUNS=3 (needs root)
 	@.ci/setup --suites postgresql bench
 	@$(BIN)/python -m tests.bench.roles --runs $(RUNS) $(BENCH)
+
+balancer-bench: $(VENV) ## measure the load balancer drivers in RUNS=3 runs (needs root)
+	@.ci/setup --suites balancers bench
+	@$(BIN)/python -m tests.bench.balancers --runs $(RUNS) $(BENCH)
 
 clean: ## remove everything that was built, including .venv
 	rm -rf .venv build *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis

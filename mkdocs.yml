@@ -36,6 +36,7 @@ nav:
       - how-to/monitoring.md
       - how-to/change-configuration.md
       - how-to/health-checks.md
+      - how-to/load-balancing.md
       - how-to/network.md
       - how-to/fencing.md
       - how-to/watchdog.md
@@ -62,6 +63,7 @@ nav:
           - reference/drivers/systemd.md
           - reference/drivers/ocf.md
           - reference/drivers/postgresql.md
+          - reference/drivers/balancers.md
       - reference/debian-package.md
       - reference/systemd-units.md
       - reference/log-messages.md

@@ -16,6 +16,7 @@ from hamgr.checks.settings import Check
 from hamgr.config import monitoring, schema
 from hamgr.config.web import WebSettings
 from hamgr.drivers import registry
+from hamgr.drivers.balancer import settings as balancer
 from hamgr.drivers.postgresql.settings import Tls
 from hamgr.options import values
 
@@ -63,6 +64,8 @@ SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Constraint", "colocate_with = [{ ... }]", schema.Constraint),
     ("Service", "[[group.NAME.service]]", schema.Service),
     ("Monitor", "monitor = { ... }", schema.Monitor),
+    ("Backends", "backends = { ... }", balancer.Backends),
+    ("Backend health check", "health_check = { ... }", balancer.HealthCheck),
 )
 """The heading, TOML syntax and struct of each table."""
 
@@ -108,7 +111,7 @@ def default_text(field: structs.FieldInfo) -> str:
     if field.required:
         return "required"
     default = field.default_factory() if field.default is NODEFAULT else field.default
-    if default is None or default == "" or isinstance(default, values.LinkName):
+    if default is None or default == "" or isinstance(default, values.LinkName | Struct):
         return "unset"
     return f"`{json.dumps(str(default) if isinstance(default, values.TimeSpan) else default)}`"
 
@@ -117,7 +120,7 @@ def field_docstrings(struct: type[Struct]) -> dict[str, str]:
     """Return the docstring that follows each field in the source of a struct."""
     (definition,) = ast.parse(textwrap.dedent(inspect.getsource(struct))).body
     assert isinstance(definition, ast.ClassDef)
-    docstrings = {}
+    docstrings = {} if struct.__base__ is Struct else field_docstrings(struct.__base__)
     for pair in pairwise(definition.body):
         match pair:
             case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(ast.Constant(str(text))):
@@ -143,8 +146,9 @@ def render() -> str:
         summary = " ".join((struct.__doc__ or "").partition("\n\n")[0].split())
         lines += [f"## {heading}", "", f"`{syntax}`: {summary}", "", *key_table(struct), ""]
     for name in registry.BUILTIN:
-        summary = f'Additional keys of a service with [`driver = "{name}"`](drivers/{name}.md).'
         settings = registry.load(name).settings_type
+        page = "balancers" if issubclass(settings, balancer.BalancerSettings) else name
+        summary = f'Additional keys of a service with [`driver = "{name}"`](drivers/{page}.md).'
         lines += [f"## Driver {name}", "", summary, "", *key_table(settings), ""]
         if name == "postgresql":
             lines += ["The keys of the `tls` table are:", "", *key_table(Tls), ""]

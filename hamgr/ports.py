@@ -230,6 +230,25 @@ class Watchdog(Protocol):
 DetailValue = str | int | float | bool | None
 
 
+class BackendStatus(Struct, frozen=True, kw_only=True):
+    """One backend of a load balancer. None means that the balancer does not report the value."""
+
+    name: str
+    """The node, or the address and port of a fixed backend."""
+    address: str
+    state: str
+    """up, starting, down (the health check fails), draining or out."""
+    weight: int | None = None
+    connections: int | None = None
+    requests: int | None = None
+    """A counter of the requests or, for TCP, connections. It may restart from 0."""
+    errors: int | None = None
+    """A counter of the failed connections and of the responses with a status from 500."""
+    requests_per_s: float | None = None
+    response_time_ms: float | None = None
+    """The mean of recent requests. For TCP, the time to connect."""
+
+
 class ServiceDetails(Struct, frozen=True, kw_only=True):
     """What a driver adds to the row of a service in `hamgr status`."""
 
@@ -239,6 +258,8 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     """A problem that makes the cluster degraded although the service runs; empty if none."""
     not_replicating: bool = False
     """The problem gets the code `not_replicating` instead of `service_problem`."""
+    backends: tuple[BackendStatus, ...] = ()
+    """The backends, if the service is a load balancer."""
 
 
 class CheckStatus(Struct, frozen=True, kw_only=True):

@@ -28,6 +28,12 @@ All others are bundled in the versions that constraints.txt pins and the tests u
 """
 _DEVELOPMENT_EXTRAS = ("dev",)
 _LICENCE_NAMES = ("LICEN", "COPYING", "NOTICE")
+_API_MODELS = {
+    "boto3/data": (),
+    "botocore/data": ("elbv2", "signin", "sso", "sso-oidc", "sts"),
+    "googleapiclient/discovery_cache/documents": ("compute.v1.json",),
+}
+"""The descriptions of cloud APIs that hamgr and the SDKs' logins need. The others take 120 MB."""
 _CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hamgr"
 
 
@@ -75,9 +81,15 @@ def download(requirements: list[str], constraints: Path) -> Path:
 
 
 def _trim(target: Path) -> None:
-    """Remove programs, tests and debugging symbols."""
+    """Remove programs, tests, unused API descriptions and debugging symbols."""
     for unused in ("bin", "kazoo/tests", "kazoo/testing"):
         shutil.rmtree(target / unused, ignore_errors=True)
+    for directory, needed in _API_MODELS.items():
+        for path in (target / directory).iterdir():
+            if path.name not in needed and path.is_dir():
+                shutil.rmtree(path)
+            elif path.name not in needed and directory != "botocore/data":
+                path.unlink()
     # PyYAML works without its copy of libyaml, which Debian's security updates would not cover.
     for extension in target.glob("yaml/_yaml.*.so"):
         extension.unlink()

@@ -51,6 +51,7 @@ COMMANDS: Mapping[str, Subcommand] = {
     "switchover": Subcommand("hamgr.cli.operate:switchover", "Move a group to another node."),
     "standby": Subcommand("hamgr.cli.operate:standby", "Move all groups off a node."),
     "resume": Subcommand("hamgr.cli.operate:resume", "Take a node out of standby."),
+    "restart": Subcommand("hamgr.cli.restart:restart", "Restart a clone group, node by node."),
     "maintenance": Subcommand("hamgr.cli.operate:maintenance", "Turn maintenance mode on or off."),
     "fence": Subcommand("hamgr.cli.fence:fence", "Fence a node, confirm it is down, or test."),
     "explain": Subcommand("hamgr.cli.explain:explain", "Explain the placement of a group."),

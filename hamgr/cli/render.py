@@ -29,6 +29,17 @@ GROUP_HEADER = (
     "GUARDED BY",
 )
 SERVICE_HEADER = ("GROUP", "SERVICE", "NODE", "ROLE", "STATE", "FAILURES", "DETAILS")
+BACKEND_HEADER = (
+    "BALANCER",
+    "NODE",
+    "BACKEND",
+    "STATE",
+    "WEIGHT",
+    "CONNS",
+    "REQ/S",
+    "ERRORS",
+    "RESPONSE",
+)
 CHECK_HEADER = ("CHECK", "KIND", "NODE", "SERVICE", "STATE", "LATENCY")
 COLOURS = {
     Health.HEALTHY: "green",
@@ -61,6 +72,8 @@ def _sections(status: ClusterStatus, width: int | None) -> Iterator[Text]:
         yield styled_table(GROUP_HEADER, rows, width)
         yield _paragraph([_group_summary(group) for group in status.groups], width)
     yield from _service_sections(status, width)
+    if backends := list(_backend_rows(status)):
+        yield styled_table(BACKEND_HEADER, backends, width)
     if any(node.checks for node in status.nodes):
         yield _check_table(status, width)
     if status.requests:
@@ -228,6 +241,22 @@ def _service_row(group: GroupRow, row: ServiceRow) -> Cells:
         UNKNOWN if row.failures is None else str(row.failures),
         " ".join(details) or "-",
     ]
+
+
+def _backend_rows(status: ClusterStatus) -> Iterator[Cells]:
+    for group in status.groups:
+        for service in group.services:
+            for row in service.backends:
+                colour = {"up": "green", "down": "red"}.get(row.state, "yellow")
+                numbers = (row.weight, row.connections, row.requests_per_s, row.errors)
+                yield [
+                    f"{group.name}/{service.name}",
+                    service.node,
+                    row.name,
+                    Text(printable(row.state), colour),
+                    *("-" if number is None else str(number) for number in numbers),
+                    "-" if row.response_time_ms is None else f"{row.response_time_ms:.0f} ms",
+                ]
 
 
 def _check_table(status: ClusterStatus, width: int | None) -> Text:

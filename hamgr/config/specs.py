@@ -1,13 +1,22 @@
 """Conversion of the configuration to the specifications that the engine and the drivers use."""
 
+from contextlib import suppress
 from typing import Any
 
 from msgspec.structs import replace
 
 from hamgr.checks.settings import Check, ChecksConfig
 from hamgr.config.schema import Config, Fence, Group, Service
-from hamgr.drivers.settings import DriversConfig, Monitor, ServiceConfig
-from hamgr.model.spec import CheckSpec, Constraint, DeviceSpec, GroupSpec, ServiceSpec
+from hamgr.config.web import parse_listener
+from hamgr.drivers.settings import BackendGroup, DriversConfig, Monitor, ServiceConfig
+from hamgr.model.spec import (
+    DENSE_NODES_MAX,
+    CheckSpec,
+    Constraint,
+    DeviceSpec,
+    GroupSpec,
+    ServiceSpec,
+)
 from hamgr.model.types import DeviceName, GroupName, NodeName, OnFailure
 from hamgr.options.issues import KeyPath
 
@@ -152,7 +161,40 @@ def service_config(
         after_vips=service.after_vips,
         monitor_checks=service.monitor_checks,
         ready_checks=service.ready_checks,
+        backend_group=_backend_group(config, service),
         path=path,
+    )
+
+
+def _backend_group(config: Config, service: Service) -> BackendGroup | None:
+    """Return the group to which a load balancer sends traffic, if it names one that exists."""
+    use = service.driver_class.backend_use(service.settings)
+    if use is None or (group := config.group.get(use.group)) is None:
+        return None
+    services = [each for each in group.service if each.settings is not None]
+    role_port = 0
+    with suppress(ValueError):
+        role_port = parse_listener(config.web.probe_listen)[1]
+    timeouts = (
+        int(getattr(each, f"{action}_timeout"))
+        for each in services
+        for action in each.actions
+        if action in ("stop", "demote")
+    )
+    return BackendGroup(
+        name=use.group,
+        addresses={
+            node: tuple(map(str, config.node[node].addresses))
+            for node in group.nodes
+            if node in config.node
+        },
+        drain_timeout=use.drain_timeout,
+        clone=group.mode == "clone",
+        promotable=any(each.promotable for each in services),
+        database=next((each.name for each in services if each.driver_class.reports_lag), ""),
+        stop_timeout=min(timeouts, default=0),
+        role_port=role_port,
+        is_sparse=len(config.node) > DENSE_NODES_MAX,
     )
 
 

@@ -30,7 +30,15 @@ from hamgr.adapters.process.client import (
 )
 from hamgr.attributes.store import Attributes
 from hamgr.drivers.secrets import ServiceSecrets
-from hamgr.drivers.settings import ACTIONS, Diagnosis, Monitor, ServiceConfig, ServiceKey, SettingsT
+from hamgr.drivers.settings import (
+    ACTIONS,
+    BackendUse,
+    Diagnosis,
+    Monitor,
+    ServiceConfig,
+    ServiceKey,
+    SettingsT,
+)
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import ServiceAnswered, ServiceScored
 from hamgr.model.topology import ClusterTopology
@@ -84,6 +92,8 @@ class DriverContext:
 
     cluster_keys: Callable[[], tuple[bytes, ...]] = tuple
     """Returns the cluster keys, the signing key first. Derive keys of your own from them."""
+    summary: Callable[[ServiceKey], Summary | None] = lambda service: None
+    """Returns the state of a replicated database of any driver, or None if it is unknown."""
 
     def environment(self, effect: RunService) -> dict[str, str]:
         """Return the HAMGR_* variables that describe an action to a command."""
@@ -126,6 +136,8 @@ class Driver(ABC, Generic[SettingsT]):
     """Monitor for services that configure none. With None, they are not polled."""
     supports_promotion: ClassVar[bool] = False
     """Whether services may set `promotable = true`."""
+    reports_lag: ClassVar[bool] = False
+    """Whether the driver implements `summary`."""
     accepts_monitor_command: ClassVar[bool] = False
     """Whether services may set `monitor.command`."""
     accepts_secrets: ClassVar[bool] = True
@@ -164,6 +176,14 @@ class Driver(ABC, Generic[SettingsT]):
 
         None means its demote and stop timeouts. Return 0 only if `promote` itself keeps the former
         primary from completing any write. The value applies if the group has no `stop_within`.
+        """
+        return None
+
+    @classmethod
+    def backend_use(cls, settings: SettingsT) -> BackendUse | None:
+        """Return the group to which a load balancer sends traffic, or None.
+
+        An orderly stop in that group then waits for the balancer (see `hamgr.drivers.draining`).
         """
         return None
 

@@ -21,8 +21,9 @@ from hamgr.checks.manager import CheckManager
 from hamgr.control import Attribute, AttributesCommand
 from hamgr.drivers import registry
 from hamgr.drivers.base import ActionResult, Driver, DriverContext, answer, internal_error
+from hamgr.drivers.draining import Draining
 from hamgr.drivers.secrets import ServiceSecrets
-from hamgr.drivers.settings import ACTIONS, DriversConfig, ServiceConfig
+from hamgr.drivers.settings import ACTIONS, DriversConfig, ServiceConfig, ServiceKey
 from hamgr.drivers.steps import ActionSteps, check_uses
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeChanged, Event, ServiceAnswered
@@ -89,7 +90,10 @@ class DriverManager:
         """The monotonic start time in seconds of each state-changing action in progress."""
         self._secrets = ServiceSecrets()
         self.checks = CheckManager(config.cluster, node, post)
-        self._steps = ActionSteps(self.checks, run_dir, self._run_driver, self._on_event)
+        self._draining = Draining(node, attributes, self._current_topology)
+        self._steps = ActionSteps(
+            self.checks, self._draining, run_dir, self._run_driver, self._on_event
+        )
         self._unusable = self._configure_drivers(config)
         """The error of each driver that cannot run actions, by name."""
         forward_attribute_changes(node, attributes, post)
@@ -212,13 +216,17 @@ class DriverManager:
     def databases(self) -> dict[GroupName, dict[str, Summary]]:
         """Return the state of the replicated databases, by group and service."""
         result: dict[GroupName, dict[str, Summary]] = {}
-        for (group, service), name in self._driver_of.items():
-            with _log_exception(name, "report its databases"):
-                if name in self._drivers and (
-                    summary := self._drivers[name].summary((group, service))
-                ):
-                    result.setdefault(group, {})[service] = summary
+        for group, service in self._driver_of:
+            if summary := self._summary((group, service)):
+                result.setdefault(group, {})[service] = summary
         return result
+
+    def _summary(self, service: ServiceKey) -> Summary | None:
+        name = self._driver_of.get(service, "")
+        with _log_exception(name, "report its databases"):
+            if name in self._drivers:
+                return self._drivers[name].summary(service)
+        return None
 
     async def operate(self, group: GroupName, service: str, operation: str, node: NodeName) -> str:
         """Execute an operation of `hamgr database` on a node. Return the refusal, or ""."""
@@ -277,6 +285,7 @@ class DriverManager:
         self._config = config
         self._services = {service.key: service for service in config.services}
         self._driver_of = {service.key: service.driver for service in config.services}
+        self._draining.configure(config.services)
         local = self._local_services()
         self.checks.configure(
             config.checks,
@@ -352,6 +361,7 @@ class DriverManager:
             ),
             secrets=self._secrets,
             cluster_keys=lambda: self.keys,
+            summary=self._summary,
             state_dir=self._state_dir / driver,
             run_dir=self._run_dir / driver,
         )

@@ -27,6 +27,10 @@ BUILTIN = {
     "systemd": "hamgr.drivers.systemd.driver:SystemdDriver",
     "ocf": "hamgr.drivers.ocf.driver:OcfDriver",
     "postgresql": "hamgr.drivers.postgresql.driver:PostgresqlDriver",
+    "haproxy": "hamgr.drivers.balancer.driver:HaproxyDriver",
+    "nginx": "hamgr.drivers.balancer.driver:NginxDriver",
+    "aws-elb": "hamgr.drivers.balancer.driver:AwsDriver",
+    "gcp-lb": "hamgr.drivers.balancer.driver:GcpDriver",
 }
 """The drivers that ship with hamgr, as "module:class"."""
 PLACEHOLDER = "(placeholder)"

@@ -48,6 +48,32 @@ class PlaceholderSettings(Struct, frozen=True, kw_only=True):
     """The reason why the driver cannot be used."""
 
 
+class BackendUse(NamedTuple):
+    """A load balancer's declaration of the group to which it sends traffic."""
+
+    group: GroupName
+    drain_timeout: Duration
+
+
+class BackendGroup(Struct, frozen=True, kw_only=True):
+    """What a load balancer needs to know about the group to which it sends traffic."""
+
+    name: GroupName
+    addresses: dict[NodeName, tuple[str, ...]]
+    """The nodes of the group, each with its address on every ring."""
+    drain_timeout: Duration = 0
+    clone: bool = False
+    promotable: bool = False
+    database: ServiceName = ""
+    """The service whose driver reports the replication lag, if there is one."""
+    stop_timeout: Duration = 0
+    """The shortest timeout of a stop or demotion in the group, or 0 if it has no such action."""
+    role_port: int = 0
+    """The port on which each node serves the role endpoints, or 0 if they are turned off."""
+    is_sparse: bool = False
+    """Whether the cluster is too large for heartbeats between non-voters (rule 1.3)."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class ServiceConfig(Generic[SettingsT]):
     """The configuration of one service, as its driver sees it."""
@@ -76,6 +102,8 @@ class ServiceConfig(Generic[SettingsT]):
     monitor_checks: tuple[str, ...] = ()
     ready_checks: tuple[str, ...] = ()
     """The names of the service's health checks. hamgr runs them, whatever the driver."""
+    backend_group: BackendGroup | None = None
+    """The group that the driver's `backend_use` names, if it exists."""
     path: KeyPath = ()
     """Location of the service's table in the configuration file. Set only during validation."""
 

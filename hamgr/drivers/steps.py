@@ -1,7 +1,8 @@
 """The steps that hamgr adds around a driver's action, whatever the driver.
 
-A start waits for the service's health checks. The routes that a service with `after_vips` changes
-are saved when it starts and restored before it stops (see `adapters.net.source_routes`).
+A start waits for the service's health checks, and an orderly stop for the load balancers that send
+traffic to the node. The routes that a service with `after_vips` changes are saved when it starts
+and restored before it stops (see `adapters.net.source_routes`).
 """
 
 import asyncio
@@ -20,6 +21,7 @@ from hamgr.adapters.process.client import STARTING_ACTIONS, CommandRunner
 from hamgr.adapters.process.worker import Worker, WorkerError
 from hamgr.checks.manager import CheckManager, Use
 from hamgr.drivers.base import CANCELLED, ActionResult, answer, internal_error
+from hamgr.drivers.draining import Draining
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered
@@ -36,12 +38,14 @@ class ActionSteps:
     def __init__(
         self,
         checks: CheckManager,
+        draining: Draining,
         run_dir: Path,
         run_driver: Callable[[RunService], None],
         finish: Callable[[ServiceAnswered], None],
     ) -> None:
         """`run_driver` begins the driver's part of an action, and `finish` reports the whole."""
         self._checks, self._run_driver, self._finish = checks, run_driver, finish
+        self._draining = draining
         self._directory = run_dir / "changed-routes"
         self._runner = CommandRunner()
         self._worker = Worker(self._runner, "route", ROUTE_HANDLER)
@@ -60,6 +64,7 @@ class ActionSteps:
             has_steps = service.after_vips or bool(_awaited_checks(service, effect))
         else:
             has_steps = effect.action != "monitor" and bool(self._route_files(service.group))
+            has_steps = has_steps or self._draining.applies(service, effect)
         if has_steps:
             self._cancelled[effect.run] = asyncio.Event()
             self._tasks[effect.run] = asyncio.create_task(self._run(service, effect))
@@ -131,6 +136,8 @@ class ActionSteps:
         own = self._route_file(service) if effect.action != ServiceAction.PROBE else None
         for file in self._route_files(service.group):
             await self._ask(RestoreRoutes(str(file), is_final=file == own), deadline)
+        if self._draining.applies(service, effect):
+            await self._draining.wait(effect, self._cancelled[effect.run].is_set)
         return await self._drive(effect, deadline)
 
     async def _drive(self, effect: RunService, deadline: float) -> ServiceAnswered:

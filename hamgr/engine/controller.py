@@ -91,8 +91,8 @@ class GroupController:
         self._samples = Samples()
         self._early_conditions: dict[GroupName, Reason | None] = {}
         """The conditions of groups that this node does not manage yet. They are reported once."""
-        self._cleared: deque[str] = deque(maxlen=100)
-        """The `clear` requests already executed. ZooKeeper keeps fewer requests than this."""
+        self._executed: deque[str] = deque(maxlen=100)
+        """The `clear` and `restart` requests already executed. ZooKeeper keeps fewer than this."""
         self.configure(0)
         self.is_config_checked = not view.digest
         """Whether the agent has compared its configuration with the cluster's applied one. The
@@ -390,6 +390,7 @@ class GroupController:
             self._announce_changes(group, plan, now)
         effects += self._fence(now, own_stop_failed)
         effects += self._clear_failures(now)
+        effects += self._restart_clones(now)
         for group in groups:
             group.local.track_progress(now)
         return effects
@@ -664,13 +665,26 @@ class GroupController:
         for name, (request, _) in self._view.requests.items():
             if request.kind != RequestKind.CLEAR or request.node not in ("", self._view.node):
                 continue
-            if name in self._cleared or request.state == RequestState.REFUSED:
+            if name in self._executed or request.state == RequestState.REFUSED:
                 continue
-            self._cleared.append(name)
+            self._executed.append(name)
             for group in self.groups.values():
                 if request.group in ("", group.name):
                     group.backoff.clear()
                     effects += group.local.clear(group.maintenance.is_on, now)
+        return effects
+
+    def _restart_clones(self, now: Instant) -> list[Effect]:
+        """Begin each restart that the leader has permitted for this incarnation (rule 11.7)."""
+        effects: list[Effect] = []
+        for name, (request, _) in self._view.requests.items():
+            if request.kind != RequestKind.RESTART or request.state != RequestState.DONE:
+                continue
+            own = (self._view.node, self._view.detector.incarnation)
+            if (request.node, request.incarnation) == own and name not in self._executed:
+                self._executed.append(name)
+                if (group := self.groups.get(request.group)) is not None:
+                    effects += group.local.restart(name, now)
         return effects
 
     def _add_unconfigured_groups(self) -> None:

@@ -201,6 +201,10 @@ class LocalGroup:
         """Set if a stop failed or `on_failure = "fence"` applies, to request fencing (13.4)."""
         self.step_since: Instant = 0
         """When the current step of a start or stop began; see `track_progress`."""
+        self.restarted_by = ""
+        """The ID of the last `restart` request for which all services have been stopped."""
+        self._restart_request = ""
+        """The ID of the `restart` request for which the services are being stopped."""
         self._step: tuple[object, ...] = ()
         self._next_id = next_id
         self._run: tuple[int, LocalService] | None = None
@@ -389,6 +393,13 @@ class LocalGroup:
             service for service in self.services if service in blocked or service is self.recovering
         )
         return self._advance_stop(now)
+
+    def restart(self, request: str, now: Instant) -> list[fx.Effect]:
+        """Stop all services of a clone, and start them again. This counts as no failure."""
+        if self.mode.is_frozen or not self.spec.clone:
+            return []
+        self._restart_request = request
+        return [self._log(Code.RESTARTING()), *self._advance_inactive(now)]
 
     def forget_failure_reason(self) -> None:
         """Stop asking for the group to be moved, because the failed service has been removed."""
@@ -618,6 +629,9 @@ class LocalGroup:
         step = advance_services(
             services, self._inactive_role, lambda service, action: service.is_due(action, now)
         )
+        if step is None and self._restart_request and not self.has_running_services:
+            self.restarted_by, self._restart_request = self._restart_request, ""
+            return self._advance_inactive(now)
         if step is None:
             return []
         service, action = step
@@ -638,7 +652,7 @@ class LocalGroup:
 
         In a clone, a failed service and all services after it should be stopped.
         """
-        hosting = self.hosting
+        hosting = self.hosting and not self._restart_request
         if hosting and self.spec.clone:
             up_to_service = self.services[: self.services.index(service) + 1]
             hosting = not any(earlier.needs_recovery for earlier in up_to_service)

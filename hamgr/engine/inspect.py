@@ -48,7 +48,7 @@ from hamgr.model.records import (
     Request,
 )
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.topology import ClusterTopology, ServiceLocations
+from hamgr.model.topology import ClusterTopology, Instance, ServiceLocations
 from hamgr.model.types import (
     SECOND,
     Duration,
@@ -146,6 +146,8 @@ class GroupView(Struct, frozen=True, kw_only=True):
     services: tuple[ServiceView, ...] = ()
     unexpected: Reason | None = None
     """A service runs here although the group is not active."""
+    restarted_by: str = ""
+    """The ID of the last `restart` request for which the clone's instance has been stopped."""
 
 
 class Snapshot(Struct, frozen=True, kw_only=True):
@@ -311,6 +313,7 @@ def _group(managed: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
         problem=group_problem(managed, now),
         unexpected=unexpected_instance(local),
         up=local.is_up(),
+        restarted_by=local.restarted_by,
         active_for=now - local.active_since if local.phase.value == "active" else None,
         services=tuple(
             ServiceView(
@@ -848,7 +851,32 @@ def cluster_topology(engine: Engine, now: Instant) -> ClusterTopology:
             if plan.maintenance in (Maintenance.ON, Maintenance.ENDING)
         ),
         locate=lambda group, service: _service_locations(engine, group, service, now),
+        instances=lambda group: tuple(_instances(engine, group, now)),
     )
+
+
+def _instances(engine: Engine, name: GroupName, now: Instant) -> Iterator[Instance]:
+    """Yield a group's state on this node and, from their heartbeats, on the reachable peers."""
+    view = engine.view
+    spec, standby = view.spec.group(name), view.plan.standby if view.plan is not None else ()
+    for node in spec.nodes if spec is not None else ():
+        if node == engine.node and (managed := engine.controller.groups.get(name)) is not None:
+            yield Instance(
+                node=node,
+                up=managed.local.is_up(),
+                epoch=managed.local.epoch,
+                eligible=managed.eligibility.is_eligible(now),
+                leaving=node in standby or engine.heartbeats.shutting_down,
+            )
+        elif (heartbeat := view.detector.last_heartbeat(node, now)) is not None:
+            report = heartbeat.report(name)
+            yield Instance(
+                node=node,
+                up=report is not None and report.up,
+                epoch=report.epoch if report is not None else 0,
+                eligible=report is None or report.eligible,
+                leaving=node in standby or heartbeat.shutting_down,
+            )
 
 
 def _is_online(view: ClusterView, node: NodeName, now: Instant) -> bool:

@@ -234,6 +234,7 @@ class Code(Enum):
         "`hamgr clear`",
         ERROR,
     )
+    RESTARTING = "restarting at the request of an operator"
     SERVICE_STATE = "service {service} is {state}"
     UNEXPECTED_INSTANCE = (
         "service {service} is running although the group is not active on this node ({detail}); "
@@ -478,6 +479,7 @@ class Code(Enum):
     GROUPS_IN_MAINTENANCE = "in maintenance: {groups}"
     GROUPS_INACTIVE = "not active on any node: {groups}"
     GROUPS_OUT_OF_MAINTENANCE = "out of maintenance: {groups}"
+    RESTART_ORDERED = "ordered {node} to restart {group}"
     CLEARED = "cleared the failures of {groups}"
     REBUILD_DONE = "rewrote plan {old} as plan {new}"
 
@@ -487,6 +489,8 @@ class Code(Enum):
     UNSUPPORTED_REQUEST = "the leader's version of hamgr does not support the request '{kind}'"
     SUPERSEDED = "superseded by a later request"
     TIMED_OUT = "timed out after {seconds} s: {cause}"
+    GROUP_IS_NOT_CLONE = "{group} is not a clone group; use `hamgr switchover`"
+    CLONE_IS_NEEDED = "{dependent} needs {group} on {node}; switch {dependent} over first"
     GROUP_IS_CLONE = "{group} is a clone: it runs on all its nodes and cannot be moved"
     GROUP_INACTIVE = "{group} is not active on any node"
     GROUP_IN_MAINTENANCE = "{group} is in maintenance"

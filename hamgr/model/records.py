@@ -249,7 +249,8 @@ class Request(BaseRecord, frozen=True, kw_only=True):
     means the successor (switchover).
     """
     incarnation: int = 0
-    """For `fence` and `down`: the highest incarnation of the node to which the request applies."""
+    """For `fence` and `down`: the highest incarnation of the node to which the request applies.
+    For `restart`, the leader sets the only one."""
     generation: int = 0
     """For `fence` and completed `down` requests: the node's generation, set by the leader."""
     voters: tuple[NodeName, ...] = ()

@@ -168,6 +168,10 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
     """The groups that must be up on some node before this group starts."""
 
 
+DENSE_NODES_MAX = 7
+"""The size up to which all nodes of a cluster exchange heartbeats (rule 1.3)."""
+
+
 class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
     """The cluster configuration, as far as the engine's decisions depend on it."""
 
@@ -193,7 +197,7 @@ class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
     @property
     def is_sparse(self) -> bool:
         """Whether the cluster is too large for heartbeats between all non-voters (rule 1.3)."""
-        return len(self.nodes) > 7
+        return len(self.nodes) > DENSE_NODES_MAX
 
     @cached_property
     def vip_rings(self) -> int:

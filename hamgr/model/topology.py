@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from hamgr.model.types import GroupName, NodeName, ServiceName
+from hamgr.model.types import Epoch, GroupName, NodeName, ServiceName
 
 
 class ServiceLocations(Struct, frozen=True, kw_only=True):
@@ -24,6 +24,24 @@ class ServiceLocations(Struct, frozen=True, kw_only=True):
     def active(self) -> tuple[NodeName, ...]:
         """All nodes on which the service runs, the primary first."""
         return (*self.promoted, *self.unpromoted)
+
+
+class Instance(Struct, frozen=True, kw_only=True):
+    """The state of a group on a reachable node."""
+
+    node: NodeName
+    up: bool = False
+    """All services are up, and no stop has begun. This is false for a replica."""
+    epoch: Epoch = 0
+    """The epoch under which the group is active, or 0. It is always 0 for a clone."""
+    eligible: bool = True
+    """The node could take the group over, which implies that its replicas work."""
+    leaving: bool = False
+    """The node is in standby, or its agent is stopping."""
+
+
+def _unknown(group: GroupName) -> None:
+    return None
 
 
 def _nowhere(group: GroupName, service: ServiceName) -> ServiceLocations:
@@ -45,6 +63,8 @@ class ClusterTopology(Struct, frozen=True, kw_only=True):
     """The groups whose services must be left as they are."""
     locate: Callable[[GroupName, ServiceName], ServiceLocations] = _nowhere
     """Returns where a service runs. Computed on demand, because most callers need one service."""
+    instances: Callable[[GroupName], tuple[Instance, ...] | None] = _unknown
+    """Returns a group's state on each of its reachable nodes, or None while no engine runs."""
 
     def node_id(self, node: NodeName) -> int:
         """Return the 1-based position of a node in `nodes`, or 0 if the node is unknown."""

@@ -185,6 +185,8 @@ class RequestKind(StrEnum):
     MAINTENANCE_ON = "maintenance-on"
     MAINTENANCE_OFF = "maintenance-off"
     CLEAR = "clear"
+    RESTART = "restart"
+    """Stop and start the instance of a clone group on one node."""
     VOTERS = "voters"
     TIMING = "times"
     FENCE = "fence"

@@ -14,6 +14,7 @@ TITLES = {
     "error_ratio": "Error rate (share of 1)",
     "throughput_per_s": "Throughput (per second)",
     "lag_bytes": "Replication lag (bytes)",
+    "weight": "Weight of backends",
 }
 _LABELS = 5
 _LINES_MAX = 12

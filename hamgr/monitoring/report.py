@@ -39,7 +39,7 @@ class Plot(Struct, frozen=True, kw_only=True):
     """One quantity over time. None marks a step without data."""
 
     metric: str
-    """availability_percent, response_time_ms, error_ratio, throughput_per_s or lag_bytes."""
+    """availability_percent, response_time_ms, error_ratio, throughput_per_s, lag_bytes, weight."""
     lines: dict[str, list[float | None]]
     """One value for each step, by check or service."""
 

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName
+from hamgr.ports import BackendStatus
 from hamgr.status.model import ClusterStatus
 
 
@@ -17,6 +18,7 @@ class Metric(StrEnum):
     """The share of checks or requests that failed, from 0 to 1."""
     THROUGHPUT_PER_S = auto()
     LAG_BYTES = auto()
+    WEIGHT = auto()
 
 
 class Series(NamedTuple):
@@ -25,7 +27,7 @@ class Series(NamedTuple):
     metric: Metric
     group: GroupName
     source: str
-    """The check or service and its node, as "db@n1"."""
+    """The check or service and its node, as "db@n1". For a backend, as "proxy@n1 to n2"."""
 
 
 class Sampler:
@@ -37,6 +39,11 @@ class Sampler:
     def sample(self, spec: ClusterSpec, status: ClusterStatus, now_s: float) -> dict[Series, float]:
         """Return the series that have a new value. `now_s` is a monotonic time in seconds."""
         values = dict(_details(status, "lag_bytes", Metric.LAG_BYTES))
+        for key, backend in _backends(status):
+            if backend.state == "up" and backend.weight is not None:
+                values[Series(Metric.WEIGHT, *key)] = backend.weight
+            if backend.requests_per_s and backend.response_time_ms is not None:
+                values[Series(Metric.RESPONSE_TIME_MS, *key)] = backend.response_time_ms
         previous, self._totals = self._totals, dict(_totals(spec, status, now_s))
         for series, (amount, count) in self._totals.items():
             earlier_amount, earlier_count = previous.get(series, (amount, count))
@@ -51,6 +58,10 @@ def _totals(
     """Yield two counters for each series. Its value is the quotient of their increases."""
     for series, transactions in _details(status, "transactions", Metric.THROUGHPUT_PER_S):
         yield series, (transactions, now_s)
+    for key, backend in _backends(status):
+        if backend.requests is not None:
+            yield Series(Metric.THROUGHPUT_PER_S, *key), (backend.requests, now_s)
+            yield Series(Metric.ERROR_RATIO, *key), (backend.errors or 0, backend.requests)
     tracked = {group.name: {check.name for check in group.checks} for group in spec.groups}
     checks = {node.name: node.checks or () for node in status.nodes}
     for group in status.groups:
@@ -66,6 +77,18 @@ def _totals(
                         (check.latency_sum_ms, check.samples),
                     )
                     yield Series(Metric.ERROR_RATIO, *key), (check.failed_samples, check.samples)
+
+
+def _backends(status: ClusterStatus) -> Iterator[tuple[tuple[GroupName, str], BackendStatus]]:
+    """Yield the group, the source and the state of each backend of the balancers that clients use.
+
+    A balancer that has never had a request, such as one on a node without the VIP, is omitted.
+    """
+    for group in status.groups:
+        for service in group.services:
+            if any(backend.requests for backend in service.backends):
+                for backend in service.backends:
+                    yield (group.name, f"{service.name}@{service.node} to {backend.name}"), backend
 
 
 def _details(status: ClusterStatus, key: str, metric: Metric) -> Iterator[tuple[Series, float]]:

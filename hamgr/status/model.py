@@ -10,7 +10,7 @@ from enum import StrEnum, auto
 from msgspec import Struct, field
 
 from hamgr.model.types import DeviceName, Epoch, GroupName, NodeName
-from hamgr.ports import CheckStatus, DetailValue, FenceTestRecord
+from hamgr.ports import BackendStatus, CheckStatus, DetailValue, FenceTestRecord
 
 SCHEMA = 2
 """Increase this when a field is renamed or removed, or changes its meaning."""
@@ -139,6 +139,8 @@ class ServiceRow(Struct, frozen=True, kw_only=True):
     """The driver's own values, such as the replication lag."""
     problem: str = ""
     """A problem that the driver reports for the running service."""
+    backends: tuple[BackendStatus, ...] = ()
+    """The backends, if the service is a load balancer."""
 
 
 class GroupRow(Struct, frozen=True, kw_only=True):

@@ -57,6 +57,7 @@ def _row(
         last_error_age_s=None if age is None else round(age / SECOND, 1),
         details=details.values,
         problem=details.problem,
+        backends=details.backends,
     )
 
 

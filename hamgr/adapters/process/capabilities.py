@@ -14,6 +14,7 @@ class Capability(IntEnum):
     CAP_KILL = 5
     CAP_SETGID = 6
     CAP_SETUID = 7
+    CAP_NET_BIND_SERVICE = 10
     CAP_SYS_ADMIN = 21
 
 

@@ -83,6 +83,16 @@ function serviceRow(service) {
   ];
 }
 
+function backendRow(service, backend) {
+  const level = { up: "healthy", down: "failed", out: "unknown" }[backend.state] ?? "degraded";
+  const time = backend.response_time_ms === null ? "" : `${backend.response_time_ms.toFixed(0)} ms`;
+  const numbers = [backend.weight, backend.connections, backend.requests_per_s, backend.errors];
+  return [
+    `${service.name} on ${service.node}`, backend.name, badge(backend.state, level),
+    ...numbers.map((number) => String(number ?? "")), time,
+  ];
+}
+
 function checkRow(node, check) {
   const level = { passing: "healthy", failing: "failed" }[check.state] ?? "unknown";
   const latency = check.latency_ms === null ? "" : `${check.latency_ms.toFixed(1)} ms`;
@@ -106,6 +116,9 @@ function groupCard(group, actions) {
     h("pre", { "aria-label": "Reason for the placement" }, placements.get(group.name) ?? group.reason),
     table(`Services of ${group.name}`, ["Service", "Node", "Role", "State", "Failures", "Details", "Error"],
       group.services.map(serviceRow)),
+    table(`Backends of ${group.name}`,
+      ["Balancer", "Backend", "State", "Weight", "Connections", "Requests/s", "Errors", "Response time"],
+      group.services.flatMap((service) => service.backends.map((backend) => backendRow(service, backend)))),
     actions && h("p", {},
       !group.clone && button("Switch over", `Stop ${group.name} and start it on its successor?`,
         "switchover", { group: group.name }),

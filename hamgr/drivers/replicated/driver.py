@@ -35,6 +35,7 @@ class ReplicatedDriver(AsyncDriver[SettingsT]):
     """Keeps a worker process for each service of which this node is a member or a voter."""
 
     supports_promotion = True
+    reports_lag = True
     accepts_secrets = False
     default_monitor = Monitor(interval=TimeSpan(SECOND), timeout=TimeSpan(20 * SECOND))
     handler: ClassVar[str]

@@ -944,6 +944,35 @@ def _clear(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     return wait_or_answer(draft, request, changes, waits, Code.CLEARED(groups=", ".join(names)))
 
 
+def _restart(draft: Draft, request: Request, changes: RequestedChanges) -> None:
+    """Permit the restart of a clone's instance. Its node acts on the answer (rule 11.7)."""
+    spec, node = draft.view.spec.group(request.group), request.node
+    heartbeat = draft.heartbeat_of(node)
+    report = heartbeat.report(request.group) if heartbeat is not None else None
+    dependents = [
+        name
+        for name in draft.view.spec.dependents.get(request.group, ())
+        if (holder := draft.plan.groups.get(name, UNPLANNED).holder) and holder.node == node
+    ]
+    if spec is None:
+        refusal = Code.NO_SUCH_GROUP(group=request.group)
+    elif not spec.clone:
+        refusal = Code.GROUP_IS_NOT_CLONE(group=spec.name)
+    elif draft.plan.groups.get(spec.name, UNPLANNED).maintenance is not Maintenance.OFF:
+        refusal = Code.GROUP_IN_MAINTENANCE(group=spec.name)
+    elif heartbeat is None or report is None or not report.up:
+        refusal = Code.NOT_ACTIVE_ON(group=spec.name, node=node)
+    elif dependents:
+        refusal = Code.CLONE_IS_NEEDED(dependent=dependents[0], group=spec.name, node=node)
+    elif not heartbeat.zk_usable:
+        refusal = Code.AWAIT_ZOOKEEPER(node=node)
+    else:
+        bound = replace(request, incarnation=heartbeat.incarnation)
+        done = Code.RESTART_ORDERED(node=node, group=spec.name)
+        return draft.answer(bound, RequestState.DONE, done)
+    return draft.answer(request, RequestState.REFUSED, refusal)
+
+
 def _change(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """Advance a request to change the voter set or the timing."""
     change = change_voters if request.kind == RequestKind.VOTERS else change_timing
@@ -963,6 +992,7 @@ _HANDLERS: dict[str, Callable[[Draft, Request, RequestedChanges], None]] = {
     RequestKind.MAINTENANCE_ON: maintenance_on,
     RequestKind.MAINTENANCE_OFF: maintenance_off,
     RequestKind.CLEAR: _clear,
+    RequestKind.RESTART: _restart,
     RequestKind.VOTERS: _change,
     RequestKind.TIMING: _change,
     RequestKind.FENCE: _fence,

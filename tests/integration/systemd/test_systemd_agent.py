@@ -109,8 +109,8 @@ def test_hook_has_no_notify_socket_and_no_extra_capabilities(node):
     promoted = node.do("cat", "/run/promoted")
     assert "HAMGR_GROUP=crm" in promoted
     assert "NOTIFY_SOCKET" not in promoted
-    # CAP_KILL, CAP_SETGID, CAP_SETUID, CAP_NET_ADMIN and CAP_NET_RAW, as in hamgr.service.
-    allowed = sum(1 << number for number in (5, 6, 7, 12, 13))
+    # KILL, SETGID, SETUID, NET_BIND_SERVICE, NET_ADMIN and NET_RAW, as in hamgr.service.
+    allowed = sum(1 << number for number in (5, 6, 7, 10, 12, 13))
     assert f"CapBnd:\t{allowed:016x}" in promoted
 
 

@@ -1,0 +1,361 @@
+"""The part of the load balancer drivers that runs in the agent."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import shutil
+import time
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from importlib.util import find_spec
+from typing import Any, ClassVar, TypeVar
+
+from msgspec import to_builtins
+
+from hamgr.adapters.process import cgroup
+from hamgr.adapters.process.capabilities import Capability
+from hamgr.adapters.process.client import cgroup_name
+from hamgr.adapters.process.worker import RequestFailedError, Worker, WorkerError
+from hamgr.drivers import draining
+from hamgr.drivers.balancer import validate
+from hamgr.drivers.balancer.messages import OBSERVATION_TTL_S, Act, Report, Setup, Update
+from hamgr.drivers.balancer.pool import Observation
+from hamgr.drivers.balancer.settings import (
+    Algorithm,
+    AwsSettings,
+    BalancerSettings,
+    GcpSettings,
+    HaproxySettings,
+    NginxSettings,
+    ProxySettings,
+    Role,
+    parse_endpoint,
+)
+from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
+from hamgr.drivers.settings import (
+    BackendGroup,
+    BackendUse,
+    Diagnosis,
+    Monitor,
+    ServiceConfig,
+    ServiceKey,
+)
+from hamgr.model.effects import RunService
+from hamgr.model.types import SECOND, Duration, NodeName, ObservedState
+from hamgr.options.issues import Issues
+from hamgr.options.values import TimeSpan
+from hamgr.ports import ServiceDetails
+from hamgr.replication.model import State
+
+log = logging.getLogger(__name__)
+
+HANDLER = "hamgr.drivers.balancer.worker:BalancerHandler"
+OBSERVE_INTERVAL_S = 0.05
+"""How often the driver of a started balancer compares the cluster's state with the last one."""
+REPEAT_INTERVAL_S = OBSERVATION_TTL_S / 5
+UPDATE_TIMEOUT_S = 60.0
+
+SettingsT = TypeVar("SettingsT", bound=BalancerSettings)
+ProxyT = TypeVar("ProxyT", bound=ProxySettings)
+
+
+@dataclass
+class _Link:
+    """The connection to the worker of one balancer."""
+
+    worker: Worker
+    task: asyncio.Task[None] = field(init=False)
+    is_started: bool = False
+
+
+class BalancerDriver(AsyncDriver[SettingsT]):
+    """Keeps a worker for each balancer of this node, and tells it the state of the backends."""
+
+    accepts_secrets = False
+    default_monitor = Monitor(interval=TimeSpan(SECOND), timeout=TimeSpan(20 * SECOND))
+    provider: ClassVar[str]
+    """The subclass of `provider.Provider`, as "module:class"."""
+
+    @classmethod
+    def algorithms(cls, settings: SettingsT) -> Sequence[Algorithm]:
+        """Return the algorithms that are possible with the other settings."""
+        return [each for each in Algorithm if each is not Algorithm.LEAST_RESPONSE_TIME]
+
+    @classmethod
+    def backend_use(cls, settings: SettingsT) -> BackendUse | None:
+        """Return the group to which the balancer sends traffic."""
+        name = settings.backends.group
+        return BackendUse(name, settings.drain_time) if name else None
+
+    @classmethod
+    def stop_time(cls, settings: SettingsT) -> Duration:
+        """Return 0, because a balancer has no data that a second instance could damage."""
+        return 0
+
+    @classmethod
+    def describe_change(cls, old: SettingsT, new: SettingsT) -> Iterable[str]:
+        """Say when changed settings take effect."""
+        if old != new:
+            yield "the balancer gets the new settings without a restart; see `hamgr status`"
+
+    def __init__(self, context: DriverContext) -> None:
+        super().__init__(context)
+        self._links: dict[ServiceKey, _Link] = {}
+        self._settings: dict[ServiceKey, dict[str, Any]] = {}
+        mount = cgroup.mount_point()
+        self._cgroup_parent = None if mount is None else mount / cgroup.current()
+
+    def configure(self, services: Sequence[ServiceConfig[SettingsT]]) -> None:
+        """Replace the services. The workers of removed services end."""
+        super().configure(services)
+        self._settings = {each.key: to_builtins(each.settings, enc_hook=int) for each in services}
+        for key in self._links.keys() - {each.key for each in self._local_services()}:
+            self._links.pop(key).task.cancel()
+
+    async def start(self) -> None:
+        """Start the workers, so that a failover does not wait for their imports."""
+        await super().start()
+        for service in self._local_services():
+            self._link(service.key)
+
+    async def close(self) -> None:
+        """End the workers. The proxies keep running with their last backends."""
+        tasks = [link.task for link in self._links.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await super().close()
+
+    async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
+        """Pass an action to the worker."""
+        timeout_s = effect.timeout / SECOND
+        request = Act(self._update(service), effect.action, timeout_s)
+        try:
+            state = await self._link(service.key).worker.call(request, ObservedState, timeout_s + 1)
+        except RequestFailedError as error:
+            return ActionResult(False, ObservedState.FAILED, str(error))
+        except WorkerError as error:
+            # A proxy works without its worker, so the loss of a worker must not restart it.
+            return ActionResult(effect.action == "monitor", reason=str(error))
+        return ActionResult(True, state)
+
+    def _local_services(self) -> list[ServiceConfig[SettingsT]]:
+        return [each for each in self.services.values() if self.context.node in each.nodes]
+
+    def _link(self, key: ServiceKey) -> _Link:
+        if key not in self._links:
+            worker = Worker(
+                self.context.runner,
+                "/".join(key),
+                HANDLER,
+                event_type=Report,
+                on_event=lambda report: self._on_report(key, report),
+                on_lost=lambda reason: self.report_details(key, ServiceDetails(problem=reason)),
+            )
+            link = self._links[key] = _Link(worker)
+            link.task = asyncio.create_task(self._keep_informed(key, link))
+        return self._links[key]
+
+    async def _keep_informed(self, key: ServiceKey, link: _Link) -> None:
+        sent, sent_at = None, 0.0
+        try:
+            while True:
+                update = self._update(self.services[key])
+                if update != sent or time.monotonic() - sent_at >= REPEAT_INTERVAL_S:
+                    sent, sent_at = update, time.monotonic()
+                    try:
+                        await link.worker.call(update, type(None), UPDATE_TIMEOUT_S)
+                    except WorkerError as error:
+                        self.report_details(key, ServiceDetails(problem=str(error)))
+                await asyncio.sleep(
+                    OBSERVE_INTERVAL_S if link.is_started else REPEAT_INTERVAL_S / 4
+                )
+        finally:
+            with contextlib.suppress(asyncio.CancelledError):
+                await link.worker.close()
+
+    def _update(self, service: ServiceConfig[SettingsT]) -> Update:
+        topology, group, parent = (
+            self.context.topology(),
+            service.backend_group,
+            self._cgroup_parent,
+        )
+        setup = Setup(
+            name=service.name,
+            provider=self.provider,
+            settings=self._settings[service.key],
+            group=group,
+            directory=str(self.context.run_dir / "@".join(service.key)),
+            cgroup="" if parent is None else str(parent / cgroup_name(service.group)),
+            paused=service.group in topology.maintenance,
+        )
+        if group is None:
+            return Update(setup, Observation(is_quorate=topology.quorate))
+        instances = topology.instances(group.name)
+        needs_lags = service.settings.backends.role == Role.REPLICAS and group.database
+        return Update(
+            setup,
+            Observation(
+                is_quorate=topology.quorate and instances is not None,
+                in_maintenance=group.name in topology.maintenance,
+                instances=instances or (),
+                lags=self._lags(group) if needs_lags else None,
+            ),
+        )
+
+    def _lags(self, group: BackendGroup) -> dict[NodeName, int | None]:
+        summary = self.context.summary((group.name, group.database))
+        members = summary.members if summary is not None else ()
+        if not any(member.state is State.PRIMARY for member in members):
+            return dict.fromkeys(group.addresses)
+        return {
+            member.node: member.lag for member in members if member.state in (State.STREAMING, None)
+        }
+
+    def _on_report(self, key: ServiceKey, report: Report) -> None:
+        if key in self._links:
+            self._links[key].is_started = report.in_use is not None
+            self.report_details(key, report.details)
+            if self.services[key].backend_group is not None:
+                draining.publish(self.context.attributes, self.context.node, key, report.in_use)
+
+
+class ProxyDriver(BalancerDriver[ProxyT]):
+    """A proxy on the cluster's nodes."""
+
+    program: ClassVar[str]
+    own_key: ClassVar[str]
+    """The key that selects the user's own configuration."""
+
+    @classmethod
+    def algorithms(cls, settings: ProxyT) -> Sequence[Algorithm]:
+        """Response times exist only for HTTP."""
+        return tuple(Algorithm) if settings.is_http else super().algorithms(settings)
+
+    @classmethod
+    def validate(cls, services: Sequence[ServiceConfig[ProxyT]], issues: Issues) -> None:
+        """Report configuration errors."""
+        for index, service in enumerate(services):
+            validate.check_balancer(service, cls.algorithms(service.settings), issues)
+            validate.check_proxy(service, cls.own_key, issues)
+            for other in services[:index]:
+                is_same = cls.identity(other.settings) == cls.identity(service.settings)
+                if is_same and cls.identity(other.settings) and {*other.nodes} & {*service.nodes}:
+                    issues.error(
+                        (*service.path, "listen" if service.settings.listen else cls.own_key),
+                        f"is already used by service {other.name} of group {other.group}; "
+                        "choose another one",
+                    )
+
+    @classmethod
+    def identity(cls, settings: ProxyT) -> Hashable | None:
+        """Identify a proxy by its listener."""
+        return settings.listen or None
+
+    @classmethod
+    def capabilities(cls, settings: ProxyT) -> frozenset[Capability]:
+        """Return CAP_NET_BIND_SERVICE for a privileged port."""
+        is_privileged = settings.listen and parse_endpoint(settings.listen)[1] < 1024
+        return frozenset({Capability.CAP_NET_BIND_SERVICE} if is_privileged else ())
+
+    @classmethod
+    def missing_prerequisites(
+        cls, services: Sequence[ServiceConfig[ProxyT]]
+    ) -> Iterator[Diagnosis]:
+        """Report a missing program or certificate."""
+        for service in services:
+            if not (shutil.which(cls.program) or shutil.which(cls.program, path="/usr/sbin")):
+                message = f"{cls.program} is not installed"
+                yield Diagnosis(
+                    service.key, "driver", message, f"install the package {cls.program}"
+                )
+            for key in ("cert_file", "key_file"):
+                if (file := getattr(service.settings, key)) and not os.path.isfile(file):
+                    remedy = "copy it to each node of the group"
+                    yield Diagnosis(service.key, key, f"{file} does not exist", remedy)
+
+
+class HaproxyDriver(ProxyDriver[HaproxySettings]):
+    """Runs HAProxy, or manages the servers of one backend in the user's HAProxy."""
+
+    settings_type = HaproxySettings
+    immutable_keys = ("protocol", "socket", "backend")
+    provider = "hamgr.drivers.balancer.haproxy:Haproxy"
+    program, own_key = "haproxy", "socket"
+
+    @classmethod
+    def algorithms(cls, settings: HaproxySettings) -> Sequence[Algorithm]:
+        """The runtime API can change weights, but not the algorithm of the user's backend."""
+        possible = super().algorithms(settings)
+        fixed = (Algorithm.LEAST_CONNECTIONS, Algorithm.IP_HASH) if settings.socket else ()
+        return [each for each in possible if each not in fixed]
+
+
+class NginxDriver(ProxyDriver[NginxSettings]):
+    """Runs NGINX, or manages one upstream in the user's NGINX."""
+
+    settings_type = NginxSettings
+    immutable_keys = ("protocol", "upstream_file", "user")
+    provider = "hamgr.drivers.balancer.nginx:Nginx"
+    program, own_key = "nginx", "upstream_file"
+
+    @classmethod
+    def identity(cls, settings: NginxSettings) -> Hashable | None:
+        """Identify a proxy by its listener or its upstream file."""
+        return settings.listen or settings.upstream_file or None
+
+    @classmethod
+    def capabilities(cls, settings: NginxSettings) -> frozenset[Capability]:
+        """`nginx -t` opens the logs and the listeners of the user's configuration."""
+        if settings.upstream_file:
+            return frozenset({Capability.CAP_DAC_OVERRIDE, Capability.CAP_NET_BIND_SERVICE})
+        return super().capabilities(settings)
+
+
+class CloudDriver(BalancerDriver[SettingsT]):
+    """A cloud's balancer, which the holder of the service's group controls."""
+
+    library: ClassVar[str]
+    extra: ClassVar[str]
+
+    @classmethod
+    def validate(cls, services: Sequence[ServiceConfig[SettingsT]], issues: Issues) -> None:
+        """Report configuration errors."""
+        for service in services:
+            is_valid = validate.check_balancer(service, cls.algorithms(service.settings), issues)
+            validate.check_cloud(service, is_valid, issues)
+
+    @classmethod
+    def missing_prerequisites(
+        cls, services: Sequence[ServiceConfig[SettingsT]]
+    ) -> Iterator[Diagnosis]:
+        """Report a missing SDK."""
+        for service in services if find_spec(cls.library) is None else ():
+            remedy = f"install hamgr with the extra `{cls.extra}`"
+            yield Diagnosis(service.key, "driver", f"{cls.library} is not installed", remedy)
+
+
+class AwsDriver(CloudDriver[AwsSettings]):
+    """Manages the targets of an Amazon ELB target group."""
+
+    settings_type = AwsSettings
+    immutable_keys = ("protocol", "target_group")
+    provider = "hamgr.drivers.balancer.aws:Aws"
+    library, extra = "boto3", "aws"
+
+    @classmethod
+    def algorithms(cls, settings: AwsSettings) -> Sequence[Algorithm]:
+        """Return the algorithms of an Application or a Network Load Balancer."""
+        if settings.is_http:
+            return (Algorithm.ROUND_ROBIN, Algorithm.LEAST_CONNECTIONS)
+        return (Algorithm.IP_HASH,)
+
+
+class GcpDriver(CloudDriver[GcpSettings]):
+    """Manages the endpoints of Google Cloud network endpoint groups."""
+
+    settings_type = GcpSettings
+    immutable_keys = ("protocol", "project", "endpoint_group")
+    provider = "hamgr.drivers.balancer.gcp:Gcp"
+    library, extra = "googleapiclient", "gcp"

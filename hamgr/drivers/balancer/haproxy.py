@@ -1,0 +1,198 @@
+"""HAProxy: a generated configuration, and backends that change through the runtime API.
+
+Source: HAProxy 2.6 Configuration Manual, and Management Guide, section 9.
+"""
+
+import csv
+import grp
+import signal
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from zlib import crc32
+
+from hamgr.drivers.balancer.pool import Backend, Desired, Pool
+from hamgr.drivers.balancer.provider import Health, ProviderError, Traffic
+from hamgr.drivers.balancer.proxy import Process, Proxy, processes, read_pid, read_process
+from hamgr.drivers.balancer.settings import Algorithm, HaproxySettings
+from hamgr.model.types import MILLISECOND
+
+API_TIMEOUT_S = 10.0
+_BALANCE: dict[str, tuple[str, ...]] = {
+    Algorithm.LEAST_CONNECTIONS: ("balance leastconn",),
+    Algorithm.IP_HASH: ("balance source", "hash-type consistent"),
+}
+
+Row = dict[str, str]
+
+
+class Haproxy(Proxy[HaproxySettings]):
+    """Every candidate is a server of the backend. An inactive one is in maintenance."""
+
+    settings_type = HaproxySettings
+    program = default_user = "haproxy"
+    graceful_signal = signal.SIGUSR1
+
+    @property
+    def _socket(self) -> str:
+        return self.settings.socket or str(self.directory / "api.sock")
+
+    @property
+    def _backend(self) -> str:
+        return self.settings.backend or self.setup.name
+
+    @property
+    def _pid_file(self) -> Path:
+        return self.directory / "pid"
+
+    def render(self, pool: Pool) -> str:
+        """Return the text of the generated configuration."""
+        settings, user = self.settings, self.user()
+        header = [
+            f"user {user.pw_name}",
+            f"group {grp.getgrgid(user.pw_gid).gr_name}",
+            f"maxconn {settings.max_connections}",
+            "log /dev/log daemon notice",
+            f"stats socket {self._socket} mode 600 level admin expose-fd listeners",
+        ]
+        servers = (
+            f"server {_name(each)} {self._server(each)}{'' if each.is_active else ' disabled'}"
+            for each in pool
+        )
+        section = [*self._proxy_lines(), *settings.directives, *servers]
+        return "".join(
+            f"{title}\n" + "".join(f"    {line}\n" for line in lines)
+            for title, lines in (("global", header), (f"listen {self._backend}", section))
+        )
+
+    def _proxy_lines(self) -> Iterator[str]:
+        settings, check = self.settings, self.settings.health_check
+        tls = f" ssl crt {self.certificate()} ssl-min-ver TLSv1.2" if settings.cert_file else ""
+        dual_stack = " v4v6" if settings.listen.startswith("[::]") else ""
+        yield f"bind {settings.listen}{dual_stack}{tls}"
+        yield f"mode {settings.protocol}"
+        yield from _BALANCE.get(settings.algorithm, ("balance roundrobin",))
+        yield from ("log global", "retries 3", "option redispatch 1", "timeout connect 2s")
+        yield f"timeout client {settings.idle_time // MILLISECOND}ms"
+        yield f"timeout server {settings.idle_time // MILLISECOND}ms"
+        yield f"timeout check {check.timeout // MILLISECOND}ms"
+        if check.path:
+            yield from ("option httpchk", f"http-check send meth GET uri '{check.path}'")
+        if settings.is_http:
+            yield from ("timeout http-request 10s", "timeout tunnel 1h", "option forwardfor")
+            yield f"http-request set-header X-Forwarded-Proto {'https' if tls else 'http'}"
+
+    def _server(self, backend: Backend) -> str:
+        """Return a server's address and options.
+
+        Consistent hashing depends on the ID, which must therefore be the same on all nodes.
+        """
+        check = self.settings.health_check
+        return (
+            f"{backend.endpoint} id {crc32(backend.name.encode()) % 2**30 + 1} "
+            f"weight {backend.weight} check inter {check.interval // MILLISECOND}ms "
+            f"rise {check.rise} fall {check.fall}"
+        )
+
+    def test(self, file: Path) -> None:
+        """Have HAProxy validate a configuration."""
+        self.run("-c", "-f", file)
+
+    def launch(self) -> None:
+        """Start HAProxy."""
+        self.run("-D", "-p", self._pid_file, "-f", self.config_file, is_daemon=True)
+
+    def reload(self) -> None:
+        """Start a new process that takes over the listeners. The old one finishes its sessions."""
+        takeover = ("-x", self._socket, "-sf", str(read_pid(self._pid_file)))
+        self.run("-D", "-p", self._pid_file, "-f", self.config_file, *takeover, is_daemon=True)
+
+    def own_processes(self) -> list[Process]:
+        """Return the current process, and those from before a reload."""
+        return [each for each in processes(self.program) if f" {self.config_file} " in each.title]
+
+    def failure(self) -> str:
+        """Return why the HAProxy that hamgr runs does not answer, or ""."""
+        if not self.settings.listen:
+            return ""
+        try:
+            self._command("show version")
+        except ProviderError as error:
+            is_alive = read_process(read_pid(self._pid_file), self.program)
+            return str(error) if is_alive else "haproxy is not running"
+        return ""
+
+    def apply(self, pool: Pool) -> dict[str, Traffic]:
+        """Change the servers that differ from the pool. Other servers are left alone."""
+        rows = self._servers()
+        # New backends come first, so that the pool is never empty in between.
+        commands = [
+            command
+            for backend in sorted(pool, key=lambda each: not each.is_active)
+            for command in self._changes(backend, rows.get(_name(backend)))
+        ]
+        errors = []
+        for command in commands:
+            answer = self._command(command)
+            if answer and not answer.startswith(("New server registered", "IP changed", "no need")):
+                errors.append(f"`{command}` failed: {answer}")
+        if errors:
+            raise ProviderError(errors[0])
+        rows = self._servers() if commands else rows
+        return {each.name: self._traffic(rows.get(_name(each))) for each in pool}
+
+    def _changes(self, backend: Backend, row: Row | None) -> Iterator[str]:
+        server = f"{self._backend}/{_name(backend)}"
+        if row is None:
+            if backend.is_active:
+                yield f"add server {server} {self._server(backend)}"
+                yield f"enable health {server}"
+                yield f"set server {server} state ready"
+        elif backend.is_active:
+            if row["addr"] != backend.endpoint:
+                yield f"set server {server} addr {backend.host} port {backend.port}"
+            sets_weight = self.settings.has_weights or self.settings.listen
+            if sets_weight and row["uweight"] != str(backend.weight):
+                yield f"set server {server} weight {backend.weight}"
+            if row["status"].startswith("MAINT"):
+                yield f"set server {server} state ready"
+        else:
+            # Unlike the state `drain`, maintenance also closes the idle connections.
+            if not row["status"].startswith("MAINT"):
+                yield f"set server {server} state maint"
+            if backend.desired is Desired.CLOSE and row["scur"] != "0":
+                yield f"shutdown sessions server {server}"
+
+    def _traffic(self, row: Row | None) -> Traffic:
+        if row is None:
+            return Traffic(connections=0)
+        return Traffic(
+            health=Health.UP if row["status"].startswith(("UP", "no check")) else Health.DOWN,
+            weight=int(row["uweight"]),
+            connections=int(row["scur"]),
+            requests=int(row["stot"]),
+            errors=sum(int(row[key] or 0) for key in ("econ", "eresp", "hrsp_5xx")),
+            response_time_ms=float(row["rtime" if self.settings.is_http else "ctime"] or 0),
+        )
+
+    def _servers(self) -> dict[str, Row]:
+        answer = self._command(f"show stat {self._backend} 4 -1")
+        if not answer.startswith("# "):
+            raise ProviderError(f"cannot list the servers of backend {self._backend}: {answer}")
+        return {row["svname"]: row for row in csv.DictReader(answer[2:].splitlines())}
+
+    def _command(self, command: str) -> str:
+        try:
+            with socket.socket(socket.AF_UNIX) as connection:
+                connection.settimeout(API_TIMEOUT_S)
+                connection.connect(self._socket)
+                connection.sendall(f"{command}\n".encode())
+                with connection.makefile(errors="replace") as answer:
+                    return answer.read().strip()
+        except OSError as error:
+            cause = error.strerror or error
+            raise ProviderError(f"HAProxy does not answer on {self._socket}: {cause}") from None
+
+
+def _name(backend: Backend) -> str:
+    return backend.name.replace("[", "").replace("]", "")

@@ -1,0 +1,52 @@
+"""The messages between a balancer driver and its worker process."""
+
+from typing import Any
+
+from msgspec import Struct
+
+from hamgr.drivers.balancer.pool import Observation
+from hamgr.drivers.settings import BackendGroup
+from hamgr.ports import ServiceDetails
+
+OBSERVATION_TTL_S = 5.0
+"""The age at which a worker considers the status missing, because its agent may be frozen."""
+
+
+class Setup(Struct, frozen=True, kw_only=True):
+    """The configuration of one balancer."""
+
+    name: str
+    """The name of the service."""
+    provider: str
+    """The subclass of `provider.Provider`, as "module:class"."""
+    settings: dict[str, Any]
+    group: BackendGroup | None
+    directory: str
+    """A directory in memory for this balancer's files."""
+    cgroup: str = ""
+    """The directory of the control group for the proxy, or ""."""
+    paused: bool = False
+    """The balancer's own group is in maintenance, so only its backends may change."""
+
+
+class Update(Struct, frozen=True, tag=True):
+    """Request: use this configuration and state from now on."""
+
+    setup: Setup
+    observation: Observation
+
+
+class Act(Struct, frozen=True, tag=True):
+    """Request: perform a service action. The result is an `ObservedState`."""
+
+    update: Update
+    action: str
+    timeout_s: float
+
+
+class Report(Struct, frozen=True):
+    """Event: the state of the balancer has changed."""
+
+    details: ServiceDetails
+    in_use: tuple[str, ...] | None
+    """The backends that receive traffic or are draining; None if the balancer is stopped."""

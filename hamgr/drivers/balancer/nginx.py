@@ -1,0 +1,313 @@
+"""NGINX: a generated `upstream` block, and a reload for each change.
+
+Open source NGINX has no runtime API, no active health checks and no statistics per server. The
+worker therefore checks the backends itself, counts connections in /proc, and reads an access log.
+"""
+
+import grp
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import ip_address
+from pathlib import Path
+
+from hamgr.drivers.balancer.messages import Setup
+from hamgr.drivers.balancer.pool import Backend, Pool
+from hamgr.drivers.balancer.provider import ProviderError, Traffic
+from hamgr.drivers.balancer.proxy import (
+    Process,
+    Proxy,
+    processes,
+    read_pid,
+    read_process,
+    read_text,
+    wait_until,
+    write_atomically,
+)
+from hamgr.drivers.balancer.settings import Algorithm, NginxSettings
+from hamgr.model.types import MILLISECOND
+
+STREAM_MODULE = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
+RELOAD_TIMEOUT_S = 10.0
+REWEIGHT_INTERVAL_S = 5.0
+"""The shortest time between a reload and another one that changes only weights."""
+LOG_BYTES_MAX = 1 << 20
+_WORKER_TITLE = "nginx: worker process"
+_BALANCE: dict[str, str] = {
+    Algorithm.LEAST_CONNECTIONS: "least_conn",
+    # The directive ip_hash ignores the last byte, so it sends a whole subnet to one server.
+    Algorithm.IP_HASH: "hash $remote_addr consistent",
+}
+_HTTP_LOCATION = (
+    "proxy_http_version 1.1",
+    "proxy_set_header Host $http_host",
+    "proxy_set_header Upgrade $http_upgrade",
+    "proxy_set_header Connection $hamgr_connection",
+    "proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for",
+    "proxy_set_header X-Forwarded-Proto $scheme",
+)
+
+
+class Nginx(Proxy[NginxSettings]):
+    """Every candidate is a server of the upstream. An inactive one is marked as down."""
+
+    settings_type = NginxSettings
+    program, default_user = "nginx", "www-data"
+    graceful_signal = signal.SIGQUIT
+    has_health_checks = False
+
+    def __init__(self, setup: Setup) -> None:
+        super().__init__(setup)
+        self._log = _AccessLog(self.directory / "access.log")
+        self._applied: Pool = ()
+        self._reloaded_at = 0.0
+
+    @property
+    def _upstream_file(self) -> Path:
+        return Path(self.settings.upstream_file or self.directory / "upstream.conf")
+
+    @property
+    def _pid_file(self) -> Path:
+        return self.directory / "pid" if self.settings.listen else Path(self.settings.pid_file)
+
+    def start(self, pool: Pool) -> None:
+        """Start NGINX, or write the upstream that the user's NGINX needs in order to start."""
+        if self.settings.listen or not self._upstream_file.exists():
+            write_atomically(self._upstream_file, self._upstream(pool))
+        if self.settings.listen:
+            self._create_temporary_directory()
+        super().start(pool)
+
+    def _create_temporary_directory(self) -> None:
+        """Create the directory as its owner, because the agent's unit does not permit chown."""
+        parent, user = self.directory / "temporary", self.user()
+        self.directory.chmod(0o700)
+        parent.mkdir(exist_ok=True)
+        parent.chmod(0o777)
+        try:
+            command = ["mkdir", "-p", "-m", "700", str(user.pw_uid)]
+            subprocess.run(command, cwd=parent, user=user.pw_uid, check=False)
+        finally:
+            parent.chmod(0o711)
+            self.directory.chmod(0o711)
+
+    def render(self, pool: Pool) -> str:
+        """Return the main configuration, which includes the backends from another file."""
+        settings, user = self.settings, self.user()
+        is_module = not settings.is_http and STREAM_MODULE.exists()
+        lines = [
+            *([f"load_module {STREAM_MODULE};"] if is_module else []),
+            f"user {user.pw_name} {grp.getgrgid(user.pw_gid).gr_name};",
+            "worker_processes auto;",
+            f"worker_rlimit_nofile {2 * settings.max_connections + 100};",
+            f"pid {self._pid_file};",
+            "error_log syslog:server=unix:/dev/log,nohostname warn;",
+            f"events {{ worker_connections {2 * settings.max_connections}; }}",
+            "http {" if settings.is_http else "stream {",
+            *(f"    {line}" for line in self._context_lines(user.pw_uid)),
+            "    server {",
+            *(f"        {line}" for line in self._server_lines()),
+            "    }",
+            "}",
+        ]
+        return "\n".join(lines) + "\n"
+
+    def _context_lines(self, uid: int) -> Iterator[str]:
+        yield f"include {self._upstream_file};"
+        if self.settings.is_http:
+            fields = "$upstream_addr|$upstream_status|$upstream_response_time"
+            yield "map $http_upgrade $hamgr_connection { default upgrade; '' ''; }"
+            for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"):
+                yield f"{kind}_temp_path {self.directory}/temporary/{uid};"
+            # Bodies are streamed, as in HAProxy, because the temporary directory is in memory.
+            yield from ("proxy_request_buffering off;", "proxy_max_temp_file_size 0;")
+            yield from ("client_max_body_size 0;", "server_tokens off;")
+            yield f"proxy_read_timeout {self.settings.idle_time // MILLISECOND}ms;"
+        else:
+            fields = "$upstream_addr|$status|$upstream_connect_time"
+            yield f"proxy_timeout {self.settings.idle_time // MILLISECOND}ms;"
+        yield from ("proxy_connect_timeout 2s;", "proxy_socket_keepalive on;")
+        yield f"log_format hamgr '{fields}';"
+        yield f"access_log {self._log.file} hamgr buffer=64k flush=500ms;"
+
+    def _server_lines(self) -> Iterator[str]:
+        settings, name = self.settings, self.setup.name
+        dual_stack = " ipv6only=off" if settings.listen.startswith("[::]") else ""
+        yield f"listen {settings.listen}{dual_stack}{' ssl' if settings.cert_file else ''};"
+        if settings.cert_file:
+            file = self.certificate()
+            yield from (f"ssl_certificate {file};", f"ssl_certificate_key {file};")
+            yield "ssl_protocols TLSv1.2 TLSv1.3;"
+        yield from settings.directives
+        if settings.is_http:
+            yield "location / {"
+            yield from (f"    {line};" for line in (f"proxy_pass http://{name}", *_HTTP_LOCATION))
+            yield "}"
+        else:
+            yield f"proxy_pass {name};"
+
+    def _upstream(self, pool: Pool) -> str:
+        settings, name = self.settings, self.setup.name
+        lines = [f"zone hamgr-{name} 256k", _BALANCE.get(settings.algorithm, "")]
+        for backend in pool:
+            weight = f" weight={backend.weight}" if settings.has_weights else ""
+            state = "max_fails=3 fail_timeout=2s" if backend.is_active else "down"
+            lines.append(f"server {backend.endpoint}{weight} {state}")
+        lines.append("keepalive 64" if settings.is_http else "")
+        body = "".join(f"    {line};\n" for line in lines if line)
+        return f"# hamgr overwrites this file.\nupstream {name} {{\n{body}}}\n"
+
+    def test(self, file: Path) -> None:
+        """Have NGINX validate a configuration."""
+        self.run("-t", "-q", "-e", "stderr", "-c", file)
+
+    def launch(self) -> None:
+        """Start NGINX."""
+        self.run("-e", "stderr", "-c", self.config_file, is_daemon=True)
+        if not wait_until(lambda: bool(self._workers()), RELOAD_TIMEOUT_S):
+            raise ProviderError("nginx has started no worker process; see the system log")
+
+    def reload(self) -> None:
+        """Signal the master process, and wait until its old workers accept no more connections."""
+        master, old = self._master(), self._workers()
+        if master is None:
+            raise ProviderError(f"nginx is not running, according to {self._pid_file}")
+        os.kill(master.pid, signal.SIGHUP)
+        self._reloaded_at = time.monotonic()
+        if not wait_until(
+            lambda: bool(new := self._workers()) and old.isdisjoint(new), RELOAD_TIMEOUT_S
+        ):
+            raise ProviderError("nginx did not load the configuration; see its error log")
+
+    def _master(self) -> Process | None:
+        return read_process(read_pid(self._pid_file), self.program)
+
+    def _workers(self) -> set[int]:
+        master = self._master()
+        return {
+            each.pid
+            for each in processes(self.program)
+            if master and each.session == master.session and each.title.strip() == _WORKER_TITLE
+        }
+
+    def own_processes(self) -> list[Process]:
+        """Return the master and its workers, which survive if the master is killed."""
+        running = list(processes(self.program))
+        sessions = {each.pid for each in running if f"-c {self.config_file}" in each.title}
+        if self.settings.listen and self._master() is None:
+            sessions.add(read_pid(self._pid_file) or -1)
+        return [each for each in running if each.session in sessions]
+
+    def failure(self) -> str:
+        """Return "" unless the NGINX that hamgr runs has ended."""
+        return "nginx is not running" if self.settings.listen and not self._master() else ""
+
+    def apply(self, pool: Pool) -> dict[str, Traffic]:
+        """Reload NGINX if the upstream has changed. NGINX cannot close a server's connections."""
+        is_same = [(b.endpoint, b.is_active) for b in pool] == [
+            (b.endpoint, b.is_active) for b in self._applied
+        ]
+        if is_same and time.monotonic() - self._reloaded_at < REWEIGHT_INTERVAL_S:
+            pool = self._applied
+        self._write_upstream(self._upstream(pool))
+        self._applied = pool
+        if self._master() is None:
+            raise ProviderError(f"nginx is not running, according to {self._pid_file}")
+        self._log.read()
+        # Reading the kernel's table is slow on a busy host, and only draining needs it.
+        needs_count = not all(each.is_active for each in pool)
+        connections = _connections(self.user().pw_uid) if needs_count else None
+        return {each.name: self._traffic(each, connections) for each in pool}
+
+    def _write_upstream(self, text: str) -> None:
+        file = self._upstream_file
+        if text == (former := read_text(file)):
+            return
+        write_atomically(file, text)
+        if self._master() is None:
+            return
+        try:
+            self.test(self.config_file if self.settings.listen else Path(self.settings.config_file))
+            self.reload()
+        except (ProviderError, OSError):
+            write_atomically(file, former)
+            raise
+
+    def _traffic(self, backend: Backend, connections: Counter[str] | None) -> Traffic:
+        traffic = Traffic(
+            weight=backend.weight,
+            connections=None if connections is None else connections[_kernel_form(backend)],
+        )
+        if not self.settings.listen:
+            return traffic
+        totals = self._log.totals[backend.endpoint]
+        return traffic._replace(
+            requests=totals.requests, errors=totals.errors, response_time_ms=totals.response_time_ms
+        )
+
+
+@dataclass
+class _Totals:
+    requests: int = 0
+    errors: int = 0
+    response_time_ms: float | None = None
+    """The mean of the last batch of requests."""
+
+
+class _AccessLog:
+    """Sums up the generated access log by backend, and keeps the file small."""
+
+    def __init__(self, file: Path) -> None:
+        self.file = file
+        self.totals = defaultdict[str, _Totals](_Totals)
+        self._offset = 0
+
+    def read(self) -> None:
+        """Add the new lines to `totals`. Requests that were retried count once per attempt."""
+        with suppress(FileNotFoundError), self.file.open("r+b") as file:
+            size = os.fstat(file.fileno()).st_size
+            file.seek(max(self._offset, size - 16 * LOG_BYTES_MAX))
+            data = file.read()
+            self._offset = file.tell()
+            if self._offset > LOG_BYTES_MAX:
+                self._offset = file.truncate(0)
+            self._add(Counter(data.decode(errors="replace").splitlines()))
+
+    def _add(self, lines: Counter[str]) -> None:
+        counts, seconds = Counter[str](), defaultdict[str, float](float)
+        for line, count in lines.items():
+            with suppress(ValueError):
+                endpoints, statuses, times = (field.split(", ") for field in line.split("|"))
+                # For TCP, only the last attempt has a status.
+                statuses = ["502"] * (len(endpoints) - len(statuses)) + statuses
+                for endpoint, status, duration in zip(endpoints, statuses, times, strict=True):
+                    self.totals[endpoint].requests += count
+                    self.totals[endpoint].errors += count * status.startswith("5")
+                    if duration != "-":
+                        counts[endpoint] += count
+                        seconds[endpoint] += count * float(duration)
+        for endpoint, count in counts.items():
+            self.totals[endpoint].response_time_ms = round(1000 * seconds[endpoint] / count, 1)
+
+
+def _connections(uid: int) -> Counter[str]:
+    """Count a user's established and opening TCP connections by remote end (proc(5))."""
+    rows = (
+        line.split()
+        for table in ("tcp", "tcp6")
+        for line in read_text(Path("/proc/net", table)).splitlines()[1:]
+    )
+    return Counter(row[2] for row in rows if row[3] in ("01", "02") and row[7] == str(uid))
+
+
+def _kernel_form(backend: Backend) -> str:
+    """Return a backend's address and port as /proc/net/tcp shows them."""
+    packed = ip_address(backend.host).packed
+    words = (int.from_bytes(packed[at : at + 4], sys.byteorder) for at in range(0, len(packed), 4))
+    return "".join(f"{word:08X}" for word in words) + f":{backend.port:04X}"

@@ -1,0 +1,133 @@
+"""Computes the desired backends of a balancer from the cluster's state. No I/O, no clock."""
+
+from collections.abc import Collection
+from enum import StrEnum, auto
+
+from msgspec import Struct
+
+from hamgr.drivers.balancer.settings import Backends, Role, format_endpoint, parse_endpoint
+from hamgr.drivers.settings import BackendGroup
+from hamgr.model.topology import Instance
+from hamgr.model.types import NodeName
+
+WEIGHT_MAX = 100
+
+
+class Desired(StrEnum):
+    """What a balancer should do with a backend."""
+
+    ACTIVE = auto()
+    DRAIN = auto()
+    """Send nothing new, and let the open connections finish."""
+    CLOSE = auto()
+    """Send nothing new, and close the open connections."""
+
+
+class Backend(Struct, frozen=True):
+    """One server that may receive traffic."""
+
+    name: str
+    """The node's name, or else the address and port."""
+    host: str
+    port: int
+    desired: Desired = Desired.ACTIVE
+    weight: int = WEIGHT_MAX
+
+    @property
+    def endpoint(self) -> str:
+        """The address and port."""
+        return format_endpoint(self.host, self.port)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the backend should receive new traffic."""
+        return self.desired is Desired.ACTIVE
+
+
+Pool = tuple[Backend, ...]
+
+
+class Observation(Struct, frozen=True, kw_only=True):
+    """What the local agent knows about the backend group. By default, it knows nothing."""
+
+    is_quorate: bool = False
+    """The local node has a lease, so an unreachable peer is not explained by its own isolation."""
+    in_maintenance: bool = False
+    """The group's services may be running on a node whose agent is stopped."""
+    instances: tuple[Instance, ...] = ()
+    """The reachable nodes of the group."""
+    lags: dict[NodeName, int | None] | None = None
+    """For a replicated database: the lag in bytes of each streaming replica, or None for a member
+    that cannot be compared with a primary. Other members are omitted."""
+
+
+def role_of(backends: Backends, group: BackendGroup | None) -> Role:
+    """Return the configured role or its default. Raises ValueError if it is invalid."""
+    return Role(backends.role or (Role.INSTANCES if group is None or group.clone else Role.PRIMARY))
+
+
+def candidates(backends: Backends, group: BackendGroup | None) -> Pool:
+    """Return every backend that the configuration allows, as active."""
+    if group is None:
+        return tuple(Backend(text, *parse_endpoint(text)) for text in backends.addresses)
+    return tuple(
+        Backend(node, addresses[backends.ring - 1], backends.port)
+        for node, addresses in group.addresses.items()
+    )
+
+
+def desired_backends(
+    backends: Backends,
+    group: BackendGroup | None,
+    observation: Observation,
+    previous: Collection[str] | None,
+) -> Pool:
+    """Return all candidates with their desired states.
+
+    `previous` names the backends that were active before, or is None if that is unknown. A backend
+    whose state is unknown stays active if the local node has no lease, if the group is in
+    maintenance, or if the pool would otherwise be empty. The last exception does not apply to a
+    primary, and a former primary never stays beside a new one.
+    """
+    pool = candidates(backends, group)
+    if group is None:
+        return pool
+    role = role_of(backends, group)
+    if previous is None:
+        previous = group.addresses.keys() if role is Role.INSTANCES else ()
+    newest = max((each.epoch for each in observation.instances if each.up), default=0)
+    usable = {
+        each.node: _is_usable_replica(each, backends, observation, each.node in previous)
+        if role is Role.REPLICAS
+        else each.up and each.epoch == newest
+        for each in observation.instances
+    }
+    active = {node for node, is_usable in usable.items() if is_usable}
+    is_uncertain = not observation.is_quorate or observation.in_maintenance
+    if (is_uncertain and not active) if role is Role.PRIMARY else (is_uncertain or not active):
+        active |= {node for node in previous if usable.get(node) is None}
+
+    def desired(node: NodeName) -> Desired:
+        if node in active:
+            return Desired.ACTIVE
+        is_dead = node not in usable and not is_uncertain
+        is_replaced = role is Role.PRIMARY and any(usable.values())
+        return Desired.CLOSE if is_dead or is_replaced else Desired.DRAIN
+
+    return tuple(Backend(each.name, each.host, each.port, desired(each.name)) for each in pool)
+
+
+def _is_usable_replica(
+    instance: Instance, backends: Backends, observation: Observation, was_active: bool
+) -> bool | None:
+    """Return whether a node has a replica that should receive traffic, or None if it is unknown."""
+    if instance.epoch or instance.leaving:
+        return False
+    if observation.lags is None:
+        return instance.eligible
+    if instance.node not in observation.lags:
+        return False
+    lag, limit = observation.lags[instance.node], backends.max_lag_bytes
+    if lag is None:
+        return None
+    return limit is None or lag <= (limit if was_active else limit // 2)

@@ -1,0 +1,288 @@
+"""Keeps one balancer in line with the desired backends, and times their draining."""
+
+import logging
+import socket
+import threading
+import time
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import nullcontext, suppress
+from importlib import import_module
+from typing import Any
+
+from msgspec import MsgspecError, json
+from msgspec.structs import replace
+
+from hamgr.drivers.balancer.messages import OBSERVATION_TTL_S, Report, Update
+from hamgr.drivers.balancer.pool import (
+    Backend,
+    Desired,
+    Observation,
+    Pool,
+    desired_backends,
+    role_of,
+)
+from hamgr.drivers.balancer.provider import Health, Provider, ProviderError, Traffic
+from hamgr.drivers.balancer.settings import HealthCheck, ProxySettings, Role
+from hamgr.drivers.balancer.weights import Weights
+from hamgr.model.types import SECOND, ObservedState
+from hamgr.ports import BackendStatus, ServiceDetails
+
+log = logging.getLogger(__name__)
+
+CONNECT_TIMEOUT_S = 0.2
+"""The time in which the backend on an unreachable node must accept a connection to be drained."""
+RATE_WINDOW_S = 1.0
+STOPPED = Report(ServiceDetails(), None)
+
+
+class Reconciler:
+    """One balancer. `act` and `step` block, and may be called from different threads."""
+
+    def __init__(self, update: Update) -> None:
+        """Load the provider. Raises ProviderError if its library is not installed."""
+        module, _, name = update.setup.provider.partition(":")
+        try:
+            self.provider: Provider[Any] = getattr(import_module(module), name)(update.setup)
+        except ImportError as error:
+            raise ProviderError(f"{error}; install hamgr with the extra `aws` or `gcp`") from None
+        self._lock = threading.Lock()
+        self._file = self.provider.directory / "pool.json"
+        """The last pool, for the next worker. The file exists while the service is started."""
+        self._pool: Pool = ()
+        with suppress(OSError, MsgspecError):
+            self._pool = json.decode(self._file.read_bytes(), type=Pool)
+        self._left_at: dict[str, float] = {}
+        """When each inactive backend left the pool, by endpoint."""
+        self._closed: set[str] = set()
+        self._weights = Weights()
+        self._failing: set[str] = set()
+        self._streaks = Counter[str]()
+        """The number of consecutive samples that contradict `_failing`, by name."""
+        self._rates: dict[str, tuple[float, int, float]] = {}
+        """The time and the request counter at the end of the last window, and its rate."""
+        self._problem = ""
+        self.report = STOPPED
+        self.interval_s = self.provider.interval_s
+        """The time after which `step` should be called again."""
+        self.use(update)
+
+    def use(self, update: Update) -> None:
+        """Record the agent's latest configuration and observation."""
+        self._update, self._updated_at = update, time.monotonic()
+
+    @property
+    def is_started(self) -> bool:
+        """Whether the service has been started, possibly by an earlier worker."""
+        return self._file.exists()
+
+    def act(self, action: str, timeout_s: float) -> ObservedState:
+        """Perform a service action. Raises ProviderError or OSError if it fails."""
+        provider = self.provider
+        if action in ("monitor", "probe"):
+            failure = provider.failure() if self.is_started else "the balancer is stopped"
+            if failure and action == "monitor":
+                raise ProviderError(failure)
+            if not self.is_started:
+                return ObservedState.STOPPED
+            return ObservedState.FAILED if failure else ObservedState.STARTED
+        # A call to a cloud can take long, and must not delay a failover.
+        with nullcontext() if provider.is_shared else self._lock:
+            provider.use(self._update.setup)
+            self.report = STOPPED
+            if action == "stop":
+                provider.stop(min(provider.settings.drain_time / SECOND, timeout_s / 2))
+                self._file.unlink(missing_ok=True)
+                return ObservedState.STOPPED
+            for directory in (provider.directory.parent, provider.directory):
+                directory.mkdir(exist_ok=True)
+                directory.chmod(0o711)
+            self._pool, self._failing = (), set()
+            self._file.write_text("[]")
+            provider.start(self._desired(self._observation()))
+            return ObservedState.STARTED
+
+    def step(self) -> None:
+        """Reconcile the balancer once, and update `report`."""
+        with self._lock:
+            observation, provider = self._observation(), self.provider
+            if not self.is_started or (provider.is_shared and not observation.is_quorate):
+                return
+            provider.use(self._update.setup)
+            pool = self._desired(observation)
+            self._remember(pool)
+            problems = []
+            try:
+                self._describe(*self._apply(pool))
+            except (ProviderError, OSError) as error:
+                self.interval_s = max(provider.transition_interval_s, 1.0)
+                problems.append(f"cannot update the backends: {error}")
+            try:
+                if not provider.setup.paused:
+                    provider.configure(self._checked(pool))
+            except (ProviderError, OSError) as error:
+                problems.append(f"the former settings remain in use: {error}")
+            self._report_problems(problems)
+
+    def probe_targets(self) -> tuple[HealthCheck, Pool]:
+        """Return the health check, and the backends on which the worker has to run it."""
+        settings = self.provider.settings
+        if not isinstance(settings, ProxySettings):
+            return HealthCheck(), ()
+        is_needed = self.is_started and (
+            settings.has_weights or not self.provider.has_health_checks
+        )
+        return settings.health_check, tuple(b for b in self._pool if b.is_active and is_needed)
+
+    def record_probes(self, check: HealthCheck, latencies_s: Mapping[str, float | None]) -> None:
+        """Record one round of health checks by backend name. None stands for a failure."""
+        self._weights.add({name: time for name, time in latencies_s.items() if time is not None})
+        failing = self._failing & latencies_s.keys()
+        for name, latency in latencies_s.items():
+            contradicts = (latency is None) != (name in failing)
+            self._streaks[name] = self._streaks[name] + 1 if contradicts else 0
+            if self._streaks[name] >= (check.rise if name in failing else check.fall):
+                failing ^= {name}
+                self._streaks[name] = 0
+        self._failing = set() if self.provider.has_health_checks else failing
+
+    def _observation(self) -> Observation:
+        is_fresh = time.monotonic() - self._updated_at < OBSERVATION_TTL_S
+        return self._update.observation if is_fresh else Observation()
+
+    def _desired(self, observation: Observation) -> Pool:
+        """Return the desired backends with their weights, and removed ones that are draining."""
+        settings = self.provider.settings
+        previous = {each.name for each in self._pool if each.is_active} if self._pool else None
+        pool = desired_backends(settings.backends, self.provider.setup.group, observation, previous)
+        if settings.has_weights:
+            pool = tuple(replace(each, weight=self._weights.of(each.name)) for each in pool)
+        names, endpoints = {each.name for each in pool}, {each.endpoint for each in pool}
+        removed = (
+            replace(each, desired=Desired.DRAIN, name=each.endpoint if is_reused else each.name)
+            for each in self._pool
+            if each.endpoint not in endpoints and each.endpoint not in self._closed
+            for is_reused in [each.name in names]
+        )
+        return (*pool, *removed)
+
+    def _remember(self, pool: Pool) -> None:
+        if pool == self._pool:
+            return
+        before, after = ([b.name for b in each if b.is_active] for each in (self._pool, pool))
+        if before != after:
+            log.info(
+                "%s: the backends are %s", self.provider.setup.name, ", ".join(after) or "none"
+            )
+        self._pool = pool
+        # Mode r+ cannot recreate the file after a concurrent stop.
+        with suppress(OSError), self._file.open("r+b") as file:
+            file.write(json.encode(pool))
+            file.truncate()
+
+    def _checked(self, pool: Pool) -> Pool:
+        """Return the pool without the backends that fail the worker's checks, unless all do."""
+        failing = self._failing
+        if all(each.name in failing for each in pool if each.is_active):
+            return pool
+        return tuple(
+            replace(each, desired=Desired.DRAIN)
+            if each.is_active and each.name in failing
+            else each
+            for each in pool
+        )
+
+    def _apply(self, pool: Pool) -> tuple[Pool, dict[str, Traffic]]:
+        """Apply the pool, and close the connections of the backends that are dead or overdue."""
+        now, provider = time.monotonic(), self.provider
+        self._left_at = {
+            each.endpoint: self._left_at.get(each.endpoint, now)
+            for each in pool
+            if not each.is_active
+        }
+        is_primary = role_of(provider.settings.backends, provider.setup.group) is Role.PRIMARY
+
+        def is_due(backend: Backend) -> bool:
+            is_overdue = (
+                now - self._left_at[backend.endpoint] >= provider.settings.drain_time / SECOND
+            )
+            return is_overdue or (is_primary and backend.desired is Desired.CLOSE)
+
+        def with_closed(closed: set[str]) -> Pool:
+            return tuple(
+                replace(each, desired=Desired.CLOSE if each.endpoint in closed else Desired.DRAIN)
+                if not each.is_active
+                else each
+                for each in pool
+            )
+
+        closed = self._closed & self._left_at.keys()
+        closed |= {each.endpoint for each in pool if not each.is_active and is_due(each)}
+        traffic = provider.apply(self._checked(with_closed(closed)))
+        # A node also becomes unreachable if only its agent fails. Its requests can then finish.
+        if dead := {
+            each.endpoint
+            for each in pool
+            if each.desired is Desired.CLOSE and each.endpoint not in closed
+            if traffic[each.name].connections and not _accepts_connection(each)
+        }:
+            closed |= dead
+            traffic = provider.apply(self._checked(with_closed(closed)))
+        self._closed = closed
+        return with_closed(closed), traffic
+
+    def _describe(self, pool: Pool, traffic: Mapping[str, Traffic]) -> None:
+        rows = tuple(self._row(each, traffic[each.name]) for each in pool)
+        is_changing = any(row.state in ("draining", Health.STARTING) for row in rows)
+        provider = self.provider
+        self.interval_s = provider.transition_interval_s if is_changing else provider.interval_s
+        in_use = tuple(row.name for row in rows if row.state != "out")
+        source = provider.settings.backends.group or None
+        self.report = Report(ServiceDetails(values={"backends": source}, backends=rows), in_use)
+
+    def _row(self, backend: Backend, traffic: Traffic) -> BackendStatus:
+        if backend.is_active:
+            state = str(Health.DOWN if backend.name in self._failing else traffic.health)
+        else:
+            is_draining = backend.desired is Desired.DRAIN and traffic.connections != 0
+            state = "draining" if is_draining else "out"
+        return BackendStatus(
+            name=backend.name,
+            address=backend.endpoint,
+            state=state,
+            weight=traffic.weight,
+            connections=traffic.connections,
+            requests=traffic.requests,
+            errors=traffic.errors,
+            requests_per_s=self._rate(backend.name, traffic.requests),
+            response_time_ms=traffic.response_time_ms,
+        )
+
+    def _rate(self, name: str, requests: int | None) -> float | None:
+        if requests is None:
+            return None
+        now = time.monotonic()
+        then, earlier, rate = self._rates.setdefault(name, (now, requests, 0.0))
+        if now - then >= RATE_WINDOW_S:
+            rate = round(max(0, requests - earlier) / (now - then), 1)
+            self._rates[name] = (now, requests, rate)
+        return rate
+
+    def _report_problems(self, problems: list[str]) -> None:
+        if (problem := "; ".join(problems)) and problem != self._problem:
+            log.error("%s: %s", self.provider.setup.name, problem)
+        self._problem, details = problem, self.report.details
+        states = {row.name: row.state for row in details.backends}
+        if down := [name for name, state in states.items() if state == Health.DOWN]:
+            problems.append(f"the health check fails for {', '.join(down)}")
+        elif states and not {Health.UP, Health.STARTING}.intersection(states.values()):
+            problems.append("no backend is available")
+        self.report = replace(self.report, details=replace(details, problem="; ".join(problems)))
+
+
+def _accepts_connection(backend: Backend) -> bool:
+    try:
+        socket.create_connection((backend.host, backend.port), CONNECT_TIMEOUT_S).close()
+    except OSError:
+        return False
+    return True

@@ -1,0 +1,194 @@
+"""The configuration keys of the load balancer drivers."""
+
+from enum import StrEnum
+from ipaddress import ip_address
+from typing import Annotated
+
+from msgspec import Meta, Struct, field
+
+from hamgr.model.types import SECOND, Duration, NodeName
+from hamgr.options.values import TimeSpan
+
+
+class Algorithm(StrEnum):
+    """How a balancer chooses the backend for a request or connection."""
+
+    ROUND_ROBIN = "round-robin"
+    LEAST_CONNECTIONS = "least-connections"
+    IP_HASH = "ip-hash"
+    LEAST_RESPONSE_TIME = "least-response-time"
+
+
+class Role(StrEnum):
+    """The nodes of a group that receive traffic."""
+
+    INSTANCES = "instances"
+    PRIMARY = "primary"
+    REPLICAS = "replicas"
+
+
+class Backends(Struct, frozen=True, kw_only=True):
+    """The servers that receive traffic: the nodes of a `group`, or fixed `addresses`."""
+
+    group: str = ""
+    """Name of the group whose nodes are the backends."""
+    role: str = ""
+    """`"instances"` (the default for a clone group) selects the nodes on which the group is up.
+    `"primary"` (the default otherwise) selects its holder, and `"replicas"` its working
+    replicas."""
+    port: int = 0
+    """TCP port of the service on each node of `group`."""
+    ring: int = 1
+    """Number of the ring whose node addresses receive the traffic."""
+    max_lag_bytes: int | None = None
+    """For `"replicas"`: a replica leaves the pool when it lags by more than this, and returns at
+    half of it."""
+    addresses: tuple[str, ...] = ()
+    """Fixed backends as `"ADDRESS:PORT"`, instead of `group`."""
+
+
+class HealthCheck(Struct, frozen=True, kw_only=True):
+    """The check by which a proxy notices a backend that fails while its node is alive."""
+
+    path: str = ""
+    """Path that must answer `GET` with a status from 200 to 399. If unset, the backend only has to
+    accept a connection. `least-response-time` measures the time of this request."""
+    interval: TimeSpan = TimeSpan(SECOND)
+    """Time between two checks."""
+    timeout: TimeSpan = TimeSpan(2 * SECOND)
+    """Maximum duration of a check."""
+    rise: int = 2
+    """Number of consecutive successful checks after which a failed backend is used again."""
+    fall: int = 3
+    """Number of consecutive failed checks after which a backend is not used."""
+
+
+class BalancerSettings(Struct, frozen=True, kw_only=True):
+    """The keys that all load balancer drivers have."""
+
+    backends: Backends
+    """The servers that receive traffic. See [Backends](#backends)."""
+    protocol: str = "http"
+    """`"http"` balances each request, and `"tcp"` each connection. Cannot be changed for an
+    existing service."""
+    algorithm: str = ""
+    """`"round-robin"`, `"least-connections"`, `"ip-hash"` or `"least-response-time"`. If unset, a
+    generated configuration uses round robin, and any other balancer keeps its own setting."""
+    drain_timeout: TimeSpan | None = None
+    """Time that the open connections of a leaving backend get to finish. The default is 10 s for
+    HTTP, and 1 s for TCP, whose pooled connections never finish."""
+
+    @property
+    def drain_time(self) -> Duration:
+        """`drain_timeout` or its default, in nanoseconds."""
+        if self.drain_timeout is not None:
+            return int(self.drain_timeout)
+        return 10 * SECOND if self.is_http else SECOND
+
+    @property
+    def is_http(self) -> bool:
+        """Whether the balancer interprets HTTP."""
+        return self.protocol == "http"
+
+    @property
+    def has_weights(self) -> bool:
+        """Whether hamgr derives weights from the response times."""
+        return self.algorithm == Algorithm.LEAST_RESPONSE_TIME
+
+
+class ProxySettings(BalancerSettings, frozen=True, kw_only=True):
+    """The keys that HAProxy and NGINX share."""
+
+    listen: Annotated[str, Meta(examples=['"0.0.0.0:80"'])] = ""
+    """Address and port for clients, such as `"0.0.0.0:80"` or `"[::]:80"`. hamgr then generates the
+    whole configuration and runs the proxy."""
+    cert_file: str = ""
+    """Certificate chain (PEM) that turns on TLS for `listen`. A renewed file is loaded
+    automatically."""
+    key_file: str = ""
+    """Private key of `cert_file`, unless that file contains it."""
+    health_check: HealthCheck = HealthCheck()
+    """See [Backend health check](#backend-health-check)."""
+    idle_timeout: TimeSpan | None = None
+    """Time after which a silent connection is closed. The default is 1 minute for HTTP, and 1 hour
+    for TCP."""
+    max_connections: int = 4000
+    """Maximum number of client connections. For NGINX, it applies to each worker process."""
+    directives: tuple[str, ...] = ()
+    """Further lines for the generated `listen` section of HAProxy or `server` block of NGINX."""
+    user: str = ""
+    """The user of the proxy's worker processes. The default is `haproxy` or `www-data`."""
+
+    @property
+    def idle_time(self) -> Duration:
+        """`idle_timeout` or its default, in nanoseconds."""
+        return int(self.idle_timeout or (60 if self.is_http else 3600) * SECOND)
+
+
+class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
+    """Keys of a service with `driver = "haproxy"`."""
+
+    socket: Annotated[str, Meta(examples=['"/run/haproxy/admin.sock"'])] = ""
+    """Instead of `listen`: the runtime API socket of your own HAProxy, with `level admin`."""
+    backend: str = ""
+    """With `socket`: the backend whose servers hamgr manages. The default is the service's name."""
+
+
+class NginxSettings(ProxySettings, frozen=True, kw_only=True):
+    """Keys of a service with `driver = "nginx"`."""
+
+    upstream_file: Annotated[str, Meta(examples=['"/etc/nginx/conf.d/app.conf"'])] = ""
+    """Instead of `listen`: a file that your own NGINX includes. hamgr writes an `upstream` block
+    with the service's name to it."""
+    config_file: str = "/etc/nginx/nginx.conf"
+    """With `upstream_file`: the main configuration, which hamgr tests before each reload."""
+    pid_file: str = "/run/nginx.pid"
+    """With `upstream_file`: the PID file of your NGINX."""
+
+
+class AwsSettings(BalancerSettings, frozen=True, kw_only=True):
+    """Keys of a service with `driver = "aws-elb"`."""
+
+    target_group: Annotated[str, Meta(examples=['"arn:aws:elasticloadbalancing:..."'])]
+    """ARN of the target group. Cannot be changed for an existing service."""
+    instances: dict[NodeName, str] = field(default_factory=dict)
+    """The EC2 instance ID of each node, if the target type is `instance` instead of `ip`."""
+    endpoint: str = ""
+    """URL of the API, if it is not the region's public one."""
+
+
+class GcpSettings(BalancerSettings, frozen=True, kw_only=True):
+    """Keys of a service with `driver = "gcp-lb"`."""
+
+    project: Annotated[str, Meta(examples=['"my-project"'])]
+    """ID of the project."""
+    backend_service: Annotated[str, Meta(examples=['"app"'])]
+    """Name of the backend service."""
+    region: str = ""
+    """Region of the backend service. Leave it unset for a global one."""
+    endpoint_group: Annotated[str, Meta(examples=['"app"'])]
+    """Name of the network endpoint groups (type `GCE_VM_IP_PORT`), one in each zone of `instances`.
+    Cannot be changed for an existing service."""
+    instances: dict[str, str] = field(default_factory=dict)
+    """`"ZONE/INSTANCE"` for each node of the backend group, or for each fixed address."""
+    endpoint: str = ""
+    """URL of the Compute Engine API, if it is not the public one."""
+
+
+def parse_endpoint(text: str) -> tuple[str, int]:
+    """Return the IP address and port of "ADDRESS:PORT". Raises ValueError with a remedy."""
+    host, _, port = text.rpartition(":")
+    try:
+        address = ip_address(host.removeprefix("[").removesuffix("]"))
+        if 0 < int(port) < 65536 and format_endpoint(str(address), int(port)) == text:
+            return str(address), int(port)
+    except ValueError:
+        pass
+    raise ValueError(
+        f'"{text}" is not an IP address with a port; write "10.0.0.1:80" or "[2001:db8::1]:80"'
+    )
+
+
+def format_endpoint(host: str, port: int) -> str:
+    """Return "ADDRESS:PORT", with an IPv6 address in brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,0 +1,103 @@
+"""The entry point of a balancer's worker process."""
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable
+from contextlib import suppress
+
+from msgspec import Struct
+
+from hamgr.adapters.process.worker_server import Handler, run_blocking
+from hamgr.checks.probes import ProbeHandler
+from hamgr.checks.settings import Probe
+from hamgr.drivers.balancer.messages import Act, Report, Update
+from hamgr.drivers.balancer.pool import Backend
+from hamgr.drivers.balancer.reconciler import STOPPED, Reconciler
+from hamgr.drivers.balancer.settings import HealthCheck
+from hamgr.model.types import SECOND, ObservedState
+
+log = logging.getLogger(__name__)
+
+
+class BalancerHandler(Handler):
+    """Reconciles one balancer whenever the agent reports a change, and periodically."""
+
+    request_type = Update | Act
+
+    def __init__(self, push: Callable[[Struct], None]) -> None:
+        super().__init__(push)
+        self._reconciler: Reconciler | None = None
+        self._loading = asyncio.Lock()
+        self._changed = asyncio.Event()
+        self._update: Update | None = None
+        self._pushed: Report | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+        self._probes = ProbeHandler(push)
+
+    async def handle(self, request: Update | Act) -> ObservedState | None:
+        """Record an update, and return the result of an action."""
+        update = request.update if isinstance(request, Act) else request
+        reconciler = await self._load(update)
+        reconciler.use(update)
+        if update != self._update:
+            self._update = update
+            self._changed.set()
+        if isinstance(request, Update):
+            return None
+        try:
+            return await run_blocking(lambda: reconciler.act(request.action, request.timeout_s))
+        finally:
+            if request.action != "monitor":
+                self._push_report(reconciler)
+                self._changed.set()
+
+    async def _load(self, update: Update) -> Reconciler:
+        async with self._loading:
+            if self._reconciler is None:
+                self._reconciler = await run_blocking(lambda: Reconciler(update))
+                for loop in (self._reconcile, self._check):
+                    self._tasks.append(asyncio.create_task(loop(self._reconciler)))
+                    self._tasks[-1].add_done_callback(_exit_after_bug)
+            return self._reconciler
+
+    async def _reconcile(self, reconciler: Reconciler) -> None:
+        while True:
+            self._changed.clear()
+            await run_blocking(reconciler.step)
+            self._push_report(reconciler)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(reconciler.interval_s):
+                    await self._changed.wait()
+
+    def _push_report(self, reconciler: Reconciler) -> None:
+        report = reconciler.report if reconciler.is_started else STOPPED
+        if report != self._pushed:
+            self._pushed = report
+            self.push(report)
+
+    async def _check(self, reconciler: Reconciler) -> None:
+        while True:
+            check, targets = reconciler.probe_targets()
+            latencies = await asyncio.gather(*(self._measure(check, each) for each in targets))
+            names = (each.name for each in targets)
+            reconciler.record_probes(check, dict(zip(names, latencies, strict=True)))
+            await asyncio.sleep(check.interval / SECOND)
+
+    async def _measure(self, check: HealthCheck, backend: Backend) -> float | None:
+        sample = await self._probes.handle(
+            Probe(
+                kind="http" if check.path else "tcp",
+                target=f"http://{backend.endpoint}{check.path}" if check.path else backend.endpoint,
+                timeout_s=check.timeout / SECOND,
+                status=tuple(range(200, 400)),
+            )
+        )
+        return None if sample.error else sample.latency_s
+
+
+def _exit_after_bug(task: "asyncio.Task[None]") -> None:
+    """End the process, so that the agent reports the failure and starts a new worker."""
+    if not task.cancelled():
+        log.error("internal error in a load balancer's worker", exc_info=task.exception())
+        asyncio.get_running_loop().call_later(0.1, os._exit, 1)

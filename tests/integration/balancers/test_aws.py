@@ -1,0 +1,112 @@
+"""The driver aws-elb with the real boto3, against moto's server."""
+
+import itertools
+import threading
+
+import boto3
+import pytest
+from moto.moto_server.werkzeug_app import DomainDispatcherApplication, create_backend_app
+from werkzeug.serving import make_server
+
+from tests.integration.balancers.support import NODES, running_balancer
+from tests.integration.field.support import wait_until
+
+pytestmark = pytest.mark.timeout(300)
+
+THROTTLED = b"<ErrorResponse><Error><Code>Throttling</Code></Error></ErrorResponse>"
+
+
+@pytest.fixture(scope="module")
+def endpoint():
+    """Serve moto, and throttle every fourth call."""
+    moto, calls = DomainDispatcherApplication(create_backend_app), itertools.count(1)
+
+    def application(environment, start_response):
+        if next(calls) % 4:
+            return moto(environment, start_response)
+        start_response("400 Bad Request", [("Content-Type", "text/xml")])
+        return [THROTTLED]
+
+    server = make_server("127.0.0.1", 0, application)
+    threading.Thread(target=server.serve_forever).start()
+    yield f"http://127.0.0.1:{server.port}"
+    server.shutdown()
+
+
+@pytest.fixture
+def connect(endpoint, monkeypatch):
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "test")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "test")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    return lambda name: boto3.Session().client(name, "eu-west-1", endpoint_url=endpoint)
+
+
+def create_group(connect, name, protocol, target_type):
+    vpc = connect("ec2").create_vpc(CidrBlock="10.0.0.0/16")["Vpc"]["VpcId"]
+    answer = connect("elbv2").create_target_group(
+        Name=name, Protocol=protocol, Port=8000, VpcId=vpc, TargetType=target_type
+    )
+    return answer["TargetGroups"][0]["TargetGroupArn"]
+
+
+def targets(elb, arn):
+    entries = elb.describe_target_health(TargetGroupArn=arn)["TargetHealthDescriptions"]
+    return {each["Target"]["Id"] for each in entries if each["TargetHealth"]["State"] == "healthy"}
+
+
+def attributes(elb, arn):
+    entries = elb.describe_target_group_attributes(TargetGroupArn=arn)["Attributes"]
+    return {each["Key"]: each["Value"] for each in entries}
+
+
+def keys(endpoint, arn, more):
+    backends = 'backends = { group = "app", port = 8000 }'
+    return f'endpoint = "{endpoint}"\ntarget_group = "{arn}"\n{backends}\n{more}'
+
+
+def test_targets_follow_the_group_and_foreign_ones_stay(endpoint, connect):
+    elb, arn = connect("elbv2"), create_group(connect, "web", "HTTP", "ip")
+    elb.register_targets(TargetGroupArn=arn, Targets=[{"Id": "10.0.9.9", "Port": 8000}])
+    with running_balancer("aws-elb") as balancer:
+        balancer.start(keys(endpoint, arn, 'algorithm = "least-connections"\ndrain_timeout = "3s"'))
+        balancer.wait_states(n1="up", n2="up", n3="up")
+        assert targets(elb, arn) == {"10.0.9.9", *NODES.values()}
+        assert balancer.details.problem == ""
+        assert attributes(elb, arn).items() >= {
+            ("load_balancing.algorithm.type", "least_outstanding_requests"),
+            ("deregistration_delay.timeout_seconds", "3"),
+        }
+        (group,) = elb.describe_target_groups(TargetGroupArns=[arn])["TargetGroups"]
+        assert (group["HealthCheckPort"], group["HealthCheckPath"]) == (
+            "7412",
+            "/groups/app/health",
+        )
+        balancer.up = {"n1": True, "n2": False}
+        balancer.wait_states(n1="up", n2="out", n3="out")
+        assert targets(elb, arn) == {"10.0.9.9", NODES["n1"]}
+        balancer.up = dict.fromkeys(NODES, True)
+        balancer.wait_states(n1="up", n2="up", n3="up")
+        balancer.up = None
+    assert targets(elb, arn) == {"10.0.9.9", *NODES.values()}
+
+
+def test_network_balancer_with_instance_targets(endpoint, connect):
+    elb, arn = connect("elbv2"), create_group(connect, "db", "TCP", "instance")
+    launched = connect("ec2").run_instances(ImageId="ami-12c6146b", MinCount=3, MaxCount=3)
+    ids = dict(zip(NODES, (each["InstanceId"] for each in launched["Instances"]), strict=True))
+    more = "".join(f'instances.{node} = "{name}"\n' for node, name in ids.items())
+    with running_balancer("aws-elb") as balancer:
+        balancer.up["n1"] = False
+        balancer.start(keys(endpoint, arn, f'protocol = "tcp"\nalgorithm = "ip-hash"\n{more}'))
+        balancer.wait_states(n1="out", n2="up", n3="up")
+        assert balancer.details.problem == ""
+    assert targets(elb, arn) == {ids["n2"], ids["n3"]}
+    assert attributes(elb, arn)["stickiness.type"] == "source_ip"
+
+
+def test_missing_target_group_is_reported_and_does_not_fail_the_service(endpoint, connect):
+    arn = "arn:aws:elasticloadbalancing:eu-west-1:123456789012:targetgroup/none/0123"
+    with running_balancer("aws-elb") as balancer:
+        balancer.start(keys(endpoint, arn, ""))
+        wait_until(lambda: "TargetGroupNotFound" in balancer.details.problem, "the error appears")
+        assert balancer.act("monitor").ok

@@ -1,0 +1,261 @@
+"""The real HAProxy and NGINX on loopback: algorithms, draining, reloads and own configurations."""
+
+import os
+import signal
+import socket
+import ssl
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+
+from hamgr.model.types import ObservedState
+from tests.integration.balancers.client import request
+from tests.integration.balancers.support import (
+    NODES,
+    Balancer,
+    free_port,
+    process,
+    running_backends,
+    running_balancer,
+)
+from tests.integration.field.support import wait_until
+from tests.support import certificates
+
+ALL_UP = dict.fromkeys(NODES, "up")
+
+
+@pytest.fixture(scope="module")
+def port() -> Iterator[int]:
+    with running_backends(dict.fromkeys(NODES, 0)) as number:
+        yield number
+
+
+@pytest.fixture(params=["haproxy", "nginx"])
+def balancer(request) -> Iterator[Balancer]:
+    with running_balancer(request.param) as running:
+        yield running
+
+
+@pytest.fixture
+def listen() -> str:
+    return f"127.0.0.1:{free_port()}"
+
+
+def keys(listen: str, port: int, more: str = "") -> str:
+    return f'listen = "{listen}"\nbackends = {{ group = "app", port = {port} }}\n{more}\n'
+
+
+def spread(listen: str, count: int = 30) -> Counter[str]:
+    return Counter(request(listen).backend for _ in range(count))
+
+
+def hold(stack: ExitStack, listen: str) -> socket.socket:
+    """Begin a request that takes a minute."""
+    host, number = listen.split(":")
+    connection = stack.enter_context(socket.create_connection((host, int(number)), 30))
+    connection.sendall(b"POST /sleep/60000 HTTP/1.1\r\nHost: test\r\nContent-Length: 0\r\n\r\n")
+    return connection
+
+
+@pytest.mark.parametrize("protocol", [pytest.param("http", marks=pytest.mark.sample), "tcp"])
+def test_round_robin_spreads_evenly_and_is_counted(balancer, listen, port, protocol):
+    balancer.start(keys(listen, port, f'protocol = "{protocol}"'))
+    assert spread(listen) == dict.fromkeys(NODES, 10)
+    assert request(listen, "/error").error == "500"
+    wait_until(lambda: sum(row.requests for row in balancer.details.backends) == 31, "all count")
+    assert sum(row.errors for row in balancer.details.backends) == (protocol == "http")
+    assert all(row.response_time_ms is not None for row in balancer.details.backends)
+
+
+def test_least_connections_avoids_a_busy_backend(balancer, listen, port):
+    balancer.start(keys(listen, port, 'algorithm = "least-connections"\ndrain_timeout = "1s"'))
+    with ExitStack() as stack:
+        for _ in range(2):
+            hold(stack, listen)
+        wait_until(lambda: len(spread(listen, 12)) == 1, "only the idle backend gets requests")
+        assert "" not in spread(listen, 3)
+
+
+def test_ip_hash_keeps_clients_on_their_backends(balancer, listen, port):
+    def assignment():
+        return [request(listen, source=f"127.0.1.{number}").backend for number in range(1, 61)]
+
+    balancer.start(keys(listen, port, 'algorithm = "ip-hash"'))
+    first = assignment()
+    assert set(first) == set(NODES) and assignment() == first
+    balancer.up["n3"] = False
+    balancer.wait_states(n3="out")
+    second = assignment()
+    assert set(second) == {"n1", "n2"}
+    assert all(new == old for old, new in zip(first, second, strict=True) if old != "n3")
+
+
+def test_least_response_time_prefers_the_fast_backend(balancer, listen):
+    more = 'algorithm = "least-response-time"\nhealth_check = { path = "/", interval = "100ms" }'
+    with running_backends({"n1": 20, "n2": 150, "n3": 600}) as port:
+        balancer.start(keys(listen, port, more))
+
+        def is_ranked():
+            weights = [row.weight for row in balancer.backends.values()]
+            return weights and weights[0] > 2 * weights[1] > 4 * weights[2]
+
+        wait_until(is_ranked, "the weights follow the response times")
+        with ThreadPoolExecutor(6) as pool:
+            counts = Counter(each.backend for each in pool.map(request, [listen] * 120))
+    assert counts["n1"] > 60 > counts["n2"] > counts["n3"] and "" not in counts
+
+
+def test_leaving_backend_is_in_use_until_its_connections_end(balancer, listen, port):
+    balancer.up = {"n1": True, "n2": False, "n3": False}
+    balancer.start(keys(listen, port, 'drain_timeout = "15s"'))
+    balancer.wait_states(n1="up")
+    with ThreadPoolExecutor() as pool:
+        slow = pool.submit(request, listen, "/sleep/6000")
+        wait_until(lambda: balancer.backends["n1"].connections, "the request has arrived")
+        balancer.up = {"n1": False, "n2": True, "n3": False}
+        balancer.wait_states(n1="draining", n2="up")
+        assert spread(listen, 4) == {"n2": 4}
+        balancer.wait_states(n1="out")
+        assert slow.result().backend == "n1"
+
+
+def test_draining_ends_at_its_timeout(balancer, listen, port):
+    balancer.up = {"n1": True, "n2": False, "n3": False}
+    balancer.start(keys(listen, port, 'drain_timeout = "1s"'))
+    balancer.wait_states(n1="up")
+    with ExitStack() as stack:
+        hold(stack, listen)
+        wait_until(lambda: balancer.backends["n1"].connections, "the request has arrived")
+        balancer.up = {"n1": False, "n2": True, "n3": False}
+        balancer.wait_states(n1="out")
+
+
+def test_pool_survives_missing_status_and_a_new_agent(balancer, listen, port):
+    balancer.up["n3"] = False
+    balancer.start(keys(listen, port))
+    balancer.wait_states(n1="up", n2="up", n3="out")
+    balancer.restart_agent()
+    balancer.up = None
+    balancer.configure(keys(listen, port))
+    assert balancer.act("probe").found is ObservedState.STARTED
+    balancer.wait_states(n1="up", n2="up", n3="out")
+    assert spread(listen, 10) == {"n1": 5, "n2": 5}
+
+
+def test_backend_that_fails_its_health_check_gets_no_requests(balancer, listen):
+    with running_backends({"n1": 0, "n2": 0}) as port:
+        balancer.start(keys(listen, port, 'health_check = { path = "/", interval = "100ms" }'))
+        balancer.wait_states(n1="up", n2="up", n3="down")
+        assert set(spread(listen)) == {"n1", "n2"}
+        assert "n3" in balancer.details.problem
+
+
+@pytest.mark.parametrize("fault", ["directive", "port"])
+def test_bad_configuration_leaves_the_running_one(balancer, listen, port, fault):
+    balancer.start(keys(listen, port))
+    with socket.create_server(("127.0.0.1", 0)) as occupied:
+        if fault == "port":
+            balancer.configure(keys(f"127.0.0.1:{occupied.getsockname()[1]}", port))
+        else:
+            balancer.configure(keys(listen, port, 'directives = ["no_such_directive 1;"]'))
+        wait_until(lambda: balancer.details.problem, "the rejection is reported")
+        balancer.up["n1"] = False
+        balancer.wait_states(n1="out")
+        assert set(spread(listen)) == {"n2", "n3"} and balancer.details.problem
+    other = f"127.0.0.1:{free_port()}"
+    balancer.configure(keys(other, port))
+    wait_until(lambda: not balancer.details.problem, "the problem is gone")
+    assert set(spread(other)) == {"n2", "n3"}
+
+
+def test_fixed_addresses_follow_the_configuration(balancer, listen, port):
+    def fixed(*nodes):
+        addresses = [f"{NODES[node]}:{port}" for node in nodes]
+        return f'listen = "{listen}"\nbackends = {{ addresses = {addresses} }}'
+
+    balancer.start(fixed("n1", "n2"))
+    assert set(spread(listen)) == {"n1", "n2"}
+    balancer.configure(fixed("n2", "n3"))
+    wait_until(lambda: set(spread(listen, 6)) == {"n2", "n3"}, "the new addresses are used")
+
+
+def test_renewed_certificate_is_loaded(balancer, listen, port, tmp_path):
+    def served():
+        context = ssl.create_default_context(cafile=tmp_path / f"{certificates.CA}.pem")
+        with (
+            socket.create_connection(("127.0.0.1", int(listen.split(":")[1]))) as plain,
+            context.wrap_socket(plain, server_hostname="127.0.0.1") as connection,
+        ):
+            connection.sendall(b"GET / HTTP/1.1\r\nHost: test\r\n\r\n")
+            assert connection.recv(12) == b"HTTP/1.1 200"
+            return connection.getpeercert()["serialNumber"]
+
+    certificates.make_ca(tmp_path)
+    certificates.sign(tmp_path, "web", ["127.0.0.1"])
+    files = f'cert_file = "{tmp_path}/web.pem"\nkey_file = "{tmp_path}/web.key"'
+    balancer.start(keys(listen, port, files))
+    first = served()
+    certificates.sign(tmp_path, "web", ["127.0.0.1"])
+    wait_until(lambda: served() != first, "the new certificate is served")
+
+
+def test_killed_proxy_fails_its_monitor_and_can_be_restarted(balancer, listen, port):
+    balancer.start(keys(listen, port))
+    assert balancer.act("monitor").ok
+    os.kill(int((balancer.directory / "lb@app/pid").read_text()), signal.SIGKILL)
+    wait_until(lambda: not balancer.act("monitor").ok, "the monitor fails")
+    assert balancer.act("stop").ok and request(listen).error
+    assert balancer.act("probe").found is ObservedState.STOPPED
+    assert balancer.act("start").ok and not request(listen).error
+
+
+def test_own_haproxy_keeps_its_other_servers(listen, port):
+    with running_balancer("haproxy") as balancer:
+        file, api = balancer.directory / "own.cfg", balancer.directory / "own.sock"
+        file.write_text(
+            f"global\n maxconn 100\n stats socket {api} level admin\n"
+            f"listen shop\n bind {listen}\n mode http\n"
+            " timeout connect 5s\n timeout client 5s\n timeout server 5s\n"
+            f" server n1 {NODES['n1']}:{port}\n server foreign {NODES['n3']}:{port}\n"
+        )
+        balancer.up["n3"] = False
+        backends = f'backends = {{ group = "app", port = {port} }}'
+        balancer.start(f'socket = "{api}"\nbackend = "shop"\n{backends}')
+        wait_until(lambda: balancer.details.problem, "the missing HAProxy is reported")
+        for _ in range(2):  # A new HAProxy has lost the added server.
+            with process(["haproxy", "-f", str(file)]):
+                wait_until(lambda: set(spread(listen, 210)) == set(NODES), "n2 is added")
+        with process(["haproxy", "-f", str(file)]):
+            balancer.up = {"n1": False, "n2": True, "n3": False}
+            wait_until(lambda: set(spread(listen, 210)) == {"n2", "n3"}, "n1 is removed")
+
+
+def test_own_nginx_is_not_reloaded_with_a_broken_configuration(listen, port):
+    with running_balancer("nginx") as balancer:
+        here = balancer.directory
+        text = (
+            f"daemon off; user www-data; pid {here}/own.pid; error_log stderr; events {{}}\n"
+            f"http {{ access_log off; include {here}/app.conf;\n"
+            + "".join(
+                f"{kind}_temp_path {here}/temporary;"
+                for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+            )
+            + f"server {{ listen {listen}; location / {{ proxy_pass http://app; }} }} }}\n"
+        )
+        (here / "own.conf").write_text(text)
+        balancer.start(
+            f'upstream_file = "{here}/app.conf"\nconfig_file = "{here}/own.conf"\n'
+            f'pid_file = "{here}/own.pid"\nbackends = {{ group = "app", port = {port} }}'
+        )
+        with process(["nginx", "-e", "stderr", "-c", str(here / "own.conf")]):
+            balancer.wait_states(**ALL_UP)
+            (here / "own.conf").write_text(text + "nonsense;")
+            balancer.up["n1"] = False
+            wait_until(lambda: "nonsense" in balancer.details.problem, "the error is reported")
+            assert set(spread(listen)) == set(NODES)
+            (here / "own.conf").write_text(text)
+            balancer.wait_states(n1="out")
+            assert set(spread(listen)) == {"n2", "n3"}
