@@ -62,7 +62,7 @@ class TimelineRecorder:
         self._run = secrets.token_hex(8)
         self._reports: dict[Hashable, tuple[GroupReport, ...]] = {}
         """The reports last seen in each stream of heartbeats, to notice changes cheaply."""
-        self._heard: dict[NodeName, Instant] = {}
+        self._last_seen: dict[NodeName, Instant] = {}
         self._changed_at: Instant | None = None
         self._running, self._online = _Periods(), _Periods()
         self._serving: dict[GroupName, NodeName] = {}
@@ -74,12 +74,12 @@ class TimelineRecorder:
         """Note one step of the engine. The work is deferred unless nothing has changed."""
         changed = False
         if isinstance(event, HeartbeatReceived):
-            self._heard[event.heartbeat.sender] = now
-            changed = self._has_news("", event.heartbeat)
+            self._last_seen[event.heartbeat.sender] = now
+            changed = self._has_changed("", event.heartbeat)
         for effect in effects:
             if isinstance(effect, SendHeartbeat):
                 self._confirm(now, effect.heartbeat)
-                changed |= self._has_news(effect.to, effect.heartbeat)
+                changed |= self._has_changed(effect.to, effect.heartbeat)
             elif isinstance(effect, Log):
                 changed = True
         if changed and self._changed_at is None:
@@ -97,7 +97,7 @@ class TimelineRecorder:
             online=self._online.since(self._complete_since, self._timing().lease),
         )
 
-    def _has_news(self, recipient: Hashable, heartbeat: Heartbeat) -> bool:
+    def _has_changed(self, recipient: Hashable, heartbeat: Heartbeat) -> bool:
         stream = (heartbeat.sender, recipient, heartbeat.fragment)
         if self._reports.get(stream) == heartbeat.groups:
             return False
@@ -184,7 +184,7 @@ class TimelineRecorder:
         heartbeat = heartbeats.get(origin)
         if heartbeat is None:
             # The node failed at some time between its last heartbeat and the next one.
-            failed_at = self._heard.get(origin, now) + self._timing().interval // 2
+            failed_at = self._last_seen.get(origin, now) + self._timing().interval // 2
             return replace(outage, cause=OutageCause.NODE_FAILURE, began=min(now, failed_at))
         if heartbeat.expired:
             return replace(outage, cause=OutageCause.LEASE_EXPIRED)

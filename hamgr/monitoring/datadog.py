@@ -98,7 +98,6 @@ class DatadogReporter:
         )
 
     def _send_metrics(self, values: list[Value], common_tags: list[str]) -> None:
-        previous, self._totals = self._totals, {}
         for family, value, labels in values:
             name = f"hamgr.{family.name.lower().removesuffix('_total')}"
             # Datadog reserves the tag `service` for applications.
@@ -108,6 +107,8 @@ class DatadogReporter:
             if not family.is_counter:
                 self._client.gauge(name, float(value), tags)
                 continue
+            # The agent's counters may be older than this process, and were reported before.
+            initial = 0 if family is Family.GROUP_FAILOVERS_TOTAL else value
+            before = self._totals.get((family, labels), initial)
             self._totals[family, labels] = value
-            before = previous.get((family, labels), value)
             self._client.increment(name, value - before if value >= before else value, tags)

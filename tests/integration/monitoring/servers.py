@@ -73,7 +73,7 @@ def call(port: int, path: str, body: object = None, method: str = "GET") -> Any:
             response = connection.getresponse()
         except ConnectionError:
             return None
-        return json.loads(response.read()) if response.status == 200 else None
+        return json.loads(response.read() or "{}") if response.status == 200 else None
 
 
 @contextmanager

@@ -106,7 +106,6 @@ def test_datadog_receives_gauges_increases_events_and_checks(
         return lines[1:]
 
     node.poll(status(), 10)
-    report()
     node.poll(on_holder(), 40, OUTAGE)
     first, second = report(), report()
     assert all("env:test" in line for line in first)
