@@ -39,6 +39,9 @@ NOTIFY_TIMEOUT_S = 90.0
 READY_TIMEOUT_S = 10.0
 """How long a notification waits for the primary's attributes. ZooKeeper needs 1 to 4 s to recover
 if one of its servers died together with the old primary."""
+OBSOLETE_TIMEOUT_S = 5.0
+"""How long a notification may still run once a later promotion is queued. The redis agent, for
+example, would otherwise wait for the former primary until NOTIFY_TIMEOUT_S."""
 _POLL_S = 0.05
 
 
@@ -156,6 +159,7 @@ class NotificationQueue:
             if queued.effect.epoch < effect.epoch and queued.effect.action == effect.action:
                 queue.remove(queued)
         queue.append(_Notification(effect, _now()))
+        self._limit_obsolete(key)
         self._start_next(key)
 
     def recheck(self, key: ServiceKey) -> None:
@@ -223,6 +227,17 @@ class NotificationQueue:
         task = asyncio.create_task(self._deliver(key, first.effect))
         self._running[key] = task
         task.add_done_callback(lambda _: self._on_delivered(key))
+        self._limit_obsolete(key)
+
+    def _limit_obsolete(self, key: ServiceKey) -> None:
+        """Kill the running notification after OBSOLETE_TIMEOUT_S if a later promotion is queued."""
+        task = self._running.get(key)
+        if task is not None and any(
+            effect.action == "promote" and effect.epoch > self._last_started[key].effect.epoch
+            for effect, _ in self._queues[key]
+        ):
+            timer = asyncio.get_running_loop().call_later(OBSOLETE_TIMEOUT_S, self._kill, key)
+            task.add_done_callback(lambda _: timer.cancel())
 
     def _on_delivered(self, key: ServiceKey) -> None:
         del self._running[key]

@@ -17,6 +17,7 @@ UNREACHABLE = [f"10.77.1.250:{port}" for port in range(3000, 3040)]
 READ_HISTORY = """
 import asyncio, socket, sys
 from hamgr.adapters.zookeeper import connected
+from hamgr.config.keys import read_keys
 from hamgr.config.load import load
 from hamgr.config.wiring import zookeeper_access
 
@@ -25,7 +26,8 @@ async def main(config, servers):
     servers += [f"127.0.0.1:{sock.getsockname()[1]}" for sock in silent]
     servers += map(str, config.cluster.zookeeper)
     access = zookeeper_access(config.zookeeper)
-    async with connected(servers, config.cluster.name, access=access, within_s=8) as tree:
+    keys = read_keys(config.cluster.key_file)
+    async with connected(servers, config.cluster.name, keys, access=access, within_s=8) as tree:
         print(len(await tree.history(1)))
 
 asyncio.run(main(load(sys.argv[1]), sys.argv[2:]))

@@ -93,6 +93,14 @@ def complaints(node: Node) -> list[tuple[str, str]]:
     ]
 
 
+def wait_for_servers(node: Node, down: int = 0) -> None:
+    """Wait until all ZooKeeper servers but `down` serve. An election takes a few seconds."""
+    wait_for(
+        lambda: [check for check, _ in complaints(node)].count("servers") == down,
+        "the ZooKeeper servers",
+    )
+
+
 def switch_over(site: Site, target: str) -> None:
     """Move the group, which needs a working ensemble."""
     site["n3"].run(f"hamgr switchover crm --to {target} --yes")
@@ -110,6 +118,7 @@ def expire_certificate(node: Node) -> None:
 
 def test_certificates_are_renewed_without_moving_the_group(site: Site) -> None:
     create(site)
+    site.each(wait_for_servers)
     assert site.each(complaints) == [[], [], []]
     n1, n2, n3 = site.nodes
     before = placement(n1)
@@ -120,6 +129,7 @@ def test_certificates_are_renewed_without_moving_the_group(site: Site) -> None:
 
     identities = [node.read(files.NODE_IDENTITY) for node in site.nodes]
     n3.run(f"systemctl stop {zookeeper.UNIT}")
+    wait_for_servers(n1, down=1)
     assert n1.attempt("hamgr certificate renew").returncode == 1, "it would end the quorum"
     assert n1.read(files.NODE_IDENTITY) == identities[0]
     n3.run("hamgr certificate renew")
@@ -154,6 +164,7 @@ def test_the_first_node_is_replaced_while_the_group_runs(site: Site) -> None:
     old.run("apt-get purge -y hamgr; rm -rf /etc/hamgr /var/lib/{,private/}hamgr* hamgr.bundle")
     old.reboot()
     follow(site, [command for command in guide.commands(REPLACE) if command.step > 1])
+    wait_for_servers(old)
     assert placement(survivor) == before and complaints(old) == []
     # The ensemble now depends on the new server.
     site["n3"].run(f"systemctl stop {zookeeper.UNIT}")

@@ -372,6 +372,21 @@ def test_queued_notification_is_replaced_by_a_later_epoch(tmp_path: Path) -> Non
     serve(tmp_path, PROMOTABLE, scenario, write_agent(tmp_path, TURNS.format(tmp_path)))
 
 
+def test_hanging_notification_does_not_hold_back_a_later_promotion(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(notifications, "OBSOLETE_TIMEOUT_S", 0.2)
+    hang = '[ "$OCF_RESKEY_CRM_meta_notify_operation" = demote ] && sleep 600\nexit 0\n'
+
+    async def scenario(service: Service) -> None:
+        assert (await service.run("start")).ok
+        service.driver.notify(notification("n2", "demote", epoch=5))
+        service.driver.notify(notification("n3", epoch=6))
+        await wait_notified(service, 6)
+
+    serve(tmp_path, PROMOTABLE, scenario, write_agent(tmp_path, hang))
+
+
 def test_close_drops_queued_notifications(tmp_path: Path) -> None:
     async def scenario(service: Service) -> None:
         assert (await service.run("start")).ok
