@@ -66,7 +66,7 @@ END
     echo "Initializing Tryton's database, which takes a few minutes."
     PGPASSWORD=$password TRYTONPASSFILE=admin.password \
         TRYTOND_DATABASE__URI=postgresql://crm@127.0.0.1/ /opt/tryton/bin/trytond-admin \
-        -d crm -u sale_opportunity --activate-dependencies --email= --password
+        -d crm -u sale_opportunity --activate-dependencies --email admin@example.com --password
 }
 
 install_password() {

@@ -7,7 +7,7 @@ from tests.integration.postgresql.cluster import example, prepared_cluster
 pytestmark = pytest.mark.timeout(600)
 
 
-def test_group_moves_to_the_node_that_has_the_data() -> None:
+def test_database_of_another_node_is_adopted_after_a_switchover() -> None:
     group, header, service = example().partition("[[group.")
     with prepared_cluster("pgd", group, interval_ms=400) as cluster:
         for node in cluster.nodes:
@@ -20,6 +20,12 @@ def test_group_moves_to_the_node_that_has_the_data() -> None:
         file.write_text(file.read_text() + header + service)
         cluster.hamgr("n1", "config", "apply", "--yes")
 
+        # A new service never moves a working group, and the empty database must not be promoted.
+        def successor() -> object:
+            return cluster.status("n1")["groups"][0]["successor"]
+
+        cluster.wait(lambda: successor() == "n3", "the node with the data to be the successor")
+        cluster.hamgr("n1", "switchover", "crm", "--to", "n3", "--yes")
         assert cluster.primary() == "n3"
         cluster.wait_replicating()
         cluster.wait_writing(cluster.write())

@@ -79,7 +79,8 @@ def _initialize(cached: Installation) -> None:
             *("env", f"TRYTONPASSFILE={sockets}/password"),
             f"TRYTOND_DATABASE__URI=postgresql://postgres@/?host={sockets}",
             *(str(scripts / "python"), str(scripts / "trytond-admin"), "-d", tryton.DATABASE),
-            *("-u", "sale_opportunity", "--activate-dependencies", "--email=", "--password"),
+            *("-u", "sale_opportunity", "--activate-dependencies", "--password"),
+            "--email=admin@example.com",
         )
         unfinished = cached.dump.with_suffix(".unfinished")
         run(str(binaries / "pg_dump"), *server, "-Fc", f"--file={unfinished}", tryton.DATABASE)
