@@ -18,7 +18,7 @@ from tests.soak.database import Database
 from tests.soak.faults import KINDS, Fault, Target
 
 WRITES_PER_SECOND = 10
-_POLL_S = 0.15
+_POLL_S = 0.25
 
 
 class Miss(Exception):

@@ -19,6 +19,8 @@ log = logging.getLogger(__name__)
 
 ARCHIVE_TIMEOUT_S = 30.0
 CONNECTION_CHECK_S = 5.0
+CHECKPOINT_DELAY_ROUNDS = 8
+"""For how many rounds a new primary's checkpoint waits for a replica to stream."""
 _REWIND_FUNCTIONS = (
     "pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean), pg_read_binary_file(text), "
     "pg_read_binary_file(text, bigint, bigint, boolean)"
@@ -48,11 +50,13 @@ class Upkeep:
         self._session = Session(local_conninfo)
         self._password_key = b""
         self._checkpoint: asyncio.Task[None] | None = None
+        self._checkpoint_rounds = 0
         self._archive_command = ""
         self._archiving = asyncio.Lock()
 
     def reset(self) -> None:
         """Forget what was known about a server that has stopped."""
+        self._checkpoint_rounds = 0
         self.serves_copies = self.source_reachable = False
         self.source_error = self.config_error = self.connection_error = ""
         self.pending_restart, self._password_key, self.transactions = [], b"", 0
@@ -86,10 +90,17 @@ class Upkeep:
 
     async def _checkpoint_new_timeline(self) -> None:
         """Wait for a checkpoint on the new timeline. Before it, pg_rewind 15 sees no divergence."""
-        [(self.serves_copies,)] = await self._session.query(
+        [(self.serves_copies, awaits_replica)] = await self._session.query(
             "SELECT lpad(upper(to_hex(timeline_id)), 8, '0') = "
-            "left(pg_walfile_name(pg_current_wal_lsn()), 8) FROM pg_control_checkpoint()"
+            "left(pg_walfile_name(pg_current_wal_lsn()), 8), "
+            "current_setting('synchronous_standby_names') <> '' AND NOT EXISTS "
+            "(SELECT FROM pg_stat_replication WHERE state = 'streaming') "
+            "FROM pg_control_checkpoint()"
         )
+        # The first commit waits for a replica. The checkpoint's writes would prolong that outage.
+        self._checkpoint_rounds += 1
+        if awaits_replica and self._checkpoint_rounds <= CHECKPOINT_DELAY_ROUNDS:
+            return
 
         async def checkpoint() -> None:
             with suppress(ServerError):
