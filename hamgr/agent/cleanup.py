@@ -11,6 +11,7 @@ from typing import Protocol
 from hamgr.agent.calls import PendingCalls
 from hamgr.agent.housekeeping import EXTEND_TIMEOUT, TIMEOUT_EXTENSION
 from hamgr.engine.cleanup import cleanup_actions, is_clean, kill_delay, target_role
+from hamgr.engine.deadlines import GRACE
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered
 from hamgr.model.spec import ClusterSpec, GroupSpec, ServiceSpec
@@ -73,15 +74,20 @@ class Cleanup:
         therefore succeed when the service is not running, as the OCF standard also requires.
         """
         keep = self._exempt.union(self._store.maintenance())
-        await self._addresses.clean(keep)
+        failures = []
+        try:
+            await self._addresses.clean(keep)
+        except OSError as error:  # The services must stop before a successor starts regardless.
+            failures.append(str(error))
         groups = [group for group in self._groups if group.name not in keep]
         results = await asyncio.gather(*(self._stop_group(group) for group in groups))
-        failures = [failure for result in results for failure in result]
-        if failures:
-            raise OSError(
-                f"{'; '.join(failures)} ({self._node} cannot join the cluster until this is fixed; "
-                "stop and demote must succeed even if the service is not running)"
+        if stop_failures := [failure for result in results for failure in result]:
+            failures.append(
+                f"{'; '.join(stop_failures)} ({self._node} cannot join the cluster until this is "
+                "fixed; stop and demote must succeed even if the service is not running)"
             )
+        if failures:
+            raise OSError("; ".join(failures))
 
     async def run_under_systemd(self, notify: Callable[[str], None], limit: Duration) -> None:
         """Like `run`, but extend systemd's stop timeout for up to `limit`.
@@ -147,6 +153,7 @@ class Cleanup:
     async def _run_action(
         self, group: GroupName, service: ServiceSpec, action: ServiceAction
     ) -> ServiceAnswered:
+        """Run an action. It fails if the driver does not answer in time (rule 27)."""
         number, result = self._calls.register()
         self._services.run(
             RunService(
@@ -159,7 +166,19 @@ class Cleanup:
                 reason=REASON,
             )
         )
-        event = await result
+        limit_s = (service.timeout(action) + GRACE) / SECOND
+        try:
+            event = await asyncio.wait_for(result, limit_s)
+        except TimeoutError:
+            self._services.cancel(number)
+            return ServiceAnswered(
+                run=number,
+                group=group,
+                service=service.name,
+                action=action,
+                ok=False,
+                reason=f"the driver did not answer within {limit_s:g} s",
+            )
         assert isinstance(event, ServiceAnswered), "unexpected result type for a service action"
         return event
 

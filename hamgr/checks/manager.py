@@ -156,7 +156,10 @@ class CheckManager:
             await asyncio.sleep(began + entry.check.interval / SECOND - time.monotonic())
 
     def _track(self, use: Use, entry: _Entry, sample: Sample) -> None:
-        """A sample that could not be taken counts as failed: the group prefers a verified node."""
+        """Record a sample of a tracked check, and report a change of its state.
+
+        A sample that could not be taken counts as failed, so that a verified node is preferred.
+        """
         history, before = entry.history, entry.history.state
         history.add(sample, entry.check)
         if history.state is before:
@@ -168,7 +171,10 @@ class CheckManager:
         self._report(use, history)
 
     def _monitor(self, use: Use, entry: _Entry, sample: Sample) -> None:
-        """A sample that could not be taken is only displayed: a restart would not repair hamgr."""
+        """Record a sample of a service's check, and report the service if the check is failing.
+
+        A sample that could not be taken is only displayed, because a restart would not help.
+        """
         if sample.latency_s is None:
             entry.history.note(sample)
             return

@@ -22,6 +22,9 @@ from hamgr.options.values import Server
 _ECHO = {socket.AF_INET: (8, 0), socket.AF_INET6: (128, 129)}
 """The ICMP types of an echo request and its reply (RFC 792, RFC 4443)."""
 
+ERROR_MAX = 200
+"""The maximum length of an error in characters. A server chooses parts of its text."""
+
 Register = Callable[[socket.socket], None]
 """Registers a connection that is shut down at the deadline, which ends the probe's thread."""
 
@@ -54,6 +57,7 @@ class ProbeHandler(Handler):
             for connection in connections:
                 with contextlib.suppress(OSError):
                     socket.socket.shutdown(connection, socket.SHUT_RDWR)
+        error = "".join(filter(str.isprintable, error[:ERROR_MAX]))
         return Sample(error and f"{request.target}: {error}", time.monotonic() - started)
 
 

@@ -206,7 +206,7 @@ def _service_sections(status: ClusterStatus, width: int | None) -> Iterator[Text
     """Yield the table of services and their last errors, omitting idle instances on standbys."""
     shown = []
     for group in status.groups:
-        known = {row.name for row in group.services if row.role not in (None, "standby")}
+        known = {row.name for row in group.services if row.role not in (None, "passive")}
         shown += [
             (group, row)
             for row in group.services
@@ -214,7 +214,7 @@ def _service_sections(status: ClusterStatus, width: int | None) -> Iterator[Text
             or row.last_error
             or (row.role is None and row.node == group.holder)
             or row.state not in ("stopped", "unknown")
-            or row.role not in (None, "standby")
+            or row.role not in (None, "passive")
         ]
     if shown and status.source == "agent":
         yield styled_table(SERVICE_HEADER, [_service_row(*entry) for entry in shown], width)

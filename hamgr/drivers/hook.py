@@ -9,13 +9,15 @@ import asyncio
 import os
 import re
 from collections.abc import Hashable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 
 from msgspec import Struct
 
 from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult
 from hamgr.drivers.base import ActionResult, Driver, DriverContext
-from hamgr.drivers.settings import ACTIONS, Diagnosis, ServiceConfig
+from hamgr.drivers.installation import InstallationWatch
+from hamgr.drivers.settings import ACTIONS, Diagnosis, ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceScored
 from hamgr.model.types import SECOND, ObservedState
@@ -96,6 +98,31 @@ class HookDriver(Driver[HookSettings]):
         super().__init__(context)
         self._commands: dict[int, int] = {}
         """The runner's command number for each action in progress, by `RunService.run`."""
+        self._installation = InstallationWatch(self._installation_error, self.report_score)
+
+    def configure(self, services: Sequence[HookService]) -> None:
+        """Replace the services."""
+        super().configure(services)
+        self._installation.retain(self.services)
+
+    async def start(self) -> None:
+        """Start the command runner, and check that new services are installed. Raises OSError."""
+        await super().start()
+        for key in self.services:
+            self._installation.add(key)
+
+    async def close(self) -> None:
+        """Abort all actions in progress. Services keep running."""
+        self._installation.retain(())
+        await super().close()
+
+    async def _installation_error(self, key: ServiceKey) -> str:
+        settings = self.services[key].settings
+        for command in filter(None, (settings.start, settings.promote)):
+            with suppress(OSError):  # An unreadable program may still be executable.
+                if error := await asyncio.to_thread(_executable_error, command[0]):
+                    return error
+        return ""
 
     def run(self, effect: RunService) -> None:
         """Start the command of an action."""

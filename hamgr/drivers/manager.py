@@ -91,9 +91,7 @@ class DriverManager:
         self._secrets = ServiceSecrets()
         self.checks = CheckManager(config.cluster, node, post)
         self._draining = Draining(node, attributes, self._current_topology)
-        self._steps = ActionSteps(
-            self.checks, self._draining, run_dir, self._run_driver, self._on_event
-        )
+        self._steps = ActionSteps(self.checks, self._draining, self._run_driver, self._on_event)
         self._unusable = self._configure_drivers(config)
         """The error of each driver that cannot run actions, by name."""
         forward_attribute_changes(node, attributes, post)
@@ -133,7 +131,6 @@ class DriverManager:
         if errors := await self._start_drivers():
             raise next(iter(errors.values()))
         self.checks.start()
-        self._steps.prepare(self._local_services())
 
     async def start_usable(self) -> None:
         """Start the drivers that work. All actions of the others will fail with their error."""

@@ -124,7 +124,7 @@ class ServiceRow(Struct, frozen=True, kw_only=True):
     name: str
     node: NodeName
     role: str | None = None
-    """active, standby, primary, replica, clone or removed."""
+    """active, passive, primary, replica, clone or removed."""
     state: str
     """stopped, starting, started, promoting, promoted, demoting, stopping, probing, failed, blocked
     or unknown."""

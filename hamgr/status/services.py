@@ -68,7 +68,7 @@ def _role(group: GroupSpec, spec: ServiceSpec | None, view: GroupView, service: 
         return "clone"
     if spec.promotable:
         return "primary" if service.state in ("promoted", "demoting") else "replica"
-    return "standby" if view.phase == "inactive" else "active"
+    return "passive" if view.phase == "inactive" else "active"
 
 
 def service_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:

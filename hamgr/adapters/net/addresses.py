@@ -5,7 +5,7 @@ This module tracks which groups the node holds. `reconciler` makes the kernel ag
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from hamgr.adapters.net.group import VipGroup, VipState
 from hamgr.adapters.net.guard import VipGuard, describe_conflict
@@ -70,13 +70,13 @@ class Addresses:
     ) -> None:
         """Apply new settings. Raises OSError, after which it can be called again.
 
-        Nothing changes if another host uses a new VIP of a held group. Otherwise that VIP is added
-        after its removal request was passed to the deadman. A VIP whose address and interface stay
-        the same is not affected.
+        Nothing changes if this node already has a new VIP, or another host uses one of a held
+        group. Otherwise a held VIP is added after its removal request was passed to the deadman. A
+        VIP whose address and interface stay the same is not affected.
         """
         await self._prepare_frames(groups.values())
         held = [name for name, group in self._groups.items() if group.state is VipState.HELD]
-        await self.probe_new_vips({name: groups[name] for name in held if name in groups})
+        await self._check_new_vips(groups, probed_groups=held)
         for name in self._groups.keys() - groups.keys():
             if error := self._withdraw(self._groups[name], was_held=name in held):
                 raise OSError(error)
@@ -99,7 +99,14 @@ class Addresses:
         Returns the new VIPs that could not be probed, because this node has no working interface
         for them.
         """
+        return await self._check_new_vips(groups, probed_groups=groups)
+
+    async def _check_new_vips(
+        self, groups: Mapping[GroupName, GroupNetwork], probed_groups: Collection[GroupName]
+    ) -> list[Vip]:
+        """Like `probe_new_vips`, but look for other hosts' addresses only for `probed_groups`."""
         known = {vip for group in self._groups.values() for vip in group.network.vips}
+        to_probe = {vip for name in probed_groups if name in groups for vip in groups[name].vips}
         vips = [vip for network in groups.values() for vip in network.vips if vip not in known]
         if not vips:
             return []
@@ -115,13 +122,13 @@ class Addresses:
             nic = None if isinstance(choice, str) else choice[0]
             if nic is not None and (vip.packed, nic.index) in bound:
                 continue  # Only the notation has changed.
-            if nic is None or nic.problem:
-                skipped.append(vip)
-            elif (vip.packed, nic.index) in local:
+            if nic is not None and (vip.packed, nic.index) in local:
                 conflicts.append(f"{vip.address} is already on {nic.name} of this node")
-            else:
+            elif nic is None or nic.problem:
+                skipped.append(vip)
+            elif vip in to_probe:
                 probed[vip] = nic
-        found = await self._lan.find_conflicts(probed)
+        found = await self._lan.find_conflicts(probed) if probed else {}
         conflicts += [describe_conflict(vip, mac) for vip, mac in found.items()]
         if conflicts:
             raise OSError(_join(*conflicts[:_CONFLICTS_SHOWN]))

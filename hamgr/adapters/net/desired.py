@@ -5,14 +5,24 @@ changes happened. `encode` turns it into requests, so that a failover has nothin
 """
 
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec import Struct
 
 from hamgr.adapters.net import macvlan, messages
 from hamgr.adapters.net.interfaces import NetworkState
-from hamgr.adapters.net.vip import Binding, GroupNetwork, Nic, Route, Rule, Subnet, Vip, text_of
+from hamgr.adapters.net.vip import (
+    LINK_LOCAL,
+    Binding,
+    GroupNetwork,
+    Nic,
+    Route,
+    Rule,
+    Subnet,
+    Vip,
+    text_of,
+)
 from hamgr.model.types import GroupName
 
 _SUBNET_METRIC = 1 << 30
@@ -91,7 +101,7 @@ def resolve(
     routes = list(_subnet_routes(group, bindings, state))
     links = {binding.nic.index: binding.nic.name for binding in bindings.values()}
     for route in sorted(network.routes, key=lambda route: bool(route.gateway)):
-        ifindex = _route_interface(route, bindings, state)
+        ifindex = _route_interface(route, bindings, state, routes)
         if isinstance(ifindex, str):
             errors.append(f"route to {route.destination}: {ifindex}")
             continue
@@ -163,6 +173,12 @@ def _bind(
             # Restarting the network service flushes the node's addresses briefly.
             choice = state.nics[old.nic.index], old.subnet
         nic, subnet = choice
+        if (vip.packed, nic.index) in state.own_addresses:
+            errors.append(
+                f"{vip.address} is this node's own address on {nic.name}; choose another VIP, or "
+                "remove that address"
+            )
+            continue
         device: Nic | None = nic
         if network.virtual_mac:
             device = state.named(macvlan.name_for(network.virtual_mac, nic))
@@ -191,9 +207,15 @@ def _subnet_routes(
 
 
 def _route_interface(
-    route: Route, bindings: Mapping[Vip, Binding], state: NetworkState
+    route: Route,
+    bindings: Mapping[Vip, Binding],
+    state: NetworkState,
+    earlier: Sequence[tuple[Route, int]],
 ) -> int | str:
-    """Return the index of a route's interface, or the reason why the route cannot be added."""
+    """Return the index of a route's interface, or the reason why the route cannot be added.
+
+    `earlier` has the group's routes that are added before this one, with their interfaces.
+    """
     sources = [vip.packed for vip in bindings] + [own.packed for own in state.node_addresses]
     if route.source and route.source not in sources:
         return f"this node does not have the source address {text_of(route.source)}"
@@ -207,6 +229,12 @@ def _route_interface(
     for binding in bindings.values():
         if named in (None, binding.nic) and binding.subnet.covers(route.gateway):
             return binding.device
-    if named is not None:
+    if named is None:
+        return f"no interface is in the subnet of the gateway {text_of(route.gateway)}"
+    # An interface that is down has no routes, and is reported for being down.
+    if not route.gateway or named.problem or LINK_LOCAL.covers(route.gateway):
         return named.index
-    return f"no interface is in the subnet of the gateway {text_of(route.gateway)}"
+    direct = [own.destination for own, index in earlier if index == named.index and not own.gateway]
+    if any(subnet.covers(route.gateway) for subnet in (*direct, *state.on_link(named.index))):
+        return named.index
+    return f"the gateway {text_of(route.gateway)} is in no subnet of {named.name}"

@@ -5,6 +5,7 @@ from contextlib import closing
 from typing import NamedTuple
 
 from hamgr.adapters.net import macvlan
+from hamgr.adapters.net.route_backups import NODE_PROTOCOLS
 from hamgr.adapters.net.rtnetlink import RTPROT_KERNEL, InterfaceAddress, Rtnetlink
 from hamgr.adapters.net.vip import Nic, Subnet, Vip
 
@@ -27,7 +28,10 @@ class NetworkState:
         for route in netlink.routes(RTPROT_KERNEL):
             if not (route.gateway or route.source in vips):
                 self.connected.setdefault(route.ifindex, []).append(route.destination)
+        self.own_addresses: Collection[tuple[bytes, int]] = ()
+        """The VIPs, with their interface indexes, that the caller knows to be node addresses."""
         self._candidates: dict[Subnet, list[InterfaceAddress]] = {}
+        self._netlink = netlink
 
     def named(self, name: str) -> Nic | None:
         """Return the interface with this name or alternative name."""
@@ -37,6 +41,25 @@ class NetworkState:
         """Return whether an interface has a route of its own to a subnet with this address."""
         subnets = self.connected.get(ifindex, ())
         return any(subnet.covers(packed) and not subnet.is_host for subnet in subnets)
+
+    def on_link(self, ifindex: int) -> list[Subnet]:
+        """Read the destinations of the node's routes on an interface that have no gateway.
+
+        Unlike `connected`, these include static and DHCP routes. Raises OSError.
+        """
+        return [
+            route.destination
+            for protocol in NODE_PROTOCOLS
+            for route in self._netlink.routes(protocol)
+            if route.ifindex == ifindex and not route.gateway
+        ]
+
+    def is_only_address(self, address: InterfaceAddress) -> bool:
+        """Return whether another program added an address, and its subnet depends on it."""
+        return not (address.is_marked or address.subnet.is_host) and not any(
+            own.ifindex == address.ifindex and address.subnet.covers(own.packed)
+            for own in self.node_addresses
+        )
 
     def choose(self, vip: Vip, current: int = 0) -> tuple[Nic, Subnet] | str:
         """Return a VIP's interface and the clients' subnet, or why no interface is suitable.

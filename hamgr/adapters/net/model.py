@@ -42,6 +42,8 @@ class NetworkModel:
         self.macvlan_errors: dict[GroupName, str] = {}
         self._places: dict[tuple[bytes, int], tuple[VipGroup, Binding]] = {}
         """By packed VIP and interface index. A VIP on a macvlan is also listed for the parent."""
+        self._own_addresses: set[tuple[bytes, int]] = set()
+        """The node's addresses that equal a VIP, with their interface indexes (rule 12.17)."""
         self._used: set[int] = set()
         self._subnets: set[Subnet] = set()
         self._names: set[str] = set()
@@ -63,6 +65,13 @@ class NetworkModel:
         state = NetworkState(self._netlink, vips)
         if provision and self._provision_macvlans(state):
             state = NetworkState(self._netlink, vips)
+        # Only an address that precedes its VIP is the node's. A later one is a stray copy.
+        state.own_addresses = self._own_addresses = {
+            (address.packed, address.ifindex)
+            for address in state.vip_addresses
+            if (address.packed, address.ifindex) in self._own_addresses
+            or (address.packed not in self.by_packed and state.is_only_address(address))
+        }
         changed = [group for group in groups if self._resolve(group, state, lifetime_s)]
         self._lifetime_s, self.by_packed = lifetime_s, by_packed
         self.nics, self.node_addresses = state.nics, state.node_addresses
@@ -130,7 +139,7 @@ class NetworkModel:
             )
         group = self.owner(address)
         if group is None:
-            return False
+            return True  # Another program's copy decides whether connections are reset.
         if not self.is_as_bound(address):
             return exists
         return group.state is not VipState.PINNED and exists != group.is_in_use
@@ -255,9 +264,9 @@ class NetworkModel:
             requests = _macvlan_requests(name, group.network.virtual_mac, parent, state)
             own_results = self._netlink.apply(requests)
             results += own_results
-            if any(own_results):
+            if error := next(filter(None, own_results), 0):
                 self.macvlan_errors[group.name] = (
-                    f"cannot create a macvlan on {parent.name}: {os.strerror(max(own_results))}"
+                    f"cannot create a macvlan on {parent.name}: {os.strerror(error)}"
                 )
         return 0 in results
 

@@ -26,7 +26,7 @@ from hamgr.adapters.net.monitor import ChangeMonitor
 from hamgr.adapters.net.route_backups import RouteBackups
 from hamgr.adapters.net.rtnetlink import PROTOCOL, InterfaceAddress, KernelRoute, Rtnetlink
 from hamgr.adapters.net.timers import RateLimiter
-from hamgr.adapters.net.vip import Nic, Route, text_of
+from hamgr.adapters.net.vip import LINK_LOCAL, Nic, Route, text_of
 from hamgr.model.events import AddressesDisturbed
 from hamgr.model.types import NEVER, GroupName, Instant
 from hamgr.ports import Post
@@ -133,13 +133,19 @@ class Reconciler:
             self.evaluate_soon()
 
     def add(self, group: VipGroup) -> str:
-        """Add everything that a group needs. Returns an error message, or "" on success."""
-        if group.desired.error:
+        """Add everything that a group needs. Returns an error message, or "" if it has its VIPs.
+
+        A route or rule that fails is only reported as a condition. Every node may share that
+        failure, and the group then serves better without the route than not at all (rule 12.16).
+        """
+        if len(group.desired.bindings) < len(group.network.vips):
             return group.desired.error
         if not self.is_lease_valid():
             return "the lease expired before the VIP was added"
         results = self._add_under_lease([group])
-        return results[0].error if results else "the lease expired while the VIP was being added"
+        if not results:
+            return "the lease expired while the VIP was being added"
+        return "" if results[0].only_routes_failed else results[0].error
 
     def remove(self, group: VipGroup, *, was_held: bool, reset: bool) -> str:
         """Remove everything of a group. Returns "" if its VIPs are verified to be absent.
@@ -185,7 +191,7 @@ class Reconciler:
         present = self._copies(names, self.model.vip_addresses)
         error = self._remove_copies(names) if present else ""
         removed = {(copy.packed, copy.ifindex) for copy in present}
-        self.kernel.destroy_sockets(removed | self._absent_vips(groups))
+        self._reset_connections(removed | self._absent_vips(groups))
         _, route_error = self.kernel.remove(Steps(routes=tuple(self._leftover_routes(groups))))
         if route_error:
             logger.warning("%s", route_error)
@@ -265,7 +271,7 @@ class Reconciler:
         self._remove_strays()
         unconfigured = {place for place in in_use if place[0] not in model.by_packed}
         if unconfigured and self.is_lease_valid():
-            self.kernel.destroy_sockets(unconfigured)
+            self._reset_connections(unconfigured)
         lost = self._lost_vips(former)
         for group in lost:
             # An IPv6 route stays, but loses its source address.
@@ -281,7 +287,7 @@ class Reconciler:
             + [group for group in changed if group.state is VipState.HELD],
             is_unchanged=False,
         )
-        self.kernel.destroy_sockets(unconfigured)
+        self._reset_connections(unconfigured)
         for group in repaired:
             for address in lost.get(group, ()):
                 self._post_soon(
@@ -456,7 +462,19 @@ class Reconciler:
 
     def _destroy_sockets(self, group: VipGroup) -> None:
         bindings = group.desired.bindings
-        self.kernel.destroy_sockets({(vip.packed, bindings[vip].device) for vip in bindings})
+        self._reset_connections({(vip.packed, bindings[vip].device) for vip in bindings})
+
+    def _reset_connections(self, places: set[tuple[bytes, int]]) -> None:
+        """Destroy the sockets of VIPs, except those that another program's copy still serves."""
+        shared = {
+            address.packed
+            for address in self.model.vip_addresses
+            if (address.packed, address.ifindex) not in places
+            and not (address.is_marked or self.model.owner(address))
+            # A link-local address on another interface has its own connections.
+            and not LINK_LOCAL.covers(address.packed)
+        }
+        self.kernel.destroy_sockets({place for place in places if place[0] not in shared})
 
     def _protect_routes(self) -> None:
         try:

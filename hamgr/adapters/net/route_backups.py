@@ -1,10 +1,10 @@
 """Keep the node's routes usable if another program makes a VIP their source address.
 
 The kernel deletes an IPv4 route together with its preferred source address. A program that rewrites
-the default route, such as the IPsrcaddr resource agent, would therefore disconnect the node as soon
-as the VIP is removed or expires. Each such route gets a copy without the VIP in the table
-`default`. The kernel consults that table after `main`, so the copy takes over without the help of
-any process. The agent or the cleanup later moves it to `main`.
+the default route would therefore disconnect the node as soon as the VIP is removed or expires. Each
+such route in `main` gets a copy without the VIP in the table `default`. The kernel consults that
+table if no route in `main` matches, so the copy then takes over without the help of any process.
+The agent or the cleanup later moves it to `main`.
 """
 
 import logging

@@ -146,3 +146,7 @@ class Binding(Struct, frozen=True):
     """The MAC address that is announced."""
     subnet: Subnet
     """The clients' subnet."""
+
+
+LINK_LOCAL = Subnet(bytes.fromhex("fe80").ljust(16, b"\0"), 10)
+"""The IPv6 addresses that are valid only together with an interface (RFC 4291)."""

@@ -62,6 +62,7 @@ def validate(services: Sequence[OcfService], issues: Issues) -> None:
                 f"{settings.check_level} is negative; write 0, or a level from the resource "
                 "agent's documentation, such as 10",
             )
+        _validate_source_address(service, issues)
         _validate_secrets(service, issues)
         instance = instance_name(*service.key)
         other = instances.setdefault(instance, service)
@@ -71,6 +72,24 @@ def validate(services: Sequence[OcfService], issues: Issues) -> None:
                 f'the OCF instance name {instance} is already used by service "{other.name}" of '
                 f"group {other.group}, so both would use the same state files; rename one of them",
             )
+
+
+def _validate_source_address(service: OcfService, issues: Issues) -> None:
+    """Reject the agents that make a VIP the source of routes, because they cannot undo that.
+
+    IPsrcaddr fails to stop while the VIP is a second primary address. After a lost lease, both
+    agents find their routes gone with the VIP, and report success without cleaning up.
+    """
+    agent, parameters = service.settings.agent, service.settings.parameters
+    if agent == "ocf:heartbeat:IPsrcaddr" or (
+        agent == "ocf:heartbeat:Route" and parameters.get("source")
+    ):
+        issues.error(
+            (*service.path, "agent"),
+            f"{agent} cannot undo its routes once hamgr has removed their source address; remove "
+            'this service, and give the group routes = [{ destination = "0.0.0.0/0", gateway = '
+            '"GATEWAY", source = "VIP" }]',
+        )
 
 
 def _validate_secrets(service: OcfService, issues: Issues) -> None:

@@ -14,7 +14,8 @@ from msgspec import Meta, Struct
 from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.cgroup import AGENT_UNIT
 from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
-from hamgr.drivers.settings import Diagnosis, ServiceConfig
+from hamgr.drivers.installation import POLL_INTERVAL_S, InstallationWatch
+from hamgr.drivers.settings import Diagnosis, ServiceConfig, ServiceKey
 from hamgr.drivers.systemd import states
 from hamgr.drivers.systemd.diagnostics import diagnose_unit, query_unit
 from hamgr.drivers.systemd.dropin import DIRECTORY, FILE, DropIns
@@ -102,6 +103,7 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
         self._units: dict[str, WatchedUnit] = {}
         self._dropins = DropIns(directory)
         self._dropins_removed = False
+        self._installation = InstallationWatch(self._installation_error, self.report_score)
         self._client: SystemdClient | None = None
         self._releases: set[asyncio.Task[None]] = set()
         self._watch_lock, self._removal_lock = asyncio.Lock(), asyncio.Lock()
@@ -119,6 +121,7 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
     def configure(self, services: Sequence[SystemdService]) -> None:
         """Replace the services, and release the units that are no longer used."""
         super().configure(services)
+        self._installation.retain(self.services)
         names = [service.settings.unit for service in services]
         removed = [unit for name, unit in self._units.items() if name not in names]
         self._units = {name: self._units.get(name) or WatchedUnit(name) for name in names}
@@ -172,6 +175,7 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
 
     async def close(self) -> None:
         """Abort all actions and disconnect. Units that still run keep their drop-ins."""
+        self._installation.retain(())
         await super().close()
         await asyncio.gather(*self._releases, return_exceptions=True)
         for unit in self._units.values():
@@ -256,12 +260,26 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
     async def _probe(self, effect: RunService, unit: WatchedUnit) -> ActionResult:
         processes = await self._systemd.processes(unit.name)
         status = await self._refresh(unit)
+        if status.load != "loaded" and (effect.group, effect.service) in self.services:
+            self._installation.add((effect.group, effect.service))
         if processes and status.is_idle:
             return ActionResult(True, ObservedState.FAILED, _describe_leftovers(status, processes))
         state = states.service_state(status.active)
         return ActionResult(True, state, "" if state is ObservedState.STARTED else status.summary)
 
     # ---- Unit state
+
+    async def _installation_error(self, key: ServiceKey) -> str:
+        """Return why systemd cannot start a unit that is not running, or ""."""
+        name = self.services[key].settings.unit
+        while True:
+            await self._systemd.bus.wait_connected()
+            try:
+                status = await self._systemd.status(name)
+            except (ConnectionLostError, CallFailedError):
+                await asyncio.sleep(POLL_INTERVAL_S)
+                continue
+            return f"{name} is {status.load}" if status.load != "loaded" and status.is_idle else ""
 
     async def _refresh(self, unit: WatchedUnit) -> "UnitStatus":
         """Query a unit's status. Repeat the query if a signal arrived during it."""

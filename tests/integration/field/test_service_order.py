@@ -46,18 +46,12 @@ timeout = "5s"
 nodes = ["n1", "n2", "n3"]
 vips = ["{VIP}/24"]
 stop_within = "5s"
+routes = [{{ destination = "0.0.0.0/0", gateway = "{GATEWAY}", source = "{VIP}" }}]
 
 [[group.app.service]]
 {http_server("backend", "127.0.0.1", 8000, "sleep 3; ip -o addr >backend.listened-with")}
 ready_checks = ["backend"]
 monitor = {{ command = {shell(MONITOR)}, interval = "1s", timeout = "4s" }}
-
-[[group.app.service]]
-name = "source"
-driver = "ocf"
-agent = "ocf:heartbeat:IPsrcaddr"
-parameters = {{ ipaddress = "{VIP}", cidr_netmask = "24" }}
-after_vips = true
 
 [[group.app.service]]
 name = "route"
@@ -67,7 +61,6 @@ after_vips = true
 [group.app.service.parameters]
 destination = "192.0.2.0/24"
 gateway = "{GATEWAY}"
-source = "{VIP}"
 family = "ip4"
 
 [[group.app.service]]
@@ -122,7 +115,8 @@ def row(lab: Lab, service: str, node: str) -> dict:
 def test_services_start_and_stop_on_their_side_of_the_vip(lab: Lab, holder: str) -> None:
     here = lab.nodes[holder].local_dir
     assert VIP not in (here / "backend.listened-with").read_text()
-    assert routes(lab, holder)["default"] == routes(lab, holder)["192.0.2.0/24"] == (GATEWAY, VIP)
+    assert f"src {VIP} " in lab.output(holder, ["ip", "route", "get", "198.51.100.1"])
+    assert routes(lab, holder)["192.0.2.0/24"] == (GATEWAY, "")
     result = lab.hamgr(holder, "switchover", "app", "--yes")
     assert result.returncode == 0, result.stdout + result.stderr
     assert VIP in (here / "web.stopped-with").read_text()

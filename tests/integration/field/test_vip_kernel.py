@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from hamgr import deadman
+from hamgr.adapters.hardware import read_hardware_id
 from tests.integration.network.vips import V4, V6, VipHost
 from tests.support.netns import Segment, eventually
 
@@ -204,14 +205,63 @@ def test_any_refusal_by_the_kernel_is_a_condition_until_it_ends(lan, is_held):
     eventually(lambda: lan.has("a", V6[0]) == is_held)
 
 
-def test_rejected_route_makes_the_node_ineligible_for_a_while(lan):
+def test_unreachable_gateway_is_a_condition_on_every_node(lan):
     route = {"destination": "10.9.0.0/16", "gateway": "10.7.7.7", "interface": "eth0"}
     a = VipHost(lan, "a", g={"vips": [f"{V4[0]}/24"], "routes": [route]})
-    a.call("add", "g", 1, "none")
-    a.wait_for("AddressesAdded", ok=False)
-    assert "10.9.0.0/16" in a.wait_for("ConditionChanged", ok=False)["reason"]
-    assert not lan.has("a", V4[0])
+    assert "10.7.7.7" in a.wait_for("ConditionChanged", ok=False)["reason"]
+    a.add()
+    ping(lan, V4[0])
+    lan.ip("a", "route add 10.7.7.7/32 dev eth0")
     a.wait_for("ConditionChanged", ok=True)
+    assert "via 10.7.7.7" in lan.ip("a", "route show 10.9.0.0/16")
+
+
+def test_gateway_may_be_reached_through_another_route_of_the_group(lan):
+    routes = [
+        {"destination": "10.9.0.0/16", "gateway": "10.7.7.7", "interface": "eth0"},
+        {"destination": "10.7.7.7/32", "interface": "eth0"},
+    ]
+    VipHost(lan, "a", g={"vips": [f"{V4[0]}/24"], "routes": routes}).add()
+    assert "via 10.7.7.7" in lan.ip("a", "route show 10.9.0.0/16")
+
+
+def test_rejected_route_keeps_the_vip_and_makes_the_node_ineligible_for_a_while(lan):
+    route = {"destination": "10.9.0.0/16", "gateway": "10.0.0.255"}  # the broadcast address
+    a = VipHost(lan, "a", g={"vips": [f"{V4[0]}/24"], "routes": [route]})
+    a.add()
+    assert "10.9.0.0/16" in a.wait_for("ConditionChanged", ok=False)["reason"]
+    ping(lan, V4[0])
+    a.remove()
+    a.wait_for("ConditionChanged", ok=True)
+
+
+def test_vip_that_is_the_nodes_own_address_is_never_removed(lan):
+    own = ("10.0.0.1", 24, "eth0")
+    lan.ip("a", "route add default via 10.0.0.3")
+    assert "already on eth0" in VipHost(lan, "a", g=[V4]).call("configure", {"g": [V4, own]}, 2)
+    restarted = VipHost(lan, "a", g=[own])
+    assert restarted.call("clean", []) is None
+    assert own[0] in restarted.wait_for("ConditionChanged", ok=False)["reason"]
+    assert restarted.call("removal_messages") == {"g": []}
+    assert "via 10.0.0.3" in lan.ip("a", "route show default")
+    lan.ip("a", "address del 10.0.0.1/24 dev eth0")
+    restarted.wait_for("ConditionChanged", ok=True)
+
+
+def test_connections_that_a_copy_on_lo_serves_are_not_reset(lan):
+    lan.ip("a", f"address add {V4[0]}/32 dev lo")
+    a = VipHost(lan, "a", g=[V4])
+    a.add()
+
+    def talk_across_the_removal() -> bytes:
+        server = socket.create_server((V4[0], 8080))
+        client, accepted = socket.create_connection((V4[0], 8080)), server.accept()[0]
+        a.begin("remove", "g", 1)
+        eventually(lambda: V4[0] not in lan.ip("a", "address show dev eth0"))
+        client.sendall(b"x")
+        return accepted.recv(1)
+
+    assert lan.call("a", talk_across_the_removal) == b"x"
 
 
 ROUTED = {
@@ -362,3 +412,17 @@ def test_a_thousand_vips_work_with_small_socket_buffers(lan, remove: Removal):
     a.wait_for("AddressesDisturbed", what="conflict")
     remove(lan, a)
     assert "10.80." not in lan.ip("a", "address show")
+
+
+def test_hardware_id_depends_on_the_uuid_and_the_mac_of_the_ring(lan, tmp_path):
+    def hardware_id(address: str = "10.0.0.1") -> str:
+        return lan.call("a", read_hardware_id, [address], tmp_path / "uuid")
+
+    first = hardware_id()
+    lan.ip("a", "link add other0 up type bridge")
+    assert first and hardware_id() == first
+    lan.ip("a", f"link set eth0 address {MAC}")
+    second = hardware_id()
+    (tmp_path / "uuid").write_text("4c4c4544-0042\n")
+    assert len({first, second, hardware_id()}) == 3
+    assert hardware_id("10.0.0.77") == ""

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 from hamgr.model.effects import RunService
-from hamgr.model.events import Event, ServiceAnswered, ServiceChanged
+from hamgr.model.events import Event, ServiceAnswered, ServiceChanged, ServiceScored
 from hamgr.model.types import MILLISECOND, SECOND, Duration, ObservedState, ServiceAction
 from tests.integration.systemd.systemd_node import SystemdNode
 from tests.support.drivers import systemd_driver
@@ -144,7 +144,7 @@ class Driver:
     def _post(self, event: Event) -> None:
         if isinstance(event, ServiceAnswered):
             self.answers.put_nowait(event)
-        else:
+        elif not isinstance(event, ServiceScored):
             assert isinstance(event, ServiceChanged)
             self.changes.put_nowait(event)
 

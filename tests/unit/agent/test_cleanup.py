@@ -265,3 +265,42 @@ def test_replicas_and_clones_keep_running_unless_they_are_orphans() -> None:
         )
     )
     assert sorted(services.recorded) == ["demote pg", "stop old", "stop pg"]
+
+
+def test_services_are_stopped_although_a_vip_remains() -> None:
+    service = ServiceSpec(name="fs", actions=("start", "stop"))
+    spec = _spec(GroupSpec(name="crm", nodes=("n1",), services=(service,)))
+    services = RecordingServices(calls := PendingCalls())
+    blocked = cast(Any, BlockedAddresses())
+    blocked.may_end.set()
+    work = Cleanup(
+        "n1",
+        spec,
+        spec,
+        addresses=blocked,
+        store=blocked,
+        calls=calls,
+        services=cast(Any, services),
+    )
+    with pytest.raises(OSError, match="something is left"):
+        asyncio.run(work.run())
+    assert services.recorded == ["stop fs"]
+
+
+def test_unanswered_action_fails_and_blocks_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    class HangingServices(RecordingServices):
+        def run(self, effect: RunService) -> None:
+            if effect.service != "app":
+                super().run(effect)
+
+        def cancel(self, run: int) -> None:
+            self.recorded.append("cancel")
+
+    monkeypatch.setattr(cleanup, "GRACE", 0)
+    mount = ServiceSpec(name="fs", actions=("start", "stop"))
+    app = replace(mount, name="app", stop_timeout=10 * MILLISECOND)
+    spec = _spec(GroupSpec(name="crm", nodes=("n1",), services=(mount, app)))
+    services = HangingServices(calls := PendingCalls())
+    with pytest.raises(OSError, match="crm/app"):
+        asyncio.run(_clean_up(services, calls, spec, spec))
+    assert services.recorded == ["cancel", "stop fs"]

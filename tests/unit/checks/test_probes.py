@@ -20,7 +20,7 @@ LONG, SHORT = TimeSpan.parse("60s"), TimeSpan.parse("300ms")
 
 class Pages(BaseHTTPRequestHandler):
     def do_GET(self):
-        self.send_response(int(self.path[1:4]))
+        self.send_response(int(self.path[1:4]), "\x1b[2J" * 9000 if "long" in self.path else None)
         self.end_headers()
         self.wfile.write(f"host={self.headers['Host']} path={self.path}".encode())
 
@@ -60,6 +60,13 @@ def passes(timeout=LONG, **keys) -> bool:
 def test_http_status_and_body(path, keys, expected):
     with serving() as server:
         assert passes(http=f"http://{server}/{path}", **keys) is expected
+
+
+def test_the_servers_text_in_an_error_is_short_and_printable():
+    with serving() as server:
+        probe = probe_of(Check(timeout=LONG, http=f"http://{server}/500?long"), "n1")
+        error = asyncio.run(ProbeHandler(print).handle(probe)).error
+    assert "500" in error and len(error) < 300 and error.isprintable()
 
 
 def test_https_verifies_the_ca_and_the_name(tmp_path):

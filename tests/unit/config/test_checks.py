@@ -42,6 +42,21 @@ def test_an_unknown_check_is_an_error() -> None:
     assert len(error_keys(f'{GOOD}ready_checks = ["web"]\n')) == 1
 
 
+@pytest.mark.parametrize(
+    ("agent", "parameter", "is_rejected"),
+    [("IPsrcaddr", "ipaddress", True), ("Route", "source", True), ("Route", "gateway", False)],
+)
+def test_agents_that_set_a_source_address_are_referred_to_routes(
+    agent: str, parameter: str, is_rejected: bool
+) -> None:
+    service = (
+        f'[[group.crm.service]]\nname = "b"\ndriver = "ocf"\nagent = "ocf:heartbeat:{agent}"\n'
+        f'after_vips = true\nparameters = {{ {parameter} = "10.0.0.100" }}\n'
+    )
+    errors = parse(GOOD + service).errors
+    assert ["routes = " in str(error) for error in errors] == [True] * is_rejected
+
+
 def test_a_service_cannot_precede_the_vips_after_one_that_follows_them() -> None:
     second = '[[group.crm.service]]\nname = "b"\nstart = "/bin/true"\nstop = "/bin/true"\n'
     assert len(error_keys(f"{GOOD}after_vips = true\n{second}")) == 1

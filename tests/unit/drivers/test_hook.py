@@ -66,6 +66,8 @@ class Driver:
 
     async def answer(self) -> ServiceAnswered:
         event = await asyncio.wait_for(self.events.get(), 30)
+        while isinstance(event, ServiceScored) and event.reason:  # The command is not installed.
+            event = await asyncio.wait_for(self.events.get(), 30)
         assert isinstance(event, ServiceAnswered)
         return event
 
@@ -174,6 +176,21 @@ def test_invalid_executable_is_reported(tmp_path: Path) -> None:
     script.write_bytes(b"\x00\x01")
     script.chmod(script.stat().st_mode | stat.S_IXUSR)
     assert once((str(script),)).reason == f"cannot run {script}: Exec format error"
+
+
+def test_node_is_ineligible_until_the_command_is_installed(tmp_path: Path) -> None:
+    async def scenario(harness: Driver) -> None:
+        async def score() -> int:
+            event = await asyncio.wait_for(harness.events.get(), 30)
+            assert isinstance(event, ServiceScored) and event.service == "app"
+            return event.score
+
+        assert await score() < 0
+        (tmp_path / "promote").symlink_to("/bin/true")
+        while await score() < 0:
+            pass
+
+    hooked((str(tmp_path / "promote"),), scenario)
 
 
 def test_action_without_a_command_succeeds() -> None:

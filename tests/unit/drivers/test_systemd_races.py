@@ -12,7 +12,7 @@ from hamgr.drivers.systemd.bus import DAEMON, DAEMON_PATH, SYSTEMD, Bus
 from hamgr.drivers.systemd.errors import CallFailedError
 from hamgr.drivers.systemd.manager import SystemdClient, UnitStatus
 from hamgr.model.effects import RunService
-from hamgr.model.events import Event, ServiceAnswered
+from hamgr.model.events import Event, ServiceAnswered, ServiceScored
 from hamgr.model.types import SECOND, ObservedState
 from tests.support.drivers import systemd_driver
 
@@ -63,6 +63,42 @@ def test_failure_during_the_status_query_after_a_start_is_detected(tmp_path: Pat
     (answered,) = events
     assert isinstance(answered, ServiceAnswered)
     assert (answered.ok, answered.found) == (False, ObservedState.FAILED)
+
+
+@pytest.mark.parametrize("load", ["not-found", "masked"])
+def test_node_is_ineligible_until_the_unit_is_loaded(tmp_path: Path, load: str) -> None:
+    class Installing(Slow):
+        state = load
+
+        async def processes(self, unit: str) -> list[int]:
+            return []
+
+        async def status(self, unit: str) -> UnitStatus:
+            return UnitStatus(unit, "", self.state, "inactive", "dead", "", PATH, 0, "", "/")
+
+    async def main() -> None:
+        events: asyncio.Queue[Event] = asyncio.Queue()
+
+        async def score() -> int:
+            while not isinstance(event := await asyncio.wait_for(events.get(), 30), ServiceScored):
+                pass
+            return event.score
+
+        units = systemd_driver({("g", "app"): "app.service"}, events.put_nowait, directory=tmp_path)
+        units._units["app.service"].path = PATH
+        manager: Any = Installing(print)
+        units._client = manager
+        units.run(
+            RunService(
+                run=1, group="g", service="app", action="probe", epoch=0, timeout=60 * SECOND
+            )
+        )
+        assert await score() < 0
+        manager.state = "loaded"
+        while await score() < 0:
+            pass
+
+    asyncio.run(main())
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,47 @@
+"""Makes a node ineligible while a service is not installed on it (rule 12.12).
+
+Nothing monitors a stopped service, so a missing package would otherwise show only in a failover. A
+service that was found once is not examined again: a package upgrade can remove its files for a
+moment, which must not move a running group.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+
+from hamgr.attributes.store import INFINITY
+from hamgr.drivers.settings import ServiceKey
+
+POLL_INTERVAL_S = 2.0
+
+
+class InstallationWatch:
+    """Reports a negative score for each missing service, until that service appears."""
+
+    def __init__(
+        self,
+        find_error: Callable[[ServiceKey], Awaitable[str]],
+        report_score: Callable[[ServiceKey, int, str], None],
+    ) -> None:
+        """`find_error` returns why a service cannot be started on this node, or ""."""
+        self._find_error, self._report_score = find_error, report_score
+        self._tasks: dict[ServiceKey, asyncio.Task[None]] = {}
+
+    def add(self, service: ServiceKey) -> None:
+        """Begin to examine a service, unless it has been added before."""
+        if service not in self._tasks:
+            self._tasks[service] = asyncio.create_task(self._watch(service))
+
+    def retain(self, services: Collection[ServiceKey]) -> None:
+        """Forget all other services."""
+        for service in self._tasks.keys() - set(services):
+            self._tasks.pop(service).cancel()
+
+    async def _watch(self, service: ServiceKey) -> None:
+        was_missing = False
+        while error := await self._find_error(service):
+            # This is repeated, because the engine may not know a new service yet.
+            self._report_score(service, -INFINITY, error)
+            was_missing = True
+            await asyncio.sleep(POLL_INTERVAL_S)
+        if was_missing:
+            self._report_score(service, 0, "")
