@@ -46,6 +46,11 @@ from hamgr.model.types import (
     NodeName,
 )
 
+BATCH_ABOVE = 32
+"""With more actions in progress than this, the results of address actions are evaluated together.
+
+An evaluation visits every group, so one for each result would take quadratic time (rule 27.4)."""
+BATCH_DELAY: Duration = 20 * MILLISECOND
 LOSSY_HEARTBEATS = 3
 """Heartbeats per interval while packets are being lost (rule 1.8). About ten then fit into
 `failure_timeout`. At 20% loss, the probability of losing all ten is 10^-7.
@@ -148,6 +153,9 @@ class Engine:
             self._changed = True
             self._deadlines.note_result(event)
             self._dispatch(event, now, effects)
+            if not due and self._may_batch(event):
+                self._wake_at = min(self._wake_at, now + BATCH_DELAY)
+                return self._deadlines.track(effects, now)
         if now >= self._deadlines.wake:
             self._fail_overdue_actions(now, effects)
         must_evaluate = due or not steady or self._changed or self._send_now
@@ -170,6 +178,13 @@ class Engine:
         if self._ended:
             return NEVER
         return min(self._timer.next, self._next_extra, self._wake_at, self._deadlines.wake)
+
+    def _may_batch(self, event: ev.ChangeEvent) -> bool:
+        return (
+            isinstance(event, ev.AddressesAdded | ev.AddressesRemoved)
+            and self._deadlines.in_progress > BATCH_ABOVE
+            and not self._send_now
+        )
 
     def _wake(self) -> Instant:
         """Return the earliest future timer of any component."""
