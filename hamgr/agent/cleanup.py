@@ -10,8 +10,7 @@ from typing import Protocol
 
 from hamgr.agent.calls import PendingCalls
 from hamgr.agent.housekeeping import EXTEND_TIMEOUT, TIMEOUT_EXTENSION
-from hamgr.engine.cleanup import cleanup_actions, is_clean, kill_delay, target_role
-from hamgr.engine.deadlines import GRACE
+from hamgr.engine.cleanup import ANSWER_GRACE, cleanup_actions, is_clean, kill_delay, target_role
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered
 from hamgr.model.spec import ClusterSpec, GroupSpec, ServiceSpec
@@ -166,7 +165,7 @@ class Cleanup:
                 reason=REASON,
             )
         )
-        limit_s = (service.timeout(action) + GRACE) / SECOND
+        limit_s = (service.timeout(action) + ANSWER_GRACE) / SECOND
         try:
             event = await asyncio.wait_for(result, limit_s)
         except TimeoutError:

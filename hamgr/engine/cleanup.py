@@ -4,6 +4,7 @@ A new incarnation holds no grant, so everything that needs a grant must be remov
 in maintenance are exempt. The agent, the simulator and the scenario tests share these functions.
 """
 
+from hamgr.engine.deadlines import GRACE
 from hamgr.model.spec import ClusterSpec, GroupSpec, ServiceSpec
 from hamgr.model.types import (
     Duration,
@@ -13,6 +14,9 @@ from hamgr.model.types import (
 )
 
 _CLEANUP_ACTIONS = (ServiceAction.PROBE, ServiceAction.DEMOTE, ServiceAction.STOP)
+
+ANSWER_GRACE: Duration = GRACE
+"""How long after its timeout a cleanup waits for an action, as the engine does (rule 27)."""
 
 
 def target_role(group: GroupSpec, service: ServiceSpec, *, is_orphan: bool = False) -> Role | None:

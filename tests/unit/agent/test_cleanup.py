@@ -296,7 +296,7 @@ def test_unanswered_action_fails_and_blocks_no_other(monkeypatch: pytest.MonkeyP
         def cancel(self, run: int) -> None:
             self.recorded.append("cancel")
 
-    monkeypatch.setattr(cleanup, "GRACE", 0)
+    monkeypatch.setattr(cleanup, "ANSWER_GRACE", 0)
     mount = ServiceSpec(name="fs", actions=("start", "stop"))
     app = replace(mount, name="app", stop_timeout=10 * MILLISECOND)
     spec = _spec(GroupSpec(name="crm", nodes=("n1",), services=(mount, app)))
