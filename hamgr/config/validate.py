@@ -243,10 +243,17 @@ def _positive(table: Service | Monitor, key: str, path: KeyPath, issues: Issues)
 
 
 def check_stop_within(config: Config, issues: Issues) -> None:
-    """Point out each group whose failover waits for a derived `stop_within` (rule 14.1)."""
+    """Reject a `stop_within` that a driver cannot meet, and point out a derived one (rule 14.1)."""
     for name, group in config.group.items():
         path: KeyPath = ("group", name, "stop_within")
         wait = config.stop_within(name)
+        needed = sum(service.declared_stop_time or 0 for service in group.service)
+        if group.stop_within is not None and wait < needed and group.fencing != "required":
+            issues.error(
+                path,
+                f"is less than the {TimeSpan(needed)} in which a former primary can still accept "
+                'writes; remove the key, raise it, or set fencing = "required"',
+            )
         is_declared = all(service.declared_stop_time is not None for service in group.service)
         if wait and group.fencing != "required" and not (is_declared or issues.is_set(path)):
             issues.warn(

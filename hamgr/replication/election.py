@@ -81,7 +81,7 @@ def judge(
     if not has_majority(record, reports):
         obstacle = f"fewer than {majority(record.voters)} of {', '.join(record.voters)} answer"
     elif own.position is None:
-        obstacle = "its data is not known to be complete"
+        obstacle = "its data may be incomplete until it has streamed from a primary"
     elif has_every_commit(record, [own.node, *(peer.node for peer in usable)]):
         return Verdict(source=source)
     elif has_every_commit(record, [own.node, *(peer.node for peer in known)]):

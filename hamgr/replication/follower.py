@@ -19,6 +19,7 @@ from hamgr.replication.model import (
 
 STALL_TIMEOUT: Duration = 15 * SECOND
 """How long a replica may fail to stream from a reachable primary before it is cloned again."""
+_REINIT = "run `hamgr database reinit` to clone the primary"
 
 
 class Follower:
@@ -54,10 +55,14 @@ class Follower:
         if not local.examined or data is Data.REBUILDING or not expected:
             return ""
         if not seen.system:
-            return "" if data is Data.NEW else "the data is missing; is its file system mounted?"
+            missing = f"the data directory is missing or empty; mount its file system, or {_REINIT}"
+            return "" if data is Data.NEW else missing
         if seen.system == expected or (data is Data.NEW and (seen.unused or not local.final)):
             return ""
-        return f"the data has system identifier {seen.system}, but the cluster has {expected}"
+        return (
+            f"the data has system identifier {seen.system}, but the cluster has {expected}; "
+            f"mount the right file system, or {_REINIT}"
+        )
 
     def rebuild(self, now: Instant) -> Action | None:
         """Return the next action that replaces or rewinds the data, or None if none is due."""
@@ -119,7 +124,7 @@ class Follower:
             return local.follow(primary)
         offset, loss = history.divergence(local.history, primary.history)
         # Copies of one machine image share a system identifier and a timeline, but not their logs.
-        if relation is Relation.AMBIGUOUS or loss is Loss.ACCEPTED or not local.history:
+        if relation is Relation.AMBIGUOUS or loss is Loss.ACCEPTED or not local.is_described:
             self.is_broken = True
         elif primary.serves_copies:
             self._rebuild_from = primary
@@ -149,8 +154,12 @@ class Follower:
             self._local.seen = Observation(system=source.system)
 
     def _may_be_only_copy(self, system: str, primary_history: History) -> bool:
-        """Return whether the local data may contain something that the primary lacks."""
+        """Return whether the local data may contain something that the primary lacks.
+
+        This alone decides whether replaced data is deleted. It is true unless proven otherwise.
+        """
         local = self._local
         if local.seen.system != system or not local.stored.history:
             return not local.seen.unused
-        return history.divergence(local.stored.history, primary_history)[1] is not Loss.NONE
+        loss = history.divergence(local.stored.history, primary_history)[1]
+        return loss is not Loss.NONE or not local.is_described

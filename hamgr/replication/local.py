@@ -130,6 +130,11 @@ class LocalState:
         return history.known_part(self.stored.history, self.seen.timeline)
 
     @property
+    def is_described(self) -> bool:
+        """Whether the history has the data's timeline. A promotion by hand creates another one."""
+        return any(branch.timeline == self.seen.timeline for branch in self.stored.history)
+
+    @property
     def position(self) -> Position | None:
         """The end of the local log, or None if the data cannot be trusted (rule R3)."""
         stored, seen = self.stored, self.seen
@@ -170,4 +175,5 @@ class LocalState:
             serves_copies=seen.serves_copies,
             primary_position=self.primary_position,
             problem=problem,
+            is_impaired=bool(seen.problem),
         )

@@ -49,6 +49,10 @@ FORCE_LIFETIME: Duration = 120 * SECOND
 """How long an operator's acceptance of data loss remains valid."""
 START_FAILURES_MAX = 3
 """How often rewound data may fail to start before it is replaced by a new copy."""
+_NOT_PROMOTED = (
+    "the server is not the primary that hamgr promoted, so it is demoted; do not start or promote "
+    "it by hand"
+)
 FULL_SCORE = 100
 LAG_STEP = 64 << 20
 """A replica loses a point of its score for each this many bytes that it has yet to replay."""
@@ -237,7 +241,13 @@ class Member:
         promised = self.stored.promised
         self._step_down(Goal.REPLICA, clean=False)
         if epoch < promised.epoch:
-            self.failure = f"epoch {epoch} has been superseded by epoch {promised.epoch}"
+            self.failure = (
+                f"epoch {epoch} has been superseded by epoch {promised.epoch}; if the cluster was "
+                "created anew, add the service again under a new name"
+            )
+            return
+        if self.local.node in self.local.policy.never_promote and now >= self._forced_until:
+            self.failure = "listed in never_promote; only `hamgr database accept-loss` overrides it"
             return
         self._ballot = Ballot(epoch, promised.attempt + 1 if epoch == promised.epoch else 1)
         self.local.store(promised=self._ballot)
@@ -259,7 +269,7 @@ class Member:
             self.goal, self._ballot, self._may_be_primary = Goal.PRIMARY, stored.promised, True
             self._manager = SyncSetManager(None)
         else:
-            self._fail("the server is not the primary that hamgr promoted")
+            self._fail(_NOT_PROMOTED)
 
     def accept_loss(self, now: Instant) -> str:
         """Allow this node's promotion even if commits are lost. Return a refusal, or ""."""
@@ -311,6 +321,12 @@ class Member:
     def decide(self, seen: Observation, now: Instant) -> Action | None:
         """Handle an observation, and return the action to perform, if any."""
         was_running = self.local.seen.running
+        if seen.adoption_problem and self.stored.data is Data.NEW and not self.is_reinitializing:
+            # The server remains the operator's. It counts as stopped, so that no action fails.
+            self.local.observe(Observation(system=seen.system, problem=seen.adoption_problem))
+            if self.goal is Goal.PRIMARY:
+                self._fail(seen.adoption_problem)
+            return None
         self.local.observe(seen)
         if not seen.running:
             self._may_be_primary = False
@@ -352,6 +368,7 @@ class Member:
             case Promote() if self._promotion is not None and self._promotion.is_complete:
                 self._promotion, self._manager = None, SyncSetManager(action.standbys)
                 self._promoted_at, self._forced_until = now, 0
+                self._follower = Follower(local)  # A primary's data must not be replaced later.
                 # Replicas store the history of the first report, so it must have the new branch.
                 local.seen = replace(local.seen, timeline=self.stored.history[-1].timeline)
             case SetStandbys() if self._manager is not None:
@@ -415,7 +432,7 @@ class Member:
         if not seen.running:
             self._fail(seen.problem or "the server has exited")
         elif seen.ready and not (seen.primary and local.position):
-            self._fail("the server is no longer the primary that hamgr promoted")
+            self._fail(_NOT_PROMOTED)
         return None if self._manager is None else self._maintain_sync_set(manager, now)
 
     def _maintain_sync_set(self, manager: SyncSetManager, now: Instant) -> Action | None:

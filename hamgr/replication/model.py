@@ -153,7 +153,9 @@ class Observation(Struct, frozen=True, kw_only=True):
     serves_copies: bool = False
     """The primary can be the source of a rewind or a copy."""
     problem: str = ""
-    """A local fault that makes the node unfit to be primary, such as a full disk."""
+    """A local fault that makes the node ineligible as primary, such as a full disk."""
+    adoption_problem: str = ""
+    """Why existing data would be damaged, or unusable, if it were started as a replica."""
 
 
 class State(StrEnum):
@@ -194,6 +196,8 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     primary_position: Position = NO_POSITION
     """The highest position that any primary is known to have reached."""
     problem: str = ""
+    is_impaired: bool = False
+    """The member has an `Observation.problem`, so it may be unable to take part in a failover."""
 
 
 class Standbys(NamedTuple):

@@ -164,7 +164,9 @@ class SyncSetManager:
         self._joining = working
         if not working and policy.mode is Mode.STRICT:
             return set(record.members)
-        return {record.primary, *working}
+        # A failover needs the positions of the members, so it must not depend on an impaired one.
+        impaired = {node for node, report in reports.items() if report.is_impaired}
+        return {record.primary, *(working - impaired or working)}
 
 
 def _change_voters(

@@ -8,11 +8,14 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from hamgr.drivers.postgresql.layout import (
+    MINIMAL_WAL,
     Layout,
     LayoutError,
     find_layout,
+    is_adopted,
     read_parameter,
     starts_at_boot,
+    unlogged_problem,
 )
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.settings import Diagnosis, ServiceConfig
@@ -85,6 +88,11 @@ def diagnose(service: Service) -> Iterator[Diagnosis]:
         if (value := _parameter(service, layout, name)) in bad:
             message = f"{name} is {value}, so {consequence}"
             yield Diagnosis(key, "parameters", message, f"restore the default of {name}")
+    if not is_adopted(layout):
+        if problem := unlogged_problem(layout):
+            yield Diagnosis(key, "data_directory", *problem)
+        if _parameter(service, layout, "wal_level", in_effect=True) == "minimal":
+            yield Diagnosis(key, "data_directory", *MINIMAL_WAL)
     yield from _diagnose_data(service, layout)
 
 
@@ -111,12 +119,12 @@ def _diagnose_data(service: Service, layout: Layout) -> Iterator[Diagnosis]:
         )
 
 
-def _parameter(service: Service, layout: Layout, name: str) -> str:
-    """Return a parameter's configured value, in the server's order of precedence."""
+def _parameter(service: Service, layout: Layout, name: str, in_effect: bool = False) -> str:
+    """Return a parameter's value under hamgr or, with `in_effect`, before the adoption."""
     files = [layout.config / "postgresql.conf", *sorted(layout.config.glob("conf.d/*.conf"))]
     values = [
         *(read_parameter(file, name) for file in files),
-        str(service.settings.parameters.get(name, "")),
+        "" if in_effect else str(service.settings.parameters.get(name, "")),
         read_parameter(layout.data / "postgresql.auto.conf", name),
     ]
     return next(filter(None, reversed(values)), "").lower()

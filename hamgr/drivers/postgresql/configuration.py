@@ -5,8 +5,10 @@ the socket directory, normally a tmpfs, so a full data disk cannot prevent a cha
 """
 
 import hmac
+import logging
 import os
 import re
+import zlib
 from collections.abc import Mapping
 from contextlib import suppress
 from ipaddress import ip_address
@@ -14,11 +16,20 @@ from pathlib import Path
 
 from msgspec import DecodeError, Struct, convert, json
 
-from hamgr.drivers.postgresql.layout import Layout, parameter_name, starts_at_boot
-from hamgr.drivers.postgresql.settings import MANAGED_PARAMETERS, PostgresqlSettings, standby_name
+from hamgr.drivers.postgresql import programs
+from hamgr.drivers.postgresql.layout import Layout, parameter_name, parameter_value, starts_at_boot
+from hamgr.drivers.postgresql.settings import (
+    MANAGED_PARAMETERS,
+    SAFE_COMMIT_LEVELS,
+    PostgresqlSettings,
+    standby_name,
+)
 from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.replicated.worker import ServerError
 from hamgr.model.types import NodeName
-from hamgr.replication.model import Standbys
+from hamgr.replication.model import Mode, Standbys
+
+log = logging.getLogger(__name__)
 
 REPLICATION_USER = "hamgr_replication"
 NOBODY = "hamgr-no-standby"
@@ -32,6 +43,10 @@ DEFAULTS = {
 """Values that `postgresql.conf` may override."""
 _BEGIN = "# BEGIN hamgr: this block is generated; use the service's pg_hba key to add lines"
 _END = "# END hamgr"
+_BLOCK = re.compile(f"(?ms)^# BEGIN hamgr.*?^{_END}\n")
+_LAST_RULE = f"host replication,all {REPLICATION_USER} all reject"
+"""The last of hamgr's own rules. The lines of the key `pg_hba` follow it."""
+_RECOVERY_TARGETS = ("", "_lsn", "_name", "_time", "_xid")
 
 
 class Role(Struct, frozen=True):
@@ -64,6 +79,13 @@ class Configuration:
         self.directory = layout.sockets / f"hamgr-{configure.name}"
         self.file = self.directory / "postgresql.conf"
         self.update(configure)
+        self.parameter_error = self.hba_error = ""
+        """Why a part of the key `parameters`, or the key `pg_hba`, is not in effect."""
+        self._parameters: dict[str, object] = {}
+        """The values of `parameters` that the server's program has accepted."""
+        self._checked: Mapping[str, object] = {}
+        self._previous_hba: list[str] | None = None
+        """The lines of `pg_hba` to restore if the server rejects the new ones."""
         self.primary_key = configure.keys[0]
         """The key from which the last known primary derived the replication password."""
         try:
@@ -77,6 +99,42 @@ class Configuration:
         self.settings = convert(
             configure.settings, PostgresqlSettings, dec_hook=lambda kind, value: kind(value)
         )
+
+    async def check_parameters(self) -> None:
+        """Accept the valid values of `parameters`. Raises ServerError or OSError.
+
+        An invalid one keeps its previous value. In the file, it would make the server ignore every
+        reload, and so every change of role.
+        """
+        wanted = self.settings.parameters
+        if wanted == self._checked:
+            return
+        accepted: dict[str, object] = dict(wanted)
+        error = ""
+        try:
+            await self._try(wanted)
+        except ServerError:
+            await self._try({})  # If this fails too, the parameters are not the cause.
+            for name, value in wanted.items():
+                try:
+                    await self._try({name: value})
+                except ServerError as refusal:
+                    error = f"parameters.{name} is not applied; correct it: {refusal}"
+                    del accepted[name]
+                    if name in self._parameters:
+                        accepted[name] = self._parameters[name]
+        self._parameters, self._checked, self.parameter_error = accepted, wanted, error
+
+    async def _try(self, parameters: Mapping[str, object]) -> None:
+        options = [f"--{name}={value}" for name, value in parameters.items()]
+        program = self.layout.bin / "postgres"
+        await programs.run(program, "-C", "port", "-D", "/", "--config-file=/dev/null", *options)
+
+    async def read(self, name: str) -> str:
+        """Return a parameter's value in the written files. Raises ServerError if they are wrong."""
+        program, data = self.layout.bin / "postgres", self.layout.data
+        output = await programs.run(program, "-C", name, "-D", data, f"--config-file={self.file}")
+        return "".join(output.splitlines()[-1:])
 
     def conninfo(self, node: NodeName, application: str) -> str:
         """Return the connection string for replication from another member."""
@@ -152,24 +210,67 @@ class Configuration:
             "restore_command": "",
             "recovery_min_apply_delay": 0,
             "recovery_target_timeline": "latest",
+            # A target from an earlier restore is harmless on a primary, but stops a replica.
+            **{f"recovery_target{kind}": "" for kind in _RECOVERY_TARGETS},
             **self.role_parameters(),
         }
         return (
             "# Generated by hamgr. Edit the included file, or the service's parameters.\n"
             + _lines(DEFAULTS)
             + _lines({"include": layout.config / "postgresql.conf"})
-            + _lines({**preferred, **settings.parameters, **managed})
+            + _lines({**preferred, **self._parameters, **managed})
         )
 
     def _remove_overrides(self) -> bool:
         """Remove hamgr's parameters from postgresql.auto.conf, which takes precedence."""
         file = self.layout.data / "postgresql.auto.conf"
         lines = _read(file).splitlines(keepends=True)
-        kept = [line for line in lines if parameter_name(line) not in MANAGED_PARAMETERS]
-        return kept != lines and _update(file, "".join(kept), durable=True)
+        kept = [line for line in lines if not self._is_override(line)]
+        if kept == lines:
+            return False
+        _update(file, "".join(kept), durable=True)
+        names = sorted(parameter_name(line) for line in lines if line not in kept)
+        log.warning("removed %s from %s, because failover depends on it", ", ".join(names), file)
+        return True
 
-    def _update_hba(self) -> bool:
+    def _is_override(self, line: str) -> bool:
+        name = parameter_name(line)
+        if name == "synchronous_commit" and self.service.policy.mode is not Mode.ASYNCHRONOUS:
+            return parameter_value(line).lower() not in SAFE_COMMIT_LEVELS
+        return name in MANAGED_PARAMETERS
+
+    def conclude_hba(self, bad_line: int | None) -> bool:
+        """Keep or withdraw new lines of `pg_hba`, given the first line that the server rejects.
+
+        Return whether the server must reload. Raises OSError.
+        """
+        previous, self._previous_hba = self._previous_hba, None
+        if previous is None or bad_line is None:
+            return False
+        text = _read(self.layout.config / "pg_hba.conf")
+        if bad_line > text.partition(_END)[0].count("\n"):
+            return False
+        return self._update_hba([self._rejection(), *previous])
+
+    def _rejection(self) -> str:
+        """Return the comment that keeps rejected lines out of the file, even after a reboot."""
+        checksum = zlib.crc32("\n".join(self.settings.pg_hba).encode())
+        return (
+            f"# The server rejected the pg_hba key ({checksum:08x}); these are the previous lines"
+        )
+
+    def _update_hba(self, restored: list[str] | None = None) -> bool:
         settings, service = self.settings, self.service
+        file = self.layout.config / "pg_hba.conf"
+        text = file.read_text(errors=_RAW)
+        block = "".join(_BLOCK.findall(text))
+        current = restored or block.partition(_LAST_RULE)[2].splitlines()[1:-1]
+        wanted, self.hba_error = list(settings.pg_hba), ""
+        if self._rejection() in current:
+            wanted = current
+            self.hba_error = f"pg_hba is not applied; correct it (see {self.layout.log})"
+        elif wanted != current and self._previous_hba is None:
+            self._previous_hba = [line for line in current if not line.startswith("#")]
         kind = "hostssl" if settings.tls else "host"
         lines = [_BEGIN, f"local postgres {settings.user} peer"]
         for node in service.policy.members:
@@ -178,10 +279,8 @@ class Configuration:
                 lines.append(
                     f"{kind} replication,postgres {REPLICATION_USER} {network} scram-sha-256"
                 )
-        lines += [f"host replication,all {REPLICATION_USER} all reject", *settings.pg_hba, _END]
-        file = self.layout.config / "pg_hba.conf"
-        rest = re.sub(f"(?ms)^# BEGIN hamgr.*?^{_END}\n", "", file.read_text(errors=_RAW))
-        return _update(file, "\n".join((*lines, rest)), durable=True)
+        lines += [_LAST_RULE, *wanted, _END, _BLOCK.sub("", text)]
+        return _update(file, "\n".join(lines), durable=True)
 
 
 _RAW = "surrogateescape"

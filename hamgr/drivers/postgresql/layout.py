@@ -11,6 +11,11 @@ DEBIAN_PROGRAMS = Path("/usr/lib/postgresql")
 DEBIAN_CONFIG = Path("/etc/postgresql")
 DEBIAN_DATA = Path("/var/lib/postgresql")
 DEBIAN_LOGS = Path("/var/log/postgresql")
+MINIMAL_WAL = (
+    "the server last ran with wal_level = minimal, so it cannot start as a replica",
+    "set wal_level = replica in postgresql.conf, and restart the server by hand",
+)
+"""A message and its remedy."""
 
 
 class LayoutError(Exception):
@@ -86,14 +91,19 @@ def parameter_name(line: str) -> str:
     return match[1].lower() if match else ""
 
 
+def parameter_value(line: str) -> str:
+    """Return the value in a line of a configuration file, or ""."""
+    match = re.match(r"\s*[\w.]+\s*=?\s*(?:'([^']*)'|([^\s#]+))", line)
+    return (match[1] or match[2] or "") if match else ""
+
+
 def read_parameter(file: Path, name: str) -> str:
     """Return the last value of a parameter in one file, or "". Included files are not read."""
     value = ""
     with suppress(FileNotFoundError, NotADirectoryError):
         for line in file.read_text(errors="replace").splitlines():
-            match = re.match(r"\s*[\w.]+\s*=?\s*(?:'([^']*)'|([^\s#]+))", line)
-            if match and parameter_name(line) == name:
-                value = match[1] or match[2] or ""
+            if parameter_name(line) == name:
+                value = parameter_value(line)
     return value
 
 
@@ -106,3 +116,26 @@ def starts_at_boot(layout: Layout) -> bool:
     except FileNotFoundError:
         return True
     return next(filter(None, map(parameter_name, lines)), "auto") == "auto"
+
+
+def is_adopted(layout: Layout) -> bool:
+    """Return whether the data is marked as a replica's, as all data that hamgr has run is."""
+    return (layout.data / "standby.signal").exists()
+
+
+def unlogged_problem(layout: Layout) -> tuple[str, str] | None:
+    """Return a message and a remedy if a recovery would empty an unlogged table. Raises OSError.
+
+    The init fork of a table is empty, unlike that of an index or sequence (PostgreSQL manual, "The
+    Initialization Fork").
+    """
+    for pattern in ("base/*/*_init", "pg_tblspc/*/*/*/*_init"):
+        for fork in layout.data.glob(pattern):
+            main = fork.with_name(fork.name.removesuffix("_init"))
+            with suppress(FileNotFoundError):
+                if not fork.stat().st_size and main.stat().st_size:
+                    return (
+                        f"an unlogged table ({main}) has rows, which adoption would delete",
+                        "run ALTER TABLE ... SET LOGGED or TRUNCATE on every unlogged table",
+                    )
+    return None

@@ -109,6 +109,11 @@ class ControlData:
         return self._fields.get("Database cluster state") in ("shut down", "shut down in recovery")
 
     @property
+    def has_minimal_wal(self) -> bool:
+        """Whether the server last ran with `wal_level = minimal`."""
+        return self._fields.get("wal_level setting") == "minimal"
+
+    @property
     def checkpoint_timeline(self) -> int:
         """The timeline of the last checkpoint."""
         return self.number("Latest checkpoint's TimeLineID")

@@ -82,19 +82,39 @@ async def rewind(layout: Layout, conninfo: str, keep_from: int | None) -> None:
 
 def _keep_wal(data: Path, offset: int, segment_bytes: int) -> None:
     """Copy the WAL files that may contain commits which the rewind discards."""
-    target = _dated(data, "kept-wal")
-    target.mkdir(mode=0o700, exist_ok=True)
-    for file in (data / "pg_wal").iterdir():
-        if file.suffix == ".history" or (
+    files = [
+        file
+        for file in (data / "pg_wal").iterdir()
+        if file.suffix == ".history"
+        or (
             WAL_FILE.fullmatch(file.name)
             and programs.wal_file_offset(file.name, segment_bytes) + segment_bytes > offset
             and _is_written(file, segment_bytes)
-        ):
+        )
+    ]
+    log.warning("kept the WAL from %s in %s", programs.format_lsn(offset), _keep(data, files))
+
+
+async def keep_unarchived(data: Path, files: list[Path]) -> None:
+    """Copy WAL files that a rewind or a clone would remove before they are archived."""
+    target = await run_blocking(lambda: _keep(data, files))
+    log.warning("kept %d unarchived WAL files in %s; copy them to the archive", len(files), target)
+
+
+def _keep(data: Path, files: list[Path]) -> Path:
+    """Copy files to a new directory next to the data directory, and return it."""
+    target = _dated(data, "kept-wal")
+    target.mkdir(mode=0o700)
+    try:
+        for file in files:
             with open(shutil.copy(file, target), "rb") as copy:
                 os.fsync(copy.fileno())
+    except OSError:
+        shutil.rmtree(target, ignore_errors=True)  # Retries must not fill the disk.
+        raise
     sync_directory(target)
     sync_directory(target.parent)
-    log.warning("kept the WAL from %s in %s", programs.format_lsn(offset), target)
+    return target
 
 
 def _is_written(file: Path, segment_bytes: int) -> bool:

@@ -9,9 +9,10 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from hamgr.drivers.postgresql import programs, rebuild, wal
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.drivers.postgresql import archive, programs, rebuild, wal
 from hamgr.drivers.postgresql.configuration import Configuration, Role
-from hamgr.drivers.postgresql.layout import Layout
+from hamgr.drivers.postgresql.layout import MINIMAL_WAL, Layout, is_adopted, unlogged_problem
 from hamgr.drivers.postgresql.postmaster import Postmaster, Process
 from hamgr.drivers.postgresql.programs import FIRST_USER_OID, LIMITS, ControlData
 from hamgr.drivers.postgresql.session import SUPERUSER_OPTIONS, Session
@@ -29,6 +30,8 @@ log = logging.getLogger(__name__)
 UPKEEP_INTERVAL_S = 1.0
 FILE_CHECK_ROUNDS = 5
 """The configuration files are checked for errors once in this many rounds of upkeep."""
+ADOPTION_CHECK_S = 2.0
+"""The time after which data that cannot be adopted is examined again."""
 FREE_BYTES_MIN = 16 << 20
 """A disk with less free space has no room for another WAL file, and counts as full."""
 RELOAD_TIMEOUT_S = 10.0
@@ -80,6 +83,7 @@ class PostgresServer:
         self._receiver_age, self._recovery_age = _Age(), _Age()
         self._wal_end: tuple[object, int | None] = None, None
         """The result of `wal.find_end`, after the postmaster and the file that it is valid for."""
+        self._adoption_check_at = 0.0
         self._may_have_processes = True
         self._is_waiting_enabled = False
         """Whether the checkpointer is known to have told the backends to wait for standbys."""
@@ -98,12 +102,20 @@ class PostgresServer:
 
     def details(self) -> dict[str, str]:
         """Return the progress of a clone, statistics, pending restarts, and background errors."""
-        upkeep = self._upkeep
+        upkeep, files = self._upkeep, self._files
+        errors = (
+            self._error,
+            upkeep.source_error,
+            files.parameter_error,
+            files.hba_error,
+            upkeep.config_error,
+            self._upkeep_error,
+        )
         details = {
-            "cloned": self._progress,
+            "clone_progress": self._progress,
             TRANSACTIONS: str(upkeep.transactions or ""),
             PENDING_RESTART: ", ".join(upkeep.pending_restart),
-            ERROR: self._error or upkeep.source_error or upkeep.config_error or self._upkeep_error,
+            ERROR: next(filter(None, errors), ""),
         }
         return {name: value for name, value in details.items() if value}
 
@@ -128,6 +140,7 @@ class PostgresServer:
             and (not is_managed or self._files.role.standbys is not None),
         )
         try:
+            await self._files.check_parameters()
             seen = await self._observe_files(seen, process)
         except (ServerError, OSError) as error:
             seen = replace(seen, system=self._seen.system or "unreadable", problem=str(error))
@@ -144,7 +157,7 @@ class PostgresServer:
         if not is_managed:
             await self._forget_server()
             if self._seen.running and not seen.running:
-                self._upkeep_error = f"the server has exited: {self._postmaster.last_error()}"
+                self._upkeep_error = f"the server's last error: {self._postmaster.last_error()}"
         elif self._upkeep_task is None or (seen.ready and seen.primary != self._seen.primary):
             await self._restart_upkeep()
         self._seen = seen
@@ -171,7 +184,20 @@ class PostgresServer:
             offset=offset,
             source_reachable=self._upkeep.source_reachable and is_replaying,
             problem=self._find_problem(process),
+            adoption_problem=await self._find_adoption_problem(process),
         )
+
+    async def _find_adoption_problem(self, process: Process | None) -> str:
+        """Return why data that has never been a replica's must not be started as one, or ""."""
+        layout = self._layout
+        if (process is not None and process.is_managed) or is_adopted(layout):
+            return ""
+        if self._seen.adoption_problem and time.monotonic() < self._adoption_check_at:
+            return self._seen.adoption_problem
+        self._adoption_check_at = time.monotonic() + ADOPTION_CHECK_S
+        if (await ControlData.read(layout.bin, layout.data)).has_minimal_wal:
+            return "; ".join(MINIMAL_WAL)
+        return "; ".join(await run_blocking(lambda: unlogged_problem(layout)) or ())
 
     def _find_problem(self, process: Process | None) -> str:
         service = self._files.service
@@ -242,7 +268,10 @@ class PostgresServer:
             settled=settled,
             streaming=streaming or 0,
             unused=await self._is_unused(self._control[1]),
-            problem=seen.problem or ("WAL replay is paused" * (wait_event == "RecoveryPause")),
+            # A primary with invalid files keeps its role, because it could not start again.
+            problem=seen.problem
+            or self._upkeep.reload_error
+            or ("WAL replay is paused" * (wait_event == "RecoveryPause")),
         )
 
     async def _observe_primary(self, seen: Observation) -> Observation:
@@ -334,14 +363,18 @@ class PostgresServer:
                     continue
                 if self._files.write():
                     self._postmaster.reload()
+                    rounds = 0
                 if not self._seen.ready:
                     await self._upkeep.check_source(is_streaming=False)
                     continue
                 if self._seen.primary:
                     self._mark_as_replica()
                 await self._upkeep.run(is_streaming=bool(self._seen.streaming))
-                if (rounds := rounds + 1) % FILE_CHECK_ROUNDS == 1:
-                    await self._upkeep.check_files()
+                rounds += 1
+                if rounds % FILE_CHECK_ROUNDS == 1 and await self._upkeep.check_files():
+                    self._postmaster.reload()
+                if not self._seen.primary:
+                    await archive.archive(self._files, is_running=True)
                 self._upkeep_error = ""
             except (ServerError, OSError) as error:
                 self._upkeep_error = str(error)
@@ -387,16 +420,31 @@ class PostgresServer:
                     conninfo = files.conninfo(action.source, "hamgr clone")
                     await rebuild.fetch(layout, conninfo, self._show_progress)
                 case model.Install():
-                    await self._upkeep.archive()
+                    await self._save_unarchived()
                     await rebuild.install(layout, action.keep)
                 case model.Rewind():
-                    await self._upkeep.archive()
+                    await self._save_unarchived()
                     conninfo = files.conninfo(action.source, "hamgr rewind")
                     await rebuild.rewind(layout, conninfo, action.keep_from)
                 case _:
                     assert_never(action)
         finally:
             self._control, self._progress = None, ""
+
+    async def _save_unarchived(self) -> None:
+        """Archive or keep the pending WAL files, which a rewind or a clone would remove."""
+        data = self._layout.data
+        if not archive.pending_files(data):
+            return
+        try:
+            self._files.write()
+            if await self._files.read("archive_mode") == "off":
+                return
+            await archive.archive(self._files, is_running=False)
+        except (ServerError, OSError) as error:
+            log.warning("%s", error)
+        if files := archive.pending_files(data):
+            await rebuild.keep_unarchived(data, files)
 
     def _show_progress(self, percentage: str) -> None:
         self._progress = percentage
@@ -422,11 +470,7 @@ class PostgresServer:
         control = await ControlData.read(layout.bin, layout.data)
         options = []
         for name, field in LIMITS.items():
-            output = await programs.run(
-                layout.bin / "postgres",
-                *("-C", name, "-D", layout.data, f"--config-file={self._files.file}"),
-            )
-            value = output.split()[-1]
+            value = await self._files.read(name)
             if value.isdigit() and int(value) < control.number(field):
                 options.append(f"--{name}={control.number(field)}")
         return options
@@ -484,8 +528,10 @@ class PostgresServer:
             if list(row) == [wanted[name] for name in names]:
                 return
             if time.monotonic() > deadline:
+                if role.standbys is None:
+                    await self._stop(clean=False)  # It would go on following the former primary.
                 raise ServerError(
-                    f"the server rejects its configuration files (see {self._layout.log})"
+                    f"the server rejects its configuration; correct it (see {self._layout.log})"
                 )
             await asyncio.sleep(_POLL_S)
 

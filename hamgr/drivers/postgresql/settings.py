@@ -38,6 +38,8 @@ MANAGED_PARAMETERS = frozenset(
     }
 )
 """The server parameters that hamgr sets, and that no other file may override."""
+SAFE_COMMIT_LEVELS = ("on", "true", "yes", "1", "remote_apply")
+"""The values of `synchronous_commit` with which a commit waits until a replica has flushed it."""
 _UNITS = {"B": 1, "kB": 1 << 10, "MB": 1 << 20, "GB": 1 << 30}
 _SSL_MODES = ("verify-full", "verify-ca")
 
@@ -221,7 +223,7 @@ def _validate_parameters(service: ServiceConfig[PostgresqlSettings], issues: Iss
             issues.error(path, "contains a line break; write the value on one line")
         elif (
             name.lower() == "synchronous_commit"
-            and value not in (True, "on", "remote_apply")
+            and str(value).lower() not in SAFE_COMMIT_LEVELS
             and settings.replication != Mode.ASYNCHRONOUS
         ):
             issues.error(

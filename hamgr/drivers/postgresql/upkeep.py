@@ -2,22 +2,20 @@
 
 import asyncio
 import logging
-import re
-import shlex
 import time
 from contextlib import suppress
 
 from hamgr.drivers.postgresql import programs
 from hamgr.drivers.postgresql.configuration import REPLICATION_USER, Configuration, password
 from hamgr.drivers.postgresql.programs import LIMITS, format_lsn
-from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, Session
-from hamgr.drivers.postgresql.settings import standby_name
+from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, Row, Session
+from hamgr.drivers.postgresql.settings import SAFE_COMMIT_LEVELS, standby_name
 from hamgr.drivers.replicated.worker import ServerError
 from hamgr.model.types import NodeName
+from hamgr.replication.model import Mode
 
 log = logging.getLogger(__name__)
 
-ARCHIVE_TIMEOUT_S = 30.0
 CONNECTION_CHECK_S = 5.0
 CHECKPOINT_DELAY_ROUNDS = 8
 """For how many rounds a new primary's checkpoint waits for a replica to stream."""
@@ -29,7 +27,7 @@ _REWIND_FUNCTIONS = (
 
 
 class Upkeep:
-    """Maintains the replication user, the slots and the archive, and collects status details."""
+    """Maintains the replication user and the slots, and collects status details."""
 
     def __init__(self, configuration: Configuration, local_conninfo: str) -> None:
         self.serves_copies = False
@@ -42,6 +40,9 @@ class Upkeep:
         self._connected_at = time.monotonic()
         self.pending_restart: list[str] = []
         self.config_error = ""
+        """An error in the configuration files, or a setting with which a failover loses commits."""
+        self.reload_error = ""
+        """Why the server cannot load its configuration files, which every change of role needs."""
         self.transactions = 0
         """The finished transactions, except in the database `postgres`, which hamgr polls."""
         self.offsets: dict[NodeName, int] = {}
@@ -51,22 +52,19 @@ class Upkeep:
         self._password_key = b""
         self._checkpoint: asyncio.Task[None] | None = None
         self._checkpoint_rounds = 0
-        self._archive_command = ""
-        self._archiving = asyncio.Lock()
 
     def reset(self) -> None:
         """Forget what was known about a server that has stopped."""
         self._checkpoint_rounds = 0
         self.serves_copies = self.source_reachable = False
-        self.source_error = self.config_error = self.connection_error = ""
+        self.source_error = self.config_error = self.connection_error = self.reload_error = ""
         self.pending_restart, self._password_key, self.transactions = [], b"", 0
         self._session.close()
 
     async def run(self, *, is_streaming: bool) -> None:
         """Do one round of work. Raises ServerError or OSError."""
-        [(is_replica, self._archive_command, self.transactions)] = await self._session.query(
-            "SELECT pg_is_in_recovery(), CASE current_setting('archive_mode') WHEN 'on' "
-            "THEN current_setting('archive_command') ELSE '' END, "
+        [(is_replica, self.transactions)] = await self._session.query(
+            "SELECT pg_is_in_recovery(), "
             "(SELECT coalesce(sum(xact_commit + xact_rollback), 0)::bigint FROM pg_stat_database "
             "WHERE datname NOT IN ('postgres', 'template1'))"
         )
@@ -76,7 +74,6 @@ class Upkeep:
         await self._read_settings()
         if is_replica:
             await self.check_source(is_streaming)
-            await self.archive()
         elif not self.serves_copies:
             await self._checkpoint_new_timeline()
 
@@ -159,16 +156,46 @@ class Upkeep:
         )
         self.pending_restart = [name for (name,) in rows]
 
-    async def check_files(self) -> None:
-        """Find errors in the configuration files. Raises ServerError."""
-        rows = await self._session.query(
+    async def check_files(self) -> bool:
+        """Find errors in the configuration. Return whether the server must reload.
+
+        Raises ServerError or OSError.
+        """
+        query, configuration = self._session.query, self._configuration
+        errors = await query(
             "SELECT coalesce(name, sourcefile) || ': ' || error FROM pg_file_settings "
             "WHERE error IS NOT NULL AND coalesce(name, '') NOT IN "
-            "(SELECT name FROM pg_settings WHERE pending_restart) UNION ALL "
-            "SELECT 'pg_hba.conf line ' || line_number || ': ' || error FROM pg_hba_file_rules "
-            "WHERE error IS NOT NULL"
+            "(SELECT name FROM pg_settings WHERE pending_restart)"
         )
+        try:
+            if errors:
+                await configuration.read("port")
+            self.reload_error = ""
+        except ServerError as error:
+            self.reload_error = f"the configuration files are invalid; correct them: {error}"
+        rules = await query(
+            "SELECT 'pg_hba.conf line ' || line_number || ': ' || error, line_number "
+            "FROM pg_hba_file_rules WHERE error IS NOT NULL ORDER BY line_number"
+        )
+        rows = errors or rules or await self._unsafe_settings()
         self.config_error = rows[0][0] if rows else ""
+        return configuration.conclude_hba(rules[0][1] if rules else None)
+
+    async def _unsafe_settings(self) -> list[Row]:
+        """Return a message for each setting that defeats synchronous replication."""
+        if self._configuration.service.policy.mode is Mode.ASYNCHRONOUS:
+            return []
+        return await self._session.query(
+            "SELECT 'a failover can lose commits, because ' || item || ' is set for ' || "
+            "concat_ws(' in ', 'role ' || nullif(setrole, 0)::regrole, 'database ' || datname, "
+            "CASE WHEN setrole = 0 AND setdatabase = 0 THEN 'all roles' END) || '; reset it' "
+            "FROM pg_db_role_setting LEFT JOIN pg_database ON oid = setdatabase, "
+            "unnest(setconfig) AS item WHERE split_part(item, '=', 1) = 'synchronous_commit' "
+            "AND lower(split_part(item, '=', 2)) <> ALL(%s) UNION ALL "
+            "SELECT 'a power failure can lose commits, because fsync is off; turn it on' "
+            "WHERE NOT current_setting('fsync')::bool",
+            [list(SAFE_COMMIT_LEVELS)],
+        )
 
     async def check_connection(self, is_ready: bool) -> None:
         """Find out whether the postmaster answers. Open sessions keep working if it hangs.
@@ -199,27 +226,3 @@ class Upkeep:
             self.source_reachable, self.source_error = False, str(error)
         finally:
             session.close()
-
-    async def archive(self) -> None:
-        """Archive the WAL files that this server completed as a primary. No replica does that.
-
-        A failure is logged, and the files are tried again in the next round.
-        """
-        data = self._configuration.layout.data
-        async with self._archiving:
-            for marker in sorted((data / "pg_wal/archive_status").glob("*.ready")):
-                if not self._archive_command or not (data / "pg_wal" / marker.stem).exists():
-                    continue
-                command = _expand(self._archive_command, marker.stem)
-                try:
-                    async with asyncio.timeout(ARCHIVE_TIMEOUT_S):
-                        await programs.run("sh", "-c", f"cd {shlex.quote(str(data))} && {command}")
-                    marker.rename(marker.with_suffix(".done"))
-                except (ServerError, OSError) as error:
-                    log.debug("cannot archive %s: %r", marker.stem, error)
-                    return
-
-
-def _expand(command: str, file: str) -> str:
-    values = {"%p": f"pg_wal/{file}", "%f": file, "%%": "%"}
-    return re.sub("%[pf%]", lambda match: values[match[0]], command)

@@ -29,7 +29,7 @@ from hamgr.drivers.replicated.transport import Envelope, seal
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
-from hamgr.replication.model import Branch, Policy, Report, State
+from hamgr.replication.model import Ballot, Branch, Policy, Report, State
 from hamgr.replication.summary import ERROR, OPERATION, PENDING_RESTART, MemberSummary
 from tests.integration.postgresql.cluster import AS_POSTGRES, WAIT_S, programs
 
@@ -141,6 +141,10 @@ class Machine:
         finally:
             task.cancel()
 
+    def append_setting(self, line: str) -> None:
+        with open(self.data / "postgresql.conf", "a") as file:
+            print(line, file=file)
+
     def crash(self) -> None:
         self.program("pg_ctl", "-D", self.data, "-mi", "stop")
 
@@ -179,7 +183,11 @@ def test_database_is_created_promoted_restarted_and_never_starts_writable(machin
     async def scenario() -> None:
         async with machine.running():
             assert (await machine.act("probe")).state is ObservedState.STOPPED
+            (restored := machine.base / "main.new").mkdir()
+            (restored / "file").touch()
+            shutil.chown(restored, "postgres")
             await machine.promote(1)
+            assert (restored / "file").exists()
             machine.sql("CREATE TABLE t AS SELECT 1 AS n")
 
             machine.parameters |= {"max_connections": 50, "work_mem": "7MB"}
@@ -213,12 +221,17 @@ def test_running_database_is_adopted_and_overrides_are_removed(machine: Machine)
     machine.start_by_hand()
     machine.sql("CREATE TABLE t AS SELECT 1 AS n")
     machine.sql("ALTER SYSTEM SET synchronous_standby_names = 'gone'")
+    machine.sql("ALTER SYSTEM SET synchronous_commit = off")
+    machine.append_setting("recovery_target_time = '2020-01-01'")
 
     async def scenario() -> None:
         async with machine.running():
             assert (await machine.act("probe")).state is ObservedState.STARTED
             await machine.promote(1)
             assert machine.sql("INSERT INTO t VALUES (2) RETURNING n") == "2"
+            assert machine.sql("SHOW synchronous_commit") == "on"
+            machine.sql("CREATE ROLE fast; ALTER ROLE fast SET synchronous_commit = off")
+            await machine.wait(lambda own: "fast" in own.details.get(ERROR, ""))
             assert (await machine.act("demote", 1)).ok
             assert (await machine.act("stop")).ok
             assert not (machine.data / "postmaster.pid").exists()
@@ -344,3 +357,87 @@ worker.PostgresqlHandler(print).open_server(SimpleNamespace(settings=settings, c
 """
     argv = ["setpriv", "--bounding-set=-all,+setuid,+setgid", sys.executable, "-c", script]
     assert subprocess.check_output(argv, text=True).strip() == str(machine.data)
+
+
+def test_database_is_left_running_until_adoption_cannot_damage_it(machine: Machine) -> None:
+    machine.program("initdb", "--no-sync", "-D", machine.data)
+    machine.append_setting("wal_level = minimal\nmax_wal_senders = 0")
+    machine.start_by_hand()
+    machine.sql("CREATE UNLOGGED TABLE t AS SELECT 1 AS n")
+
+    async def scenario() -> None:
+        async with machine.running():
+            assert (await machine.act("start")).ok
+            await machine.wait(lambda own: "wal_level" in own.problem)
+            assert not (await machine.act("promote", 1)).ok
+            assert (await machine.act("stop")).ok
+            assert machine.sql("SELECT n FROM t") == "1"
+
+            machine.append_setting("wal_level = replica\nmax_wal_senders = 10")
+            machine.program("pg_ctl", "-D", machine.data, "stop")
+            machine.start_by_hand()
+            assert (await machine.act("start")).ok
+            await machine.wait(lambda own: "unlogged" in own.problem)
+            machine.sql("ALTER TABLE t SET LOGGED")
+            await machine.wait(lambda own: own.state == "waiting")
+            await machine.promote(2)
+            assert machine.sql("SELECT n FROM t") == "1"
+
+    asyncio.run(scenario())
+
+
+def test_invalid_settings_do_not_prevent_a_change_of_role(machine: Machine) -> None:
+    machine.parameters["work_mem"] = "7MB"
+    machine.pg_hba = ("host all all 10.0.0.0/8 reject",)
+    rules = machine.data / "pg_hba.conf"
+
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            machine.sql("CREATE ROLE fast; ALTER ROLE fast SET synchronous_commit = off")
+            await machine.wait(lambda own: ERROR in own.details)  # The files have been checked.
+            machine.pg_hba = ("host all all nonsense",)
+            assert (await machine.act("monitor", 1)).ok
+            await machine.wait(lambda own: own.details.get(ERROR, "").startswith("pg_hba is"))
+            assert "10.0.0.0/8" in rules.read_text()
+            machine.parameters |= {"work_mem": "much", "work_men": "8MB", "jit": False}
+            assert (await machine.act("demote", 1)).ok
+            await machine.wait(lambda own: "work_men" in own.details.get(ERROR, ""))
+            await machine.promote(2)
+            assert machine.sql("SHOW work_mem") + machine.sql("SHOW jit") == "7MBoff"
+        async with machine.running():
+            assert (await machine.act("demote", 2)).ok
+            await machine.wait(lambda own: machine.statuses[-1].score > 0)
+            machine.append_setting("work_men = 1")
+            await machine.wait(lambda own: "work_men" in own.problem)
+            assert machine.statuses[-1].score < 0
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("archive_works", [True, False])
+def test_pending_wal_is_archived_or_kept_before_a_rewind(
+    machine: Machine, archive_works: bool
+) -> None:
+    archive = machine.base / "archive"
+    machine.parameters |= {"archive_mode": "on", "archive_command": f"cp %p {archive}/%f"}
+
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            machine.sql("CREATE TABLE a (); SELECT pg_switch_wal()")
+            fork = int(machine.sql("SELECT pg_current_wal_lsn() - '0/0'"))
+            machine.sql("CREATE TABLE b ()")
+        machine.crash()
+        pending = {file.stem for file in machine.data.glob("pg_wal/archive_status/*.ready")}
+        assert pending
+        if archive_works:
+            archive.mkdir()
+            shutil.chown(archive, "postgres")
+        async with machine.running(), machine.hearing_of_primary(Branch(Ballot(2, 1), fork, 3)):
+            assert (await machine.act("start")).ok
+            await machine.wait(lambda own: "pg_rewind" in own.problem or "backup" in own.problem)
+        saved = machine.base.glob("archive/*" if archive_works else "main.kept-wal-*/*")
+        assert pending <= {file.name for file in saved}
+
+    asyncio.run(scenario())

@@ -82,6 +82,7 @@ class Server:
         self.data: Data | None = None
         self.lags = False
         """Whether the replica receives nothing for now."""
+        self.problem = self.adoption_problem = ""
         self._servers, self._ledger, self._rng = servers, ledger, rng
         self._is_connected = is_connected
         self._staging: Data | None = None
@@ -122,6 +123,8 @@ class Server:
             unused=len(data.log) == 1,
             flushed=dict(self._flushed),
             serves_copies=self.primary,
+            problem=self.problem,
+            adoption_problem=self.adoption_problem,
         )
 
     def tick(self) -> None:

@@ -193,3 +193,27 @@ def test_report_needs_one_of_the_keys() -> None:
     assert unseal(datagram, (b"new", b"old")) == (envelope, b"old")
     assert unseal(datagram, (b"new",)) is None
     assert unseal(datagram.replace(b"n1", b"n2"), (b"old",)) is None
+
+
+@pytest.mark.parametrize(("mode", "is_valid"), [("synchronous", True), ("asynchronous", False)])
+def test_stop_within_must_cover_a_primary_that_commits_alone(mode: str, is_valid: bool) -> None:
+    group = EXAMPLE.replace("[group.crm]", '[group.crm]\nstop_within = "0s"')
+    errors = parse(f'{NODES}{group}replication = "{mode}"').errors
+    assert [error.key for error in errors] == ([] if is_valid else ["group.crm.stop_within"])
+
+
+def test_doctor_reports_rows_in_unlogged_tables_before_the_adoption(debian: Path) -> None:
+    service = ServiceConfig(
+        group="crm", name="db", driver="postgresql", settings=settings_for(debian)
+    )
+    (database := debian / "data/15/main/base/5").mkdir(parents=True)
+
+    def is_reported(**files: str) -> bool:
+        for name, content in files.items():
+            (database / name).write_text(content)
+        return any(each.key == "data_directory" for each in checks.diagnose(service))
+
+    assert not is_reported(table="", table_init="", index="page", index_init="page")
+    assert is_reported(table="page")
+    (debian / "data/15/main/standby.signal").touch()
+    assert not is_reported()

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from hamgr.model.types import SECOND
 from hamgr.replication.member import Member
-from hamgr.replication.model import Data, Loss, Mode, Policy, SetStandbys, State, Stored
+from hamgr.replication.model import Data, Install, Loss, Mode, Policy, SetStandbys, State, Stored
 from hamgr.replication.summary import Summary, summarize
 from hamgr.simulation.scenario import Fault, Scenario
 from tests.simulator.database import server
@@ -412,3 +412,74 @@ def test_cold_start_succeeds_although_no_replica_opens() -> None:
         each.data.opens_at = len(run.site.servers["n1"].data.log) + 1  # type: ignore[union-attr]
     run.heal()
     assert run.recover() == ""
+
+
+def test_data_of_a_promotion_by_hand_is_kept() -> None:
+    run = started()
+    run.switch_off("n1")
+    run.switch_off("n2")
+    data = run.site.servers["n2"].data
+    assert data is not None
+    data.timeline += 1
+    data.log += [run.site.ledger.new_record(data.timeline) for _ in range(50)]
+    run.heal()
+    run.wait(4)
+    run.promote("n1")
+    actions = set()
+    for _ in range(400):
+        run.tick()
+        actions.add(member(run, "n2").action)
+    assert Install(keep=True) in actions
+    assert run.recover() == ""
+
+
+def test_failover_does_not_depend_on_an_impaired_replica() -> None:
+    run = started()
+    run.site.servers["n3"].problem = "the configuration files are invalid"
+    run.wait(2)
+    assert member(run, "n3").score(run.now).value < 0
+    run.site.servers["n3"].finish = lambda action: "the files are invalid"  # type: ignore[method-assign]
+    run.switch_off("n1")
+    run.promote("n2")
+    assert commits_during(run, 5)
+
+
+def test_only_replica_stays_in_the_sync_set_although_it_is_impaired() -> None:
+    run = started(WITNESSED)
+    run.site.servers["n2"].problem = "the configuration files are invalid"
+    run.wait(10)
+    assert summary(run, "n1").members[1].in_sync_set
+
+
+def test_data_that_adoption_would_damage_is_left_alone() -> None:
+    run = Adversary(1, THREE)
+    existing = run.site.servers["n3"]
+    existing.data = server.Data("old", [server.Record(1, -number) for number in range(5)])
+    existing.adoption_problem = "an unlogged table has rows"
+    run.wait(10)
+    assert not existing.running
+    assert all(member(run, name).score(run.now).value < 0 for name in THREE.members)
+    existing.adoption_problem = ""
+    assert run.recover() == ""
+    assert existing.observe().system == "old"
+
+
+def test_remote_replica_is_promoted_only_by_an_operator() -> None:
+    run = started(REMOTE)
+    run.switch_off("n1")
+    run.wait(3)
+    remote = member(run, "n4")
+    remote.promote(9, run.now)
+    assert commits_during(run, 4) == 0
+    assert remote.accept_loss(run.now) == ""
+    remote.promote(9, run.now)
+    assert commits_during(run, 8)
+
+
+def test_promotion_cancels_a_requested_clone() -> None:
+    run = started()
+    assert member(run, "n2").reinitialize(run.now) == ""
+    run.switch_off("n1")
+    run.promote("n2")
+    assert commits_during(run, 5)
+    assert not member(run, "n2").is_reinitializing
