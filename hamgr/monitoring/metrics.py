@@ -13,10 +13,12 @@ from hamgr.monitoring.anomalies import SIGNALS
 from hamgr.monitoring.collector import Collector, Observation
 from hamgr.monitoring.failovers import is_in_contact
 from hamgr.monitoring.links import link_counts, round_trips_s, zookeeper_latency_s
+from hamgr.ports import BackendStatus
 from hamgr.status.model import ClusterStatus, Health
 
 _GROUP, _LINK, _CHECK = ("group",), ("peer", "ring"), ("check", "group", "service")
 _SERVICE = ("group", "service")
+_BACKEND = (*_SERVICE, "backend")
 
 
 class Family(Enum):
@@ -44,6 +46,12 @@ class Family(Enum):
     SERVICE_RUNNING = "1 if the service runs on this node, in any role.", _SERVICE
     REPLICATION_LAG_BYTES = "The log that the local replica has yet to replay.", _SERVICE
     DATABASE_TRANSACTIONS_TOTAL = "Transactions that the local database finished.", _SERVICE
+    BACKEND_UP = "1 if the local load balancer sends traffic to the backend.", _BACKEND
+    BACKEND_WEIGHT = "The weight of the backend.", _BACKEND
+    BACKEND_CONNECTIONS = "The open connections to the backend.", _BACKEND
+    BACKEND_REQUESTS_TOTAL = "Requests or TCP connections that went to the backend.", _BACKEND
+    BACKEND_ERRORS_TOTAL = "Failed connections, and responses with a status from 500.", _BACKEND
+    BACKEND_RESPONSE_TIME_SECONDS = "The backend's mean response time, recently.", _BACKEND
     CHECK_PASSING = "1 if the health check passes on this node.", _CHECK
     CHECK_SAMPLES_TOTAL = "Samples of the health check.", _CHECK
     CHECK_FAILURES_TOTAL = "Failed samples of the health check.", _CHECK
@@ -135,6 +143,21 @@ def _group_values(status: ClusterStatus) -> Iterator[Value]:
             for key, family in details.items():
                 if isinstance(value := service.details.get(key), int | float):
                     yield Value(family, value, names)
+            for backend in service.backends:
+                yield from _backend_values(backend, (*names, backend.name))
+
+
+def _backend_values(backend: BackendStatus, labels: tuple[str, ...]) -> Iterator[Value]:
+    time_ms = backend.response_time_ms
+    values = {
+        Family.BACKEND_UP: backend.state == "up",
+        Family.BACKEND_WEIGHT: backend.weight,
+        Family.BACKEND_CONNECTIONS: backend.connections,
+        Family.BACKEND_REQUESTS_TOTAL: backend.requests,
+        Family.BACKEND_ERRORS_TOTAL: backend.errors,
+        Family.BACKEND_RESPONSE_TIME_SECONDS: None if time_ms is None else time_ms / 1000,
+    }
+    return (Value(family, value, labels) for family, value in values.items() if value is not None)
 
 
 def _check_values(agent: AgentStatus) -> Iterator[Value]:

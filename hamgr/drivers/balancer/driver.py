@@ -20,7 +20,7 @@ from hamgr.adapters.process.worker import RequestFailedError, Worker, WorkerErro
 from hamgr.drivers import draining
 from hamgr.drivers.balancer import validate
 from hamgr.drivers.balancer.messages import OBSERVATION_TTL_S, Act, Report, Setup, Update
-from hamgr.drivers.balancer.pool import Observation
+from hamgr.drivers.balancer.pool import Observation, replica_lags
 from hamgr.drivers.balancer.settings import (
     Algorithm,
     AwsSettings,
@@ -34,7 +34,6 @@ from hamgr.drivers.balancer.settings import (
 )
 from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
 from hamgr.drivers.settings import (
-    BackendGroup,
     BackendUse,
     Diagnosis,
     Monitor,
@@ -42,11 +41,10 @@ from hamgr.drivers.settings import (
     ServiceKey,
 )
 from hamgr.model.effects import RunService
-from hamgr.model.types import SECOND, Duration, NodeName, ObservedState
+from hamgr.model.types import SECOND, Duration, ObservedState
 from hamgr.options.issues import Issues
 from hamgr.options.values import TimeSpan
 from hamgr.ports import ServiceDetails
-from hamgr.replication.model import State
 
 log = logging.getLogger(__name__)
 
@@ -194,24 +192,16 @@ class BalancerDriver(AsyncDriver[SettingsT]):
             return Update(setup, Observation(is_quorate=topology.quorate))
         instances = topology.instances(group.name)
         needs_lags = service.settings.backends.role == Role.REPLICAS and group.database
+        summary = self.context.summary((group.name, group.database)) if needs_lags else None
         return Update(
             setup,
             Observation(
                 is_quorate=topology.quorate and instances is not None,
                 in_maintenance=group.name in topology.maintenance,
                 instances=instances or (),
-                lags=self._lags(group) if needs_lags else None,
+                lags=replica_lags(summary, group) if needs_lags else None,
             ),
         )
-
-    def _lags(self, group: BackendGroup) -> dict[NodeName, int | None]:
-        summary = self.context.summary((group.name, group.database))
-        members = summary.members if summary is not None else ()
-        if not any(member.state is State.PRIMARY for member in members):
-            return dict.fromkeys(group.addresses)
-        return {
-            member.node: member.lag for member in members if member.state in (State.STREAMING, None)
-        }
 
     def _on_report(self, key: ServiceKey, report: Report) -> None:
         if key in self._links:
@@ -240,8 +230,9 @@ class ProxyDriver(BalancerDriver[ProxyT]):
             validate.check_balancer(service, cls.algorithms(service.settings), issues)
             validate.check_proxy(service, cls.own_key, issues)
             for other in services[:index]:
-                is_same = cls.identity(other.settings) == cls.identity(service.settings)
-                if is_same and cls.identity(other.settings) and {*other.nodes} & {*service.nodes}:
+                identity = cls.identity(other.settings)
+                is_same = identity is not None and identity == cls.identity(service.settings)
+                if is_same and {*other.nodes} & {*service.nodes}:
                     issues.error(
                         (*service.path, "listen" if service.settings.listen else cls.own_key),
                         f"is already used by service {other.name} of group {other.group}; "

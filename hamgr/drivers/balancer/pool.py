@@ -9,6 +9,8 @@ from hamgr.drivers.balancer.settings import Backends, Role, format_endpoint, par
 from hamgr.drivers.settings import BackendGroup
 from hamgr.model.topology import Instance
 from hamgr.model.types import NodeName
+from hamgr.replication.model import State
+from hamgr.replication.summary import Summary
 
 WEIGHT_MAX = 100
 
@@ -59,6 +61,14 @@ class Observation(Struct, frozen=True, kw_only=True):
     lags: dict[NodeName, int | None] | None = None
     """For a replicated database: the lag in bytes of each streaming replica, or None for a member
     that cannot be compared with a primary. Other members are omitted."""
+
+
+def replica_lags(summary: Summary | None, group: BackendGroup) -> dict[NodeName, int | None]:
+    """Return `Observation.lags` for a database. Without a primary, every lag is unknown."""
+    members = summary.members if summary is not None else ()
+    if not any(member.state is State.PRIMARY for member in members):
+        return dict.fromkeys(group.addresses)
+    return {each.node: each.lag for each in members if each.state in (State.STREAMING, None)}
 
 
 def role_of(backends: Backends, group: BackendGroup | None) -> Role:

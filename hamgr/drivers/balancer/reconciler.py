@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Mapping
 from contextlib import nullcontext, suppress
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 from msgspec import MsgspecError, json
@@ -47,7 +48,7 @@ class Reconciler:
         except ImportError as error:
             raise ProviderError(f"{error}; install hamgr with the extra `aws` or `gcp`") from None
         self._lock = threading.Lock()
-        self._file = self.provider.directory / "pool.json"
+        self._file: Path = self.provider.directory / "pool.json"
         """The last pool, for the next worker. The file exists while the service is started."""
         self._pool: Pool = ()
         with suppress(OSError, MsgspecError):

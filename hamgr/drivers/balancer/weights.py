@@ -1,18 +1,18 @@
 """Derives weights from response times, for `least-response-time`. No I/O, no clock.
 
 A weight is inversely proportional to the response time. More traffic makes a backend slower, so
-undamped weights would oscillate. Three steps prevent that: a median discards outliers, a weight
-moves only part of the way to its target, and a small change is not published.
+undamped weights would oscillate. Three steps prevent that: outliers are discarded, a weight moves
+only part of the way to its target, and a small change is not published.
 """
 
 from collections import deque
 from collections.abc import Mapping
-from statistics import median
 
 from hamgr.drivers.balancer.pool import WEIGHT_MAX
 
 WINDOW = 5
-"""The number of samples from which the median is taken."""
+"""The number of samples, of which the second shortest counts. A busy node only ever adds time to a
+measurement, so a median would make the backends look more alike than they are."""
 OFFSET_S = 0.002
 """Added to each response time, so that differences of a fraction of a millisecond do not count."""
 GAIN = 0.2
@@ -31,13 +31,13 @@ class Weights:
 
     def add(self, latencies_s: Mapping[str, float]) -> None:
         """Record one round of measurements. Backends that are not in it keep their weights."""
-        medians = {}
+        typical = {}
         for name, latency in latencies_s.items():
             samples = self._samples.setdefault(name, deque(maxlen=WINDOW))
             samples.append(latency)
-            medians[name] = median(samples) + OFFSET_S
-        for name, latency in medians.items():
-            target = max(1.0, WEIGHT_MAX * min(medians.values()) / latency)
+            typical[name] = sorted(samples)[:2][-1] + OFFSET_S
+        for name, latency in typical.items():
+            target = max(1.0, WEIGHT_MAX * min(typical.values()) / latency)
             smoothed = self._smoothed.get(name, WEIGHT_MAX)
             self._smoothed[name] = smoothed = smoothed * (target / smoothed) ** GAIN
             if not 1 / DEADBAND < smoothed / self._published.get(name, WEIGHT_MAX) < DEADBAND:

@@ -8,13 +8,15 @@ import pytest
 
 from hamgr.attributes.store import LocalAttributes
 from hamgr.drivers import draining
-from hamgr.drivers.balancer.pool import Observation, desired_backends
+from hamgr.drivers.balancer.pool import Observation, desired_backends, replica_lags
 from hamgr.drivers.balancer.settings import Backends
 from hamgr.drivers.balancer.weights import Weights
 from hamgr.drivers.settings import BackendGroup, ServiceConfig
 from hamgr.model.effects import RunService
 from hamgr.model.topology import ClusterTopology, Instance
 from hamgr.model.types import SECOND, ServiceAction
+from hamgr.replication.model import State
+from hamgr.replication.summary import MemberSummary, Summary
 
 NODES = ("n1", "n2", "n3")
 ADDRESSES = {name: (f"10.0.0.{name[1]}", f"10.1.0.{name[1]}") for name in NODES}
@@ -88,6 +90,16 @@ def test_replicas_exclude_the_primary_and_leaving_or_broken_nodes():
 def test_replicas_must_be_within_the_lag(lags, previous, expected):
     instances = [holder("n1"), IDLE["n2"], IDLE["n3"]]
     assert desired("replicas", instances, previous, limit=100, lags=lags) == expected
+
+
+def test_lags_are_known_only_for_streaming_replicas_of_a_primary():
+    group = BackendGroup(name="app", addresses=ADDRESSES)
+    other = next(state for state in State if state not in (State.PRIMARY, State.STREAMING))
+    states = zip(NODES, (State.PRIMARY, State.STREAMING, other), strict=True)
+    members = tuple(MemberSummary(node=node, state=state, lag=7) for node, state in states)
+    assert replica_lags(Summary(members=members), group) == {"n2": 7}
+    for summary in (None, Summary(members=members[1:])):
+        assert replica_lags(summary, group) == dict.fromkeys(NODES)
 
 
 def test_backends_use_the_chosen_ring_or_fixed_addresses():
