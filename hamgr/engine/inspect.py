@@ -856,12 +856,17 @@ def cluster_topology(engine: Engine, now: Instant) -> ClusterTopology:
 
 
 def _instances(engine: Engine, name: GroupName, now: Instant) -> Iterator[Instance]:
-    """Yield a group's state on this node and, from their heartbeats, on the reachable peers."""
+    """Yield a group's state on this node and, from their heartbeats, on the reachable peers.
+
+    An agent that has not joined may not have probed its services yet, so it is left out unless the
+    group is up there.
+    """
     view = engine.view
     spec, standby = view.spec.group(name), view.plan.standby if view.plan is not None else ()
     for node in spec.nodes if spec is not None else ():
         if node == engine.node and (managed := engine.controller.groups.get(name)) is not None:
-            yield Instance(
+            generation = engine.lease_manager.generation
+            instance = Instance(
                 node=node,
                 up=managed.local.is_up(),
                 epoch=managed.local.epoch,
@@ -869,14 +874,18 @@ def _instances(engine: Engine, name: GroupName, now: Instant) -> Iterator[Instan
                 leaving=node in standby or engine.heartbeats.shutting_down,
             )
         elif (heartbeat := view.detector.last_heartbeat(node, now)) is not None:
-            report = heartbeat.report(name)
-            yield Instance(
+            generation, report = heartbeat.generation, heartbeat.report(name)
+            instance = Instance(
                 node=node,
                 up=report is not None and report.up,
                 epoch=report.epoch if report is not None else 0,
                 eligible=report is None or report.eligible,
                 leaving=node in standby or heartbeat.shutting_down,
             )
+        else:
+            continue
+        if generation or instance.up:
+            yield instance
 
 
 def _is_online(view: ClusterView, node: NodeName, now: Instant) -> bool:

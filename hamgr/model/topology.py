@@ -64,7 +64,7 @@ class ClusterTopology(Struct, frozen=True, kw_only=True):
     locate: Callable[[GroupName, ServiceName], ServiceLocations] = _nowhere
     """Returns where a service runs. Computed on demand, because most callers need one service."""
     instances: Callable[[GroupName], tuple[Instance, ...] | None] = _unknown
-    """Returns a group's state on each of its reachable nodes, or None while no engine runs."""
+    """Returns a group's state on each node where it is known, or None while no engine runs."""
 
     def node_id(self, node: NodeName) -> int:
         """Return the 1-based position of a node in `nodes`, or 0 if the node is unknown."""

@@ -57,7 +57,7 @@ class Observation(Struct, frozen=True, kw_only=True):
     in_maintenance: bool = False
     """The group's services may be running on a node whose agent is stopped."""
     instances: tuple[Instance, ...] = ()
-    """The reachable nodes of the group."""
+    """The nodes of the group that are reachable and have joined."""
     lags: dict[NodeName, int | None] | None = None
     """For a replicated database: the lag in bytes of each streaming replica, or None for a member
     that cannot be compared with a primary. Other members are omitted."""

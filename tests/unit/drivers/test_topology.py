@@ -35,6 +35,23 @@ def test_broken_link_hides_neither_the_primary_nor_a_replica() -> None:
         assert view_from(script, node) == ("n1 n2 n3", "n1 / n2 n3")
 
 
+def instances_from(script: ScriptRunner, node: str) -> dict[str, bool]:
+    """Return whether the group is up on each node whose state `node` knows."""
+    cluster = script.cluster
+    instances = cluster_topology(cluster.engines[node], cluster.now).instances("crm")
+    return {each.node: each.up for each in instances}
+
+
+def test_clone_is_not_up_while_it_stops_and_unknown_until_its_agent_has_joined() -> None:
+    script = play("cluster services=s:unit clone=crm", "advance 5s", "action_latency 10s stop")
+    script.run("request standby node=n3")
+    script.run("advance 1s")
+    assert instances_from(script, "n1") == {"n1": True, "n2": True, "n3": False}
+    for command in ("crash n2", "advance 1s", "zookeeper down", "boot n2", "advance 1s"):
+        script.run(command)
+    assert instances_from(script, "n1") == {"n1": True, "n3": False}
+
+
 def test_isolated_node_still_sees_the_primary() -> None:
     script = play("cluster services=pg:replica", "advance 5s", "isolate n2", "advance 60s")
     assert view_from(script, "n2")[1] == "n1 / n2 n3"
