@@ -93,6 +93,14 @@ def show(as_json: bool, run_dir: Path) -> None:
             screen.echo(no_candidate_message(each.group, each.service, summary))
 
 
+def _size(count: int) -> str:
+    """Return a number of bytes in the largest of PostgreSQL's units that it fills."""
+    for unit, size in (("GB", 1 << 30), ("MB", 1 << 20), ("kB", 1 << 10)):
+        if count >= size:
+            return f"{count / size:.1f} {unit}"
+    return f"{count} B"
+
+
 def _rows(name: str, summary: Summary) -> Iterator[tuple[str, ...]]:
     for member in summary.members:
         yield (
@@ -101,7 +109,7 @@ def _rows(name: str, summary: Summary) -> Iterator[tuple[str, ...]]:
             str(member.state or "unreachable"),
             "yes" if member.in_sync_set else "no",
             str(member.timeline or "-"),
-            "-" if member.lag is None else f"{member.lag} B",
+            "-" if member.lag is None else _size(member.lag),
             notes(member),
         )
 

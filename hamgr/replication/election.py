@@ -12,7 +12,7 @@ from hamgr.replication.history import Relation, relation
 from hamgr.replication.model import NO_POSITION, Loss, Mode, Policy, Position, Report, SyncSet
 
 
-class Verdict(NamedTuple):
+class Evaluation(NamedTuple):
     """What stands between a node and its promotion."""
 
     obstacle: str = ""
@@ -52,7 +52,7 @@ def rank(report: Report) -> Position:
     return report.position or NO_POSITION
 
 
-def judge(
+def evaluate(
     policy: Policy,
     own: Report,
     peers: Sequence[Report],
@@ -60,7 +60,7 @@ def judge(
     final: bool,
     forced: bool = False,
     unusable: Collection[NodeName] = (),
-) -> Verdict:
+) -> Evaluation:
     """Decide whether the node that reports `own` can be promoted.
 
     With `final`, only the positions of detached members count. With `forced`, an operator has
@@ -69,7 +69,7 @@ def judge(
     reports = [own, *peers]
     record = newest_sync_set(reports)
     if record is None:
-        return Verdict(loss=Loss.ACCEPTED) if forced else _judge_setup(policy, own, peers)
+        return Evaluation(loss=Loss.ACCEPTED) if forced else _evaluate_setup(policy, own, peers)
     known = [peer for peer in peers if peer.position and (peer.final or (peer.ready and not final))]
     usable = [
         peer
@@ -83,16 +83,16 @@ def judge(
     elif own.position is None:
         obstacle = "its data may be incomplete until it has streamed from a primary"
     elif has_every_commit(record, [own.node, *(peer.node for peer in usable)]):
-        return Verdict(source=source)
+        return Evaluation(source=source)
     elif has_every_commit(record, [own.node, *(peer.node for peer in known)]):
         obstacle = f"{max(known, key=rank).node} has newer data that this node cannot receive"
     elif policy.mode is Mode.ASYNCHRONOUS and _is_lag_acceptable(policy, record, best, reports):
-        return Verdict(source=source, loss=Loss.POSSIBLE)
+        return Evaluation(source=source, loss=Loss.POSSIBLE)
     else:
         present = (own.node, *(peer.node for peer in known))
         missing = " or ".join(member for member in record.members if member not in present)
         obstacle = f"commits may exist only on {missing}"
-    return Verdict(source=source, loss=Loss.ACCEPTED) if forced else Verdict(obstacle)
+    return Evaluation(source=source, loss=Loss.ACCEPTED) if forced else Evaluation(obstacle)
 
 
 def _can_follow(own: Report, peer: Report) -> bool:
@@ -110,7 +110,7 @@ def _is_lag_acceptable(
     )
 
 
-def _judge_setup(policy: Policy, own: Report, peers: Sequence[Report]) -> Verdict:
+def _evaluate_setup(policy: Policy, own: Report, peers: Sequence[Report]) -> Evaluation:
     """Decide whether the node's data, or an empty database, may become the cluster's (rule R6)."""
     members = {report.node: report for report in (own, *peers) if report.node in policy.members}
     missing = [
@@ -121,11 +121,11 @@ def _judge_setup(policy: Policy, own: Report, peers: Sequence[Report]) -> Verdic
         or (members[node].system and not members[node].final)
     ]
     if missing:
-        return Verdict(f"waiting for {', '.join(missing)} to report what data exists")
+        return Evaluation(f"waiting for {', '.join(missing)} to report what data exists")
     used = [report for report in members.values() if report.system and not report.unused]
     if len({report.system for report in used}) > 1:
-        return Verdict(f"{', '.join(report.node for report in used)} hold different databases")
+        return Evaluation(f"{', '.join(report.node for report in used)} hold different databases")
     newest = max(used, key=lambda report: (report.timeline, report.offset), default=own)
     if used and (own not in used or (own.timeline, own.offset) < (newest.timeline, newest.offset)):
-        return Verdict(f"{newest.node} has the newest existing data")
-    return Verdict(loss=Loss.POSSIBLE)
+        return Evaluation(f"{newest.node} has the newest existing data")
+    return Evaluation(loss=Loss.POSSIBLE)

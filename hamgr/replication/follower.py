@@ -28,7 +28,7 @@ class Follower:
     def __init__(self, local: LocalState) -> None:
         self.reinitialize = False
         """An operator has asked for a new copy."""
-        self.is_broken = False
+        self.needs_clone = False
         """The data cannot follow the primary, so it needs a new copy."""
         self._local = local
         self._rebuild_from: Report | None = None
@@ -76,7 +76,7 @@ class Follower:
             local.store(data=Data.REBUILDING)
             return action
         self._pending = None
-        if primary is None or not primary.serves_copies or not self._needs_copy(primary, now):
+        if primary is None or not primary.serves_copies or not self._must_clone(primary, now):
             return None
         # The copy must contain everything that this member has acknowledged.
         if local.seen.running and not local.detached:
@@ -84,13 +84,13 @@ class Follower:
         self._rebuild_from = primary
         return Fetch(primary.node)
 
-    def _needs_copy(self, primary: Report, now: Instant) -> bool:
+    def _must_clone(self, primary: Report, now: Instant) -> bool:
         local = self._local
         if self.reinitialize:
             return True
         if self.data_problem(now):
             return False
-        if self.is_broken or local.stored.data is Data.REBUILDING or not local.seen.system:
+        if self.needs_clone or local.stored.data is Data.REBUILDING or not local.seen.system:
             return True
         return local.seen.system != primary.system and local.final
 
@@ -106,14 +106,14 @@ class Follower:
                 return None  # Only the reports are missing, and commits may depend on this replica.
         if not local.detached:
             return local.detach()
-        if primary is None or seen.system != primary.system or self.is_broken:
+        if primary is None or seen.system != primary.system or self.needs_clone:
             return None
         self._progress = seen.offset, now
         if local.stored.data is Data.UNVERIFIED and local.stored.history == primary.history:
             return local.follow(primary)
         if local.stored.data is Data.UNVERIFIED and not seen.ready:
-            self.is_broken = history.is_ambiguous(local.stored.history, primary.history)
-            return None if self.is_broken else local.follow(primary)
+            self.needs_clone = history.is_ambiguous(local.stored.history, primary.history)
+            return None if self.needs_clone else local.follow(primary)
         return self._join(primary, now) if local.final else None
 
     def _join(self, primary: Report, now: Instant) -> Action | None:
@@ -125,7 +125,7 @@ class Follower:
         offset, loss = history.divergence(local.history, primary.history)
         # Copies of one machine image share a system identifier and a timeline, but not their logs.
         if relation is Relation.AMBIGUOUS or loss is Loss.ACCEPTED or not local.is_described:
-            self.is_broken = True
+            self.needs_clone = True
         elif primary.serves_copies:
             self._rebuild_from = primary
             self._pending = Rewind(primary.node, offset if loss else None)
@@ -140,7 +140,7 @@ class Follower:
         if self.is_streaming or seen.offset != self._progress[0] or not seen.source_reachable:
             self._progress = seen.offset, now
         elif now - self._progress[1] > STALL_TIMEOUT and primary.serves_copies:
-            self.is_broken = True
+            self.needs_clone = True
 
     def completed(self, action: Fetch | Rewind | Install) -> None:
         """Record that a step of a rebuild has succeeded."""
@@ -149,7 +149,7 @@ class Follower:
         if isinstance(action, Fetch):
             self._pending = Install(keep=self._may_be_only_copy(source.system, source.history))
         else:
-            self.reinitialize = self.is_broken = False
+            self.reinitialize = self.needs_clone = False
             self._local.store(data=Data.UNVERIFIED, history=source.history)
             self._local.seen = Observation(system=source.system)
 

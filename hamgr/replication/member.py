@@ -30,7 +30,7 @@ from hamgr.replication.model import (
     Promote,
     Report,
     Rewind,
-    SetStandbys,
+    SetSyncReplicas,
     Start,
     State,
     Stop,
@@ -43,8 +43,8 @@ from hamgr.replication.sync_set import SyncSetManager
 RETRY: Duration = SECOND
 """The pause after a failed action. It grows with each further failure, up to RETRY_MAX."""
 RETRY_MAX: Duration = 10 * SECOND
-STANDBY_WAIT: Duration = 2 * SECOND
-"""How long a new primary waits for a standby before it admits clients, whose commits then wait."""
+REPLICA_WAIT: Duration = 2 * SECOND
+"""How long a new primary waits for a replica before it admits clients, whose commits then wait."""
 FORCE_LIFETIME: Duration = 120 * SECOND
 """How long an operator's acceptance of data loss remains valid."""
 START_FAILURES_MAX = 3
@@ -143,17 +143,17 @@ class Member:
         seen = self.local.seen
         if self._manager is None or not (seen.ready and seen.primary):
             return False
-        standbys, start = self._manager.standbys, self.stored.history[-1].start
+        sync_replicas, start = self._manager.sync_replicas, self.stored.history[-1].start
         return (
-            standbys is None
-            or not standbys.names
-            or any(seen.flushed.get(name, 0) > start for name in standbys.names)
-            or now - self._promoted_at > STANDBY_WAIT
+            sync_replicas is None
+            or not sync_replicas.names
+            or any(seen.flushed.get(name, 0) > start for name in sync_replicas.names)
+            or now - self._promoted_at > REPLICA_WAIT
         )
 
     def is_obsolete(self, action: Action, now: Instant) -> bool:
         """Return whether the action in progress should be aborted."""
-        if isinstance(action, Promote | SetStandbys):
+        if isinstance(action, Promote | SetSyncReplicas):
             return self.goal is not Goal.PRIMARY
         if isinstance(action, Fetch):
             return self.goal is not Goal.REPLICA or self.local.primary(now) is None
@@ -209,10 +209,10 @@ class Member:
         own, peers = local.report(state), local.peers(now)
         if primary := next((peer for peer in peers if peer.state is State.PRIMARY), None):
             return self._score_as_successor(own, primary)
-        verdict = election.judge(
+        evaluation = election.evaluate(
             local.policy, own, peers, final=False, forced=forced, unusable=self._unusable
         )
-        return Score(-1, verdict.obstacle) if verdict.obstacle else Score(FULL_SCORE)
+        return Score(-1, evaluation.obstacle) if evaluation.obstacle else Score(FULL_SCORE)
 
     def _score_as_successor(self, own: Report, primary: Report) -> Score:
         policy, lag = self.local.policy, max(0, primary.offset - own.offset)
@@ -343,7 +343,7 @@ class Member:
             self._may_be_primary = True
         elif isinstance(self.action, Start):
             self.local.final = False
-            self._may_be_primary = self.action.standbys is not None
+            self._may_be_primary = self.action.sync_replicas is not None
         return self.action
 
     def completed(self, error: str, now: Instant) -> None:
@@ -358,7 +358,7 @@ class Member:
             return
         match action:
             case Start():
-                local.detached = action.standbys is None
+                local.detached = action.sync_replicas is None
                 self._restart = self._restart and self.is_primary
             case Stop():
                 self._may_be_primary = self._stop_cleanly = False
@@ -366,13 +366,13 @@ class Member:
             case Detach():
                 local.source, local.detached = None, True
             case Promote() if self._promotion is not None and self._promotion.is_complete:
-                self._promotion, self._manager = None, SyncSetManager(action.standbys)
+                self._promotion, self._manager = None, SyncSetManager(action.sync_replicas)
                 self._promoted_at, self._forced_until = now, 0
                 self._follower = Follower(local)  # A primary's data must not be replaced later.
                 # Replicas store the history of the first report, so it must have the new branch.
                 local.seen = replace(local.seen, timeline=self.stored.history[-1].timeline)
-            case SetStandbys() if self._manager is not None:
-                self._manager.standbys = action.standbys
+            case SetSyncReplicas() if self._manager is not None:
+                self._manager.sync_replicas = action.sync_replicas
             case Fetch() | Rewind() | Install():
                 self._follower.completed(action)
                 self._was_rewound, self._failures = isinstance(action, Rewind), 0
@@ -423,9 +423,9 @@ class Member:
     def _act_as_primary(self, manager: SyncSetManager, now: Instant) -> Action | None:
         local = self.local
         seen = local.seen
-        if self._restart and manager.standbys is not None:
+        if self._restart and manager.sync_replicas is not None:
             if not seen.running and not self._stop_cleanly and now >= self._retry_at:
-                return Start(manager.standbys)
+                return Start(manager.sync_replicas)
             if seen.running and self._stop_cleanly:
                 return Stop(clean=True)
             self._restart = not seen.ready
@@ -454,7 +454,7 @@ class Member:
         self._failures += 1
         self._retry_at = now + min(RETRY * (self._failures - 1), RETRY_MAX)
         if self._was_rewound and self.stored.data is Data.UNVERIFIED:
-            self._follower.is_broken |= self._failures >= START_FAILURES_MAX
+            self._follower.needs_clone |= self._failures >= START_FAILURES_MAX
 
     def _step_down(self, goal: Goal, clean: bool) -> None:
         self._stop_cleanly = clean

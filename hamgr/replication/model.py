@@ -200,7 +200,7 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     """The member has an `Observation.problem`, so it may be unable to take part in a failover."""
 
 
-class Standbys(NamedTuple):
+class SyncReplicas(NamedTuple):
     """The synchronous replicas. The primary acknowledges a commit once one has flushed it."""
 
     names: tuple[NodeName, ...]
@@ -213,9 +213,9 @@ class Create(Struct, frozen=True):
 
 
 class Start(Struct, frozen=True):
-    """Start the server as a replica without a source or, with `standbys`, restart a primary."""
+    """Start the server as a detached replica or, with `sync_replicas`, restart a primary."""
 
-    standbys: Standbys | None = None
+    sync_replicas: SyncReplicas | None = None
 
 
 class Stop(Struct, frozen=True):
@@ -236,15 +236,15 @@ class Follow(Struct, frozen=True):
 
 
 class Promote(Struct, frozen=True):
-    """Put `standbys` into effect, and then make the replica a primary on the next timeline."""
+    """Put `sync_replicas` into effect, and then make the replica a primary on the next timeline."""
 
-    standbys: Standbys
+    sync_replicas: SyncReplicas
 
 
-class SetStandbys(Struct, frozen=True):
-    """Change the primary's standbys. Succeeds only when the change applies to every commit."""
+class SetSyncReplicas(Struct, frozen=True):
+    """Change the synchronous replicas. Succeeds only when the change applies to every commit."""
 
-    standbys: Standbys
+    sync_replicas: SyncReplicas
 
 
 class Rewind(Struct, frozen=True):
@@ -268,4 +268,38 @@ class Install(Struct, frozen=True):
     """Keep the old data under another name, because the copy may lack some of it."""
 
 
-Action = Create | Start | Stop | Detach | Follow | Promote | SetStandbys | Rewind | Fetch | Install
+Action = (
+    Create | Start | Stop | Detach | Follow | Promote | SetSyncReplicas | Rewind | Fetch | Install
+)
+
+
+def describe(action: Action) -> str:
+    """Return a phrase that names an action in the log."""
+    match action:
+        case Start(None):
+            phrase = "starting the server as a replica"
+        case Start():
+            phrase = "restarting the primary"
+        case Stop(clean):
+            phrase = "stopping the server " + ("cleanly" if clean else "immediately")
+        case Promote(setting) | SetSyncReplicas(setting):
+            phrase = "promoting" if isinstance(action, Promote) else "reconfiguring"
+            names = " or ".join(setting.names) or "a replica"
+            phrase += (
+                f" the server to wait for {names}"
+                if setting.required
+                else " the server to commit alone"
+            )
+        case Follow(source):
+            phrase = f"following {source}"
+        case Rewind(source):
+            phrase = f"rewinding to the log of {source}"
+        case Fetch(source):
+            phrase = f"cloning {source}"
+        case Install():
+            phrase = "installing the clone"
+        case Detach():
+            phrase = "detaching the replica"
+        case Create():
+            phrase = "creating the database"
+    return phrase

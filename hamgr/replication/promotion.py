@@ -19,7 +19,7 @@ from hamgr.replication.model import (
     State,
     SyncSet,
 )
-from hamgr.replication.sync_set import is_committed, standbys_for
+from hamgr.replication.sync_set import is_committed, sync_replicas_for
 
 WAIT_MAX: Duration = 5 * SECOND
 """How long a promotion may be impossible, or a catch-up make no progress, before it fails."""
@@ -62,7 +62,7 @@ class Promotion:
         local.store(history=history.extend(local.stored.history, branch))
         local.detached = local.final = False
         self.is_complete = True
-        return Promote(standbys_for(local.policy, local.node, record.members))
+        return Promote(sync_replicas_for(local.policy, local.node, record.members))
 
     def _is_catching_up(self, goal: Report, now: Instant) -> bool:
         offset = self._local.seen.offset
@@ -78,25 +78,27 @@ class Promotion:
         local = self._local
         own, peers = local.report(State.PROMOTING), local.peers(now)
         promised = [peer for peer in peers if peer.promised == self.ballot]
-        verdict = election.judge(
+        evaluation = election.evaluate(
             local.policy, own, promised, final=True, forced=forced, unusable=self.unusable
         )
-        if verdict.obstacle:
-            outlook = election.judge(local.policy, own, peers, final=False, unusable=self.unusable)
-            if not outlook.obstacle:
+        if evaluation.obstacle:
+            prediction = election.evaluate(
+                local.policy, own, peers, final=False, unusable=self.unusable
+            )
+            if not prediction.obstacle:
                 self._possible_at = now
             elif now - self._possible_at > WAIT_MAX:
-                self.failure = outlook.obstacle
+                self.failure = prediction.obstacle
             return None
         is_awaited = any(peer not in promised or (peer.system and not peer.final) for peer in peers)
-        if verdict.loss and is_awaited and now - self._began < LOSS_WAIT:
+        if evaluation.loss and is_awaited and now - self._began < LOSS_WAIT:
             return None
-        if verdict.source is not None:
-            self._goal, self._progress = verdict.source, (own.offset, now)
-            return local.follow(verdict.source)
+        if evaluation.source is not None:
+            self._goal, self._progress = evaluation.source, (own.offset, now)
+            return local.follow(evaluation.source)
         if not own.system:
             return Create()
-        self._loss = verdict.loss
+        self._loss = evaluation.loss
         if own.position is None:  # The data is adopted, so its past is unknown.
             local.store(history=(Branch(NO_BALLOT, 0, own.timeline),))
         local.store(sync_set=self._next_sync_set(own, promised, peers), data=Data.VALID)
@@ -115,8 +117,8 @@ class Promotion:
         # With no other member left, waiting for `replica_timeout` would only prolong the outage.
         # The last report of a primary that has just failed is still current.
         alive = [peer for peer in peers if peer in promised or peer.node != previous.primary]
-        has_standby = any(peer.node in previous.members and peer.position for peer in alive)
-        if self._loss or not (has_standby or policy.mode is Mode.STRICT):
+        has_replica = any(peer.node in previous.members and peer.position for peer in alive)
+        if self._loss or not (has_replica or policy.mode is Mode.STRICT):
             return replace(record, voters=previous.voters)
         members = tuple(sorted({*previous.members, own.node}))
         return replace(record, members=members, voters=previous.voters)

@@ -73,7 +73,7 @@ def summarize(
     )
     ready = [report for report in reports.values() if report.ready or report.state is State.WAITING]
     obstacles = {
-        report.node: election.judge(
+        report.node: election.evaluate(
             policy, report, [peer for peer in reports.values() if peer is not report], final=False
         ).obstacle
         or ("it is listed in never_promote" if report.node in policy.never_promote else "")

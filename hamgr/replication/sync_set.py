@@ -10,9 +10,9 @@ from hamgr.replication.model import (
     Observation,
     Policy,
     Report,
-    SetStandbys,
-    Standbys,
+    SetSyncReplicas,
     State,
+    SyncReplicas,
     SyncSet,
 )
 
@@ -26,10 +26,12 @@ def is_committed(record: SyncSet, reports: Iterable[Report]) -> bool:
     return stored >= majority(record.voters)
 
 
-def standbys_for(policy: Policy, primary: NodeName, members: Collection[NodeName]) -> Standbys:
+def sync_replicas_for(
+    policy: Policy, primary: NodeName, members: Collection[NodeName]
+) -> SyncReplicas:
     """Return the primary's setting for a sync set with these members."""
     names = tuple(sorted(member for member in members if member != primary))
-    return Standbys(names, required=bool(names) or policy.mode is Mode.STRICT)
+    return SyncReplicas(names, required=bool(names) or policy.mode is Mode.STRICT)
 
 
 def needs_barrier(current: Collection[NodeName], target: Collection[NodeName]) -> bool:
@@ -65,8 +67,8 @@ class _Progress:
 class SyncSetManager:
     """The primary's part in the protocol, for one ballot."""
 
-    def __init__(self, standbys: Standbys | None) -> None:
-        self.standbys = standbys
+    def __init__(self, sync_replicas: SyncReplicas | None) -> None:
+        self.sync_replicas = sync_replicas
         """The setting in effect, or None if it is unknown."""
         self._progress: dict[NodeName, _Progress] = {}
         self._joining: set[NodeName] = set()
@@ -100,13 +102,13 @@ class SyncSetManager:
         seen: Observation,
         reports: Mapping[NodeName, Report],
         now: Instant,
-    ) -> SyncSet | SetStandbys | None:
+    ) -> SyncSet | SetSyncReplicas | None:
         """Return the next record to store or the next change of the setting, if one is due.
 
         `reports` are the current reports of all nodes, including the primary's own.
         """
         target = self._target(policy, record, seen, reports, now)
-        setting = self.standbys or standbys_for(policy, record.primary, record.members)
+        setting = self.sync_replicas or sync_replicas_for(policy, record.primary, record.members)
         if not setting.required or any(name in seen.flushed for name in setting.names):
             self._waiting_since = None
         elif self._waiting_since is None:
@@ -118,10 +120,10 @@ class SyncSetManager:
         if len(current) > 1 and target - current:
             target |= current  # Members are added before others are removed.
         with_barrier = needs_barrier(current, target)
-        wanted = standbys_for(policy, record.primary, target if with_barrier else current)
-        if wanted != self.standbys:
-            self.standbys = self._barrier = None
-            return SetStandbys(wanted)
+        wanted = sync_replicas_for(policy, record.primary, target if with_barrier else current)
+        if wanted != self.sync_replicas:
+            self.sync_replicas = self._barrier = None
+            return SetSyncReplicas(wanted)
         if target == current:
             self._barrier = None
             return _change_voters(policy, record, reports)
@@ -129,11 +131,11 @@ class SyncSetManager:
             return None
         return replace(record, version=record.version + 1, members=tuple(sorted(target)))
 
-    def _has_passed_barrier(self, standbys: Standbys, seen: Observation) -> bool:
-        """Return whether a standby has all that was committed before the setting took effect."""
+    def _has_passed_barrier(self, sync_replicas: SyncReplicas, seen: Observation) -> bool:
+        """Return whether a replica has all that was committed before the setting took effect."""
         if self._barrier is None:
             self._barrier = seen.offset
-        return any(seen.flushed.get(name, -1) >= self._barrier for name in standbys.names)
+        return any(seen.flushed.get(name, -1) >= self._barrier for name in sync_replicas.names)
 
     def _target(
         self,

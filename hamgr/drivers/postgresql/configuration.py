@@ -22,18 +22,18 @@ from hamgr.drivers.postgresql.settings import (
     MANAGED_PARAMETERS,
     SAFE_COMMIT_LEVELS,
     PostgresqlSettings,
-    standby_name,
+    replica_name,
 )
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.worker import ServerError
 from hamgr.model.types import NodeName
-from hamgr.replication.model import Mode, Standbys
+from hamgr.replication.model import Mode, SyncReplicas
 
 log = logging.getLogger(__name__)
 
 REPLICATION_USER = "hamgr_replication"
-NOBODY = "hamgr-no-standby"
-"""A standby name that never connects. While it is the only one listed, commits wait."""
+NOBODY = "hamgr-no-replica"
+"""A replica name that never connects. While it is the only one listed, commits wait."""
 DEFAULTS = {
     "max_slot_wal_keep_size": "10GB",
     "wal_keep_size": "128MB",
@@ -54,7 +54,7 @@ class Role(Struct, frozen=True):
 
     source: NodeName = ""
     """The member from which a replica streams."""
-    standbys: Standbys | None = None
+    sync_replicas: SyncReplicas | None = None
     """The setting of a server that is a primary or is being promoted."""
 
 
@@ -63,11 +63,11 @@ def password(key: bytes) -> str:
     return hmac.digest(key, b"password", "sha256").hex()
 
 
-def standby_names(standbys: Standbys | None) -> str:
+def sync_replica_names(sync_replicas: SyncReplicas | None) -> str:
     """Return the value of `synchronous_standby_names`. A replica's value admits no commit."""
-    if standbys is not None and not standbys.required:
+    if sync_replicas is not None and not sync_replicas.required:
         return ""
-    names = [standby_name(node) for node in standbys.names] if standbys else []
+    names = [replica_name(node) for node in sync_replicas.names] if sync_replicas else []
     return "ANY 1 (" + ", ".join(f'"{name}"' for name in names or [NOBODY]) + ")"
 
 
@@ -91,7 +91,7 @@ class Configuration:
         try:
             self.role = json.decode((self.directory / "role").read_bytes(), type=Role)
         except (OSError, DecodeError):
-            self.role = Role(standbys=Standbys(()))  # A running server may be a primary.
+            self.role = Role(sync_replicas=SyncReplicas(()))  # A running server may be a primary.
 
     def update(self, configure: Configure) -> None:
         """Use new settings from the next `write`."""
@@ -158,10 +158,10 @@ class Configuration:
 
     def role_parameters(self) -> dict[str, str]:
         """Return the parameters that follow from `role`."""
-        source, name = self.role.source, standby_name(self.service.node)
+        source, name = self.role.source, replica_name(self.service.node)
         is_following = source in self.service.addresses
         return {
-            "synchronous_standby_names": standby_names(self.role.standbys),
+            "synchronous_standby_names": sync_replica_names(self.role.sync_replicas),
             "primary_conninfo": self.conninfo(source, name) if is_following else "",
             "primary_slot_name": name if is_following else "",
             "wal_retrieve_retry_interval": "100ms" if is_following else "5s",

@@ -13,23 +13,23 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.postgresql import archive, programs, rebuild, wal
 from hamgr.drivers.postgresql.configuration import Configuration, Role
 from hamgr.drivers.postgresql.layout import MINIMAL_WAL, Layout, is_adopted, unlogged_problem
+from hamgr.drivers.postgresql.periodic import PeriodicWork
 from hamgr.drivers.postgresql.postmaster import Postmaster, Process
 from hamgr.drivers.postgresql.programs import FIRST_USER_OID, LIMITS, ControlData
 from hamgr.drivers.postgresql.session import SUPERUSER_OPTIONS, Session
-from hamgr.drivers.postgresql.settings import standby_name
-from hamgr.drivers.postgresql.upkeep import Upkeep
+from hamgr.drivers.postgresql.settings import replica_name
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.store import sync_directory
 from hamgr.drivers.replicated.worker import ServerError, exit_if_failed
 from hamgr.replication import model
-from hamgr.replication.model import Action, Mode, Observation, Report, Standbys, State
+from hamgr.replication.model import Action, Mode, Observation, Report, State, SyncReplicas
 from hamgr.replication.summary import ERROR, PENDING_RESTART, TRANSACTIONS
 
 log = logging.getLogger(__name__)
 
-UPKEEP_INTERVAL_S = 1.0
+PERIODIC_INTERVAL_S = 1.0
 FILE_CHECK_ROUNDS = 5
-"""The configuration files are checked for errors once in this many rounds of upkeep."""
+"""The configuration files are checked for errors once in this many rounds of periodic work."""
 ADOPTION_CHECK_S = 2.0
 """The time after which data that cannot be adopted is examined again."""
 FREE_BYTES_MIN = 16 << 20
@@ -74,8 +74,8 @@ class PostgresServer:
             f"dbname=postgres application_name=hamgr options='{SUPERUSER_OPTIONS}'"
         )
         self._session = Session(conninfo)
-        self._upkeep = Upkeep(files, conninfo)
-        self._upkeep_task: asyncio.Task[None] | None = None
+        self._periodic = PeriodicWork(files, conninfo)
+        self._periodic_task: asyncio.Task[None] | None = None
         self._control: tuple[str, ControlData] | None = None
         """The system identifier, and the control data as of the last start or stop."""
         self._seen = Observation()
@@ -86,42 +86,42 @@ class PostgresServer:
         self._adoption_check_at = 0.0
         self._may_have_processes = True
         self._is_waiting_enabled = False
-        """Whether the checkpointer is known to have told the backends to wait for standbys."""
-        self._progress = self._error = self._upkeep_error = ""
+        """Whether the checkpointer is known to have told the backends to wait for replicas."""
+        self._progress = self._error = self._periodic_error = ""
 
     def configure(self, configure: Configure) -> None:
-        """Use a new configuration. The next round of upkeep reloads the server."""
+        """Use a new configuration. The next round of periodic work reloads the server."""
         self._files.update(configure)
 
     def hear(self, report: Report, key: bytes) -> None:
         """Note how far a member has come, and from which key a primary derives the password."""
         if report.position is not None:
-            self._upkeep.offsets[report.node] = report.offset
+            self._periodic.offsets[report.node] = report.offset
         if report.state is State.PRIMARY:
             self._files.primary_key = key
 
     def details(self) -> dict[str, str]:
         """Return the progress of a clone, statistics, pending restarts, and background errors."""
-        upkeep, files = self._upkeep, self._files
+        periodic, files = self._periodic, self._files
         errors = (
             self._error,
-            upkeep.source_error,
+            periodic.source_error,
             files.parameter_error,
             files.hba_error,
-            upkeep.config_error,
-            self._upkeep_error,
+            periodic.config_error,
+            self._periodic_error,
         )
         details = {
             "clone_progress": self._progress,
-            TRANSACTIONS: str(upkeep.transactions or ""),
-            PENDING_RESTART: ", ".join(upkeep.pending_restart),
+            TRANSACTIONS: str(periodic.transactions or ""),
+            PENDING_RESTART: ", ".join(periodic.pending_restart),
             ERROR: next(filter(None, errors), ""),
         }
         return {name: value for name, value in details.items() if value}
 
     async def checkpoint(self) -> None:
         """Run CHECKPOINT. Raises ServerError."""
-        await self._upkeep.checkpoint()
+        await self._periodic.checkpoint()
 
     # Observation
 
@@ -137,7 +137,7 @@ class PostgresServer:
         seen = Observation(
             running=self._may_have_processes,
             primary=self._may_have_processes
-            and (not is_managed or self._files.role.standbys is not None),
+            and (not is_managed or self._files.role.sync_replicas is not None),
         )
         try:
             await self._files.check_parameters()
@@ -157,9 +157,9 @@ class PostgresServer:
         if not is_managed:
             await self._forget_server()
             if self._seen.running and not seen.running:
-                self._upkeep_error = f"the server's last error: {self._postmaster.last_error()}"
-        elif self._upkeep_task is None or (seen.ready and seen.primary != self._seen.primary):
-            await self._restart_upkeep()
+                self._periodic_error = f"the server's last error: {self._postmaster.last_error()}"
+        elif self._periodic_task is None or (seen.ready and seen.primary != self._seen.primary):
+            await self._restart_periodic()
         self._seen = seen
         return seen
 
@@ -182,7 +182,7 @@ class PostgresServer:
             system=system,
             timeline=programs.newest_timeline(data, control.timeline),
             offset=offset,
-            source_reachable=self._upkeep.source_reachable and is_replaying,
+            source_reachable=self._periodic.source_reachable and is_replaying,
             problem=self._find_problem(process),
             adoption_problem=await self._find_adoption_problem(process),
         )
@@ -235,8 +235,8 @@ class PostgresServer:
         return seen if end is None else replace(seen, offset=end, settled=True)
 
     async def _observe_server(self, seen: Observation) -> Observation:
-        if self._upkeep.connection_error:
-            raise ServerError(self._upkeep.connection_error)
+        if self._periodic.connection_error:
+            raise ServerError(self._periodic.connection_error)
         query = self._session.query
         [(is_replica, wait_type, wait_event, receiver)] = await query(
             "SELECT pg_is_in_recovery(), max(wait_event_type), max(wait_event), "
@@ -258,7 +258,7 @@ class PostgresServer:
         if not self._files.role.source:
             settled = wait_event == _IDLE and await self._has_replayed_all(offset, received)
             if not settled and not self._files.service.paused:
-                await self._hasten_replay(wait_type, wait_event or "")
+                await self._unblock_replay(wait_type, wait_event or "")
         assert self._control is not None
         return replace(
             seen,
@@ -270,7 +270,7 @@ class PostgresServer:
             unused=await self._is_unused(self._control[1]),
             # A primary with invalid files keeps its role, because it could not start again.
             problem=seen.problem
-            or self._upkeep.reload_error
+            or self._periodic.reload_error
             or ("WAL replay is paused" * (wait_event == "RecoveryPause")),
         )
 
@@ -280,7 +280,7 @@ class PostgresServer:
             "FROM (SELECT) AS one LEFT JOIN pg_stat_replication "
             "ON state IN ('streaming', 'stopping') AND flush_lsn IS NOT NULL"
         )
-        nodes = {standby_name(node): node for node in self._files.service.policy.members}
+        nodes = {replica_name(node): node for node in self._files.service.policy.members}
         return replace(
             seen,
             ready=True,
@@ -288,7 +288,7 @@ class PostgresServer:
             timeline=programs.newest_timeline(self._layout.data, seen.timeline),
             offset=int(rows[0][0]),
             flushed={nodes[name]: int(flushed) for _, name, flushed in rows if name in nodes},
-            serves_copies=self._upkeep.serves_copies,
+            serves_copies=self._periodic.serves_copies,
         )
 
     async def _has_replayed_all(self, replayed: int, received: int | None) -> bool:
@@ -305,7 +305,7 @@ class PostgresServer:
         # As a second line of defence, the offset must have survived a wake-up.
         return self._seen.ready and self._seen.offset == replayed
 
-    async def _hasten_replay(self, wait_type: str | None, wait_event: str) -> None:
+    async def _unblock_replay(self, wait_type: str | None, wait_event: str) -> None:
         """Remove whatever keeps a detached replica from replaying the rest of its WAL."""
         if wait_event == _IDLE:
             self._postmaster.reload()
@@ -331,53 +331,53 @@ class PostgresServer:
             )
         return self._unused
 
-    # Upkeep
+    # PeriodicWork
 
     async def _forget_server(self) -> None:
         self._session.close()
         self._unused = None
-        await self._stop_upkeep()
-        self._upkeep.reset()
+        await self._stop_periodic()
+        self._periodic.reset()
 
-    async def _stop_upkeep(self) -> None:
-        task, self._upkeep_task = self._upkeep_task, None
+    async def _stop_periodic(self) -> None:
+        task, self._periodic_task = self._periodic_task, None
         if task is not None and task.cancel():
             await asyncio.wait([task])
 
-    async def _restart_upkeep(self) -> None:
-        await self._stop_upkeep()
-        self._upkeep_task = asyncio.create_task(self._keep_up())
-        self._upkeep_task.add_done_callback(exit_if_failed)
+    async def _restart_periodic(self) -> None:
+        await self._stop_periodic()
+        self._periodic_task = asyncio.create_task(self._run_periodically())
+        self._periodic_task.add_done_callback(exit_if_failed)
 
-    async def _keep_up(self) -> None:
+    async def _run_periodically(self) -> None:
         rounds = 0
         while True:
             seen = self._seen
-            is_urgent = not seen.ready or (seen.primary and not self._upkeep.serves_copies)
-            await asyncio.sleep(UPKEEP_INTERVAL_S / 5 if is_urgent else UPKEEP_INTERVAL_S)
+            is_urgent = not seen.ready or (seen.primary and not self._periodic.serves_copies)
+            await asyncio.sleep(PERIODIC_INTERVAL_S / 5 if is_urgent else PERIODIC_INTERVAL_S)
             try:
-                await self._upkeep.check_connection(self._seen.ready)
+                await self._periodic.check_connection(self._seen.ready)
                 if self._files.service.paused:
                     if self._seen.ready:
-                        await self._upkeep.maintain_slots(is_replica=not self._seen.primary)
+                        await self._periodic.maintain_slots(is_replica=not self._seen.primary)
                     continue
                 if self._files.write():
                     self._postmaster.reload()
                     rounds = 0
                 if not self._seen.ready:
-                    await self._upkeep.check_source(is_streaming=False)
+                    await self._periodic.check_source(is_streaming=False)
                     continue
                 if self._seen.primary:
                     self._mark_as_replica()
-                await self._upkeep.run(is_streaming=bool(self._seen.streaming))
+                await self._periodic.run(is_streaming=bool(self._seen.streaming))
                 rounds += 1
-                if rounds % FILE_CHECK_ROUNDS == 1 and await self._upkeep.check_files():
+                if rounds % FILE_CHECK_ROUNDS == 1 and await self._periodic.check_files():
                     self._postmaster.reload()
                 if not self._seen.primary:
                     await archive.archive(self._files, is_running=True)
-                self._upkeep_error = ""
+                self._periodic_error = ""
             except (ServerError, OSError) as error:
-                self._upkeep_error = str(error)
+                self._periodic_error = str(error)
 
     def _mark_as_replica(self) -> None:
         """Create standby.signal. A primary has it too, so that no restart makes it writable."""
@@ -392,7 +392,7 @@ class PostgresServer:
         """Perform an action. Raises ServerError or OSError."""
         match action:
             case model.Start():
-                await self._start(action.standbys)
+                await self._start(action.sync_replicas)
             case model.Stop():
                 await self._stop(action.clean)
             case model.Detach():
@@ -400,9 +400,9 @@ class PostgresServer:
             case model.Follow():
                 self._write_role(Role(action.source))
             case model.Promote():
-                await self._promote(action.standbys)
-            case model.SetStandbys():
-                await self._set_standbys(action.standbys)
+                await self._promote(action.sync_replicas)
+            case model.SetSyncReplicas():
+                await self._set_sync_replicas(action.sync_replicas)
             case _:
                 await self._rebuild(action)
 
@@ -449,14 +449,14 @@ class PostgresServer:
     def _show_progress(self, percentage: str) -> None:
         self._progress = percentage
 
-    async def _start(self, standbys: Standbys | None) -> None:
+    async def _start(self, sync_replicas: SyncReplicas | None) -> None:
         layout, files = self._layout, self._files
         if files.disable_autostart():
             log.info("set %s/start.conf to manual, because hamgr starts the server", layout.config)
-        files.role, self._control = Role(standbys=standbys), None
+        files.role, self._control = Role(sync_replicas=sync_replicas), None
         files.write()
         options = []
-        if standbys is None:
+        if sync_replicas is None:
             self._mark_as_replica()
             options = await self._raised_limits()
         else:
@@ -486,7 +486,7 @@ class PostgresServer:
         is_foreign = process is not None and not process.is_managed
         if is_foreign:
             log.warning("stopping a server in %s that hamgr did not start", layout.data)
-        await self._stop_upkeep()
+        await self._stop_periodic()
         if clean:
             await self._postmaster.stop_cleanly(is_shut_down)
         else:
@@ -501,7 +501,7 @@ class PostgresServer:
 
     def _write_role(self, role: Role) -> None:
         self._files.role = role
-        self._upkeep.source_reachable, self._upkeep.source_error = False, ""
+        self._periodic.source_reachable, self._periodic.source_error = False, ""
         self._files.write()
         self._postmaster.reload()
 
@@ -518,7 +518,7 @@ class PostgresServer:
             try:
                 await self._session.reconnect()
             except ServerError:
-                if role.standbys is None and not self._seen.ready:
+                if role.sync_replicas is None and not self._seen.ready:
                     # No session can confirm the change, but a server that is down has no source.
                     await self._stop(clean=False)
                 raise
@@ -528,16 +528,16 @@ class PostgresServer:
             if list(row) == [wanted[name] for name in names]:
                 return
             if time.monotonic() > deadline:
-                if role.standbys is None:
+                if role.sync_replicas is None:
                     await self._stop(clean=False)  # It would go on following the former primary.
                 raise ServerError(
                     f"the server rejects its configuration; correct it (see {self._layout.log})"
                 )
             await asyncio.sleep(_POLL_S)
 
-    async def _promote(self, standbys: Standbys) -> None:
-        role = Role(standbys=standbys)
-        self._is_waiting_enabled = standbys.required
+    async def _promote(self, sync_replicas: SyncReplicas) -> None:
+        role = Role(sync_replicas=sync_replicas)
+        self._is_waiting_enabled = sync_replicas.required
         if self._seen.ready:
             await self._set_role(role)
             await self._session.query("SELECT pg_promote(false)")
@@ -550,13 +550,13 @@ class PostgresServer:
             if not (await self._session.query("SELECT pg_is_in_recovery()"))[0][0]:
                 break
             await asyncio.sleep(_POLL_S)
-        await self._restart_upkeep()
+        await self._restart_periodic()
 
-    async def _set_standbys(self, standbys: Standbys) -> None:
-        self._is_waiting_enabled &= standbys.required
-        await self._set_role(Role(standbys=standbys))
+    async def _set_sync_replicas(self, sync_replicas: SyncReplicas) -> None:
+        self._is_waiting_enabled &= sync_replicas.required
+        await self._set_role(Role(sync_replicas=sync_replicas))
         # A WAL sender releases commits until it has reloaded, which shows in its priority.
-        listed = [standby_name(node) for node in standbys.names]
+        listed = [replica_name(node) for node in sync_replicas.names]
         for attempt in range(1000):
             stale = await self._session.query(
                 "SELECT %s AND pg_terminate_backend(pid) FROM pg_stat_replication "
@@ -568,7 +568,7 @@ class PostgresServer:
             await asyncio.sleep(_POLL_S)
         else:
             raise ServerError("a WAL sender does not stop; look for a hung walsender process")
-        if standbys.required and not self._is_waiting_enabled:
+        if sync_replicas.required and not self._is_waiting_enabled:
             # Commits begin to wait when the checkpointer has reloaded, as it does before this.
             await self._session.query("CHECKPOINT", timeout_s=None)
-        self._is_waiting_enabled = standbys.required
+        self._is_waiting_enabled = sync_replicas.required

@@ -13,7 +13,7 @@ from hamgr.drivers.replicated.worker import ServerError
 
 Row = tuple[Any, ...]
 SUPERUSER_OPTIONS = (
-    # hamgr's own commits must not wait for a standby, and no role setting may end its sessions.
+    # hamgr's own commits must not wait for a replica, and no role setting may end its sessions.
     "-c synchronous_commit=local -c statement_timeout=0 -c idle_session_timeout=0 "
     "-c default_transaction_read_only=off -c search_path=pg_catalog -c log_statement=none "
     "-c log_min_duration_statement=-1"

@@ -104,7 +104,7 @@ def parse_size(text: str) -> int | None:
     return int(match[1]) * _UNITS[match[2]] if match else None
 
 
-def standby_name(node: NodeName) -> str:
+def replica_name(node: NodeName) -> str:
     """Return the name of a node's replication slots, which is also its `application_name`."""
     return "hamgr_" + re.sub(r"[^a-z0-9]", "_", node.lower())[:57]
 
@@ -169,7 +169,7 @@ def _validate_topology(service: ServiceConfig[PostgresqlSettings], issues: Issue
             (*path, "never_promote" if settings.never_promote else "replication"),
             f"the group needs at least {needed} nodes that may be promoted; add a node",
         )
-    if len({standby_name(node) for node in service.nodes}) < len(set(service.nodes)):
+    if len({replica_name(node) for node in service.nodes}) < len(set(service.nodes)):
         issues.error(
             (*path, "driver"),
             "PostgreSQL cannot distinguish node names that differ only in case or punctuation; "

@@ -25,7 +25,7 @@ from hamgr.replication import actions
 from hamgr.replication.actions import Result
 from hamgr.replication.local import REPORT_INTERVAL, essentials
 from hamgr.replication.member import Member
-from hamgr.replication.model import Action, Data, Observation, Report, State, Stop, Stored
+from hamgr.replication.model import Action, Data, Observation, Report, State, Stop, Stored, describe
 from hamgr.replication.summary import OPERATION, summarize
 
 log = logging.getLogger(__name__)
@@ -248,7 +248,7 @@ class Runtime:
                 continue
             began = time.monotonic()
             error = await self._perform(server, action)
-            took = f"{self._config.name}: {action} took {time.monotonic() - began:.3f} s"
+            took = f"{self._config.name}: {describe(action)} took {time.monotonic() - began:.3f} s"
             if not error or error != self._member.error:
                 log.info("%s", f"{took} and failed: {error}" if error else took)
             self._member.completed(error, time.monotonic_ns())

@@ -108,7 +108,7 @@ class Machine:
         return self.statuses[-1].summary.members[0]
 
     @asynccontextmanager
-    async def hearing_of_primary(self, *branches: Branch) -> AsyncIterator[None]:
+    async def receiving_from_primary(self, *branches: Branch) -> AsyncIterator[None]:
         """Send the reports of a primary n2, whose address leads to this machine's own server."""
         copy = Path(shutil.copy(self.state_file, self.base / "state-copy"))
         with closing(StateFile(copy)) as file:
@@ -311,10 +311,35 @@ def test_replica_whose_source_refuses_it_is_never_streaming(machine: Machine) ->
             await machine.promote(1)
             await machine.wait(lambda own: machine.sql(r"\du hamgr_replication"))
             assert (await machine.act("demote", 1)).ok
-            async with machine.hearing_of_primary():  # The source has no slot for n1.
+            async with machine.receiving_from_primary():  # The source has no slot for n1.
                 assert (await machine.act("monitor")).ok
                 await machine.wait(lambda own: own.state == "cloning")
         assert all(each.summary.members[0].state != "streaming" for each in machine.statuses)
+
+    asyncio.run(scenario())
+
+
+def test_replica_whose_source_accepts_it_is_streaming(machine: Machine) -> None:
+    machine.parameters["listen_addresses"] = "127.0.0.1"
+    create_slot = (  # hamgr drops the slot again unless the WAL receiver takes it first.
+        "SELECT pg_create_physical_replication_slot('hamgr_n1', true) "
+        "WHERE 'hamgr_n1' NOT IN (SELECT slot_name FROM pg_replication_slots)"
+    )
+
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            await machine.wait(lambda own: machine.sql(r"\du hamgr_replication"))
+            assert (await machine.act("demote", 1)).ok
+            await machine.wait(lambda own: own.state == "waiting")
+            async with machine.receiving_from_primary():
+                assert (await machine.act("monitor")).ok
+
+                def is_streaming(own: MemberSummary) -> bool:
+                    machine.sql(create_slot)
+                    return own.state == "streaming"
+
+                await machine.wait(is_streaming)
 
     asyncio.run(scenario())
 
@@ -434,7 +459,7 @@ def test_pending_wal_is_archived_or_kept_before_a_rewind(
         if archive_works:
             archive.mkdir()
             shutil.chown(archive, "postgres")
-        async with machine.running(), machine.hearing_of_primary(Branch(Ballot(2, 1), fork, 3)):
+        async with machine.running(), machine.receiving_from_primary(Branch(Ballot(2, 1), fork, 3)):
             assert (await machine.act("start")).ok
             await machine.wait(lambda own: "pg_rewind" in own.problem or "backup" in own.problem)
         saved = machine.base.glob("archive/*" if archive_works else "main.kept-wal-*/*")

@@ -55,7 +55,7 @@ def sync_set_changed_in_wrong_order(stack: ExitStack) -> None:
 
 
 def barrier_skipped(stack: ExitStack) -> None:
-    """The record changes before a listed standby has the earlier commits."""
+    """The record changes before a synchronous replica has the earlier commits."""
     stack.enter_context(
         patch.object(sync_set.SyncSetManager, "_has_passed_barrier", lambda *_: True)
     )

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from hamgr.model.types import NodeName
 from hamgr.replication import model
-from hamgr.replication.model import Action, Observation, Standbys
+from hamgr.replication.model import Action, Observation, SyncReplicas
 
 
 class Record(NamedTuple):
@@ -92,7 +92,7 @@ class Server:
     def kill(self) -> None:
         self.running = self.primary = False
         self._source = self._configured_source = ""
-        self._standbys = Standbys(())
+        self._standbys = SyncReplicas(())
         self._replayed = self._streaming = 0
         self._waiting: list[int] = []
         self._flushed: dict[NodeName, int] = {}
@@ -149,9 +149,9 @@ class Server:
             for node, offset in self._flushed.items()
             if self._servers[node].streams_from(self.node) and self._reaches(node)
         }
-        standbys = self._standbys
-        flushed = max((self._flushed.get(name, 0) for name in standbys.names), default=0)
-        while self._waiting and (not standbys.required or self._waiting[0] <= flushed):
+        sync_replicas = self._standbys
+        flushed = max((self._flushed.get(name, 0) for name in sync_replicas.names), default=0)
+        while self._waiting and (not sync_replicas.required or self._waiting[0] <= flushed):
             record = data.log[self._waiting.pop(0) - 1]
             self._ledger.acknowledge(self.node, self._promotion, record)
 
@@ -198,7 +198,7 @@ class Server:
             case model.Create():
                 self.data = Data(f"system-{self.node}", [self._ledger.new_record(1)])
             case model.Start():
-                self._start(action.standbys)
+                self._start(action.sync_replicas)
             case model.Stop():
                 self._stop(action.clean)
             case model.Install():
@@ -209,14 +209,14 @@ class Server:
                 return self._reconfigure(action) if self.running else "the server is down"
         return ""
 
-    def _start(self, standbys: Standbys | None) -> None:
+    def _start(self, sync_replicas: SyncReplicas | None) -> None:
         assert self.data is not None and not self.running
         if self.data.is_damaged:
             raise Violation("damaged data", f"{self.node} starts after an interrupted rewind")
         self.running, self._replayed = True, max(1, len(self.data.log) - 100)
         self.data.consistent_at = max(self.data.consistent_at, self._replayed + 1) - 1
-        if standbys is not None:
-            self.primary, self._standbys, self._replayed = True, standbys, len(self.data.log)
+        if sync_replicas is not None:
+            self.primary, self._standbys, self._replayed = True, sync_replicas, len(self.data.log)
 
     def _stop(self, clean: bool) -> None:
         if clean and self.primary and self.data is not None:
@@ -243,7 +243,7 @@ class Server:
         return ""
 
     def _reconfigure(
-        self, action: model.Detach | model.Follow | model.Promote | model.SetStandbys
+        self, action: model.Detach | model.Follow | model.Promote | model.SetSyncReplicas
     ) -> str:
         data = self.data
         assert data is not None
@@ -251,7 +251,7 @@ class Server:
             self._configured_source = action.source if isinstance(action, model.Follow) else ""
             self._source = self._configured_source or self._source
             return ""
-        self._standbys = action.standbys
+        self._standbys = action.sync_replicas
         if isinstance(action, model.Promote):
             self._promotion = self._ledger.promote(self.node, data.log)
             self.primary, self._source, self._streaming = True, "", 0

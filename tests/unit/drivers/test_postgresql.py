@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from hamgr.config.load import ParseResult, parse
 from hamgr.drivers.postgresql import checks, layout
-from hamgr.drivers.postgresql.configuration import Configuration, Role, standby_names
+from hamgr.drivers.postgresql.configuration import Configuration, Role, sync_replica_names
 from hamgr.drivers.postgresql.driver import PostgresqlDriver
 from hamgr.drivers.postgresql.layout import LayoutError, find_layout, read_parameter
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
@@ -17,7 +17,7 @@ from hamgr.drivers.replicated.store import SLOT_BYTES, StateFile
 from hamgr.drivers.replicated.transport import Envelope, seal, unseal
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.model.types import SECOND
-from hamgr.replication.model import Ballot, Policy, Report, Standbys, State, Stored
+from hamgr.replication.model import Ballot, Policy, Report, State, Stored, SyncReplicas
 
 SAMPLE = (Path(__file__).parents[3] / "etc/examples/postgresql.toml").read_text()
 EXAMPLE = SAMPLE[SAMPLE.index("\n[group.") :]
@@ -139,11 +139,11 @@ def test_generated_files_keep_the_lines_of_the_operator(debian: Path) -> None:
     assert automatic.read_text() == "work_mem = '1MB'\n"
 
 
-def test_only_a_primary_that_needs_no_standby_has_an_empty_setting(debian: Path) -> None:
-    assert standby_names(Standbys((), required=False)) == ""
-    assert standby_names(Standbys(("N-2",))) == 'ANY 1 ("hamgr_n_2")'
+def test_only_a_primary_that_needs_no_replica_has_an_empty_setting(debian: Path) -> None:
+    assert sync_replica_names(SyncReplicas((), required=False)) == ""
+    assert sync_replica_names(SyncReplicas(("N-2",))) == 'ANY 1 ("hamgr_n_2")'
     files = configuration(settings_for(debian))
-    for role in (Role(), Role("N-2"), Role(standbys=Standbys(()))):
+    for role in (Role(), Role("N-2"), Role(sync_replicas=SyncReplicas(()))):
         files.role = role
         files.write()
         assert read_parameter(files.file, "synchronous_standby_names")

@@ -7,7 +7,16 @@ from msgspec.structs import replace
 
 from hamgr.model.types import SECOND
 from hamgr.replication.member import Member
-from hamgr.replication.model import Data, Install, Loss, Mode, Policy, SetStandbys, State, Stored
+from hamgr.replication.model import (
+    Data,
+    Install,
+    Loss,
+    Mode,
+    Policy,
+    SetSyncReplicas,
+    State,
+    Stored,
+)
 from hamgr.replication.summary import Summary, summarize
 from hamgr.simulation.scenario import Fault, Scenario
 from tests.simulator.database import server
@@ -251,7 +260,7 @@ def lose_primary_while_replica_joins() -> None:
     run.wait(10)
     run.heal()
     primary = member(run, "n1")
-    while not isinstance(primary.action, SetStandbys):
+    while not isinstance(primary.action, SetSyncReplicas):
         run.tick()
     run.cut("log", "n1", "n2")
     run.wait(1)

@@ -9,7 +9,7 @@ from hamgr.drivers.postgresql import programs
 from hamgr.drivers.postgresql.configuration import REPLICATION_USER, Configuration, password
 from hamgr.drivers.postgresql.programs import LIMITS, format_lsn
 from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, Row, Session
-from hamgr.drivers.postgresql.settings import SAFE_COMMIT_LEVELS, standby_name
+from hamgr.drivers.postgresql.settings import SAFE_COMMIT_LEVELS, replica_name
 from hamgr.drivers.replicated.worker import ServerError
 from hamgr.model.types import NodeName
 from hamgr.replication.model import Mode
@@ -26,7 +26,7 @@ _REWIND_FUNCTIONS = (
 """What pg_rewind needs on its source (PostgreSQL manual, "pg_rewind", Notes)."""
 
 
-class Upkeep:
+class PeriodicWork:
     """Maintains the replication user and the slots, and collects status details."""
 
     def __init__(self, configuration: Configuration, local_conninfo: str) -> None:
@@ -127,7 +127,7 @@ class Upkeep:
         """Keep a slot for each other member, on replicas too, because slots do not fail over."""
         service, query = self._configuration.service, self._session.query
         wanted = {
-            standby_name(node): node for node in service.policy.members if node != service.node
+            replica_name(node): node for node in service.policy.members if node != service.node
         }
         slots = await query(
             "SELECT slot_name, active, wal_status = 'lost' OR restart_lsn IS NULL, "
