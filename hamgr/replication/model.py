@@ -300,6 +300,6 @@ def describe(action: Action) -> str:
             phrase = "installing the clone"
         case Detach():
             phrase = "detaching the replica"
-        case Create():
+        case _:
             phrase = "creating the database"
     return phrase

@@ -197,7 +197,8 @@ class PostgresServer:
         self._adoption_check_at = time.monotonic() + ADOPTION_CHECK_S
         if (await ControlData.read(layout.bin, layout.data)).has_minimal_wal:
             return "; ".join(MINIMAL_WAL)
-        return "; ".join(await run_blocking(lambda: unlogged_problem(layout)) or ())
+        problem = await run_blocking(lambda: unlogged_problem(layout))
+        return "; ".join(problem) if problem else ""
 
     def _find_problem(self, process: Process | None) -> str:
         service = self._files.service
