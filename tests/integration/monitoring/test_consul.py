@@ -16,7 +16,8 @@ LOCAL = "127.0.0.1"
 def test_service_follows_the_role_and_returns_after_consul_lost_it(tmp_path: Path) -> None:
     token = secrets.token_hex(16)
     (tmp_path / "token").write_text(f"{token}\n")
-    acl = f'acl {{ enabled = true, default_policy = "deny", tokens {{ master = "{token}", agent = "{token}" }} }}'
+    tokens = f'tokens {{ master = "{token}", agent = "{token}" }}'
+    acl = f'acl {{ enabled = true, default_policy = "deny", {tokens} }}'
     command = [*servers.consul_command(tmp_path, "n1", LOCAL, LOCAL), f"-hcl={acl}"]
     url = f"http://{LOCAL}:{servers.CONSUL}"
     settings = ConsulSettings(url=url, token_file=str(tmp_path / "token"), ports={"a.b": 5432})
