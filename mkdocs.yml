@@ -45,6 +45,8 @@ nav:
       - how-to/renew-certificates.md
       - how-to/secrets.md
       - how-to/rotate-key.md
+      - how-to/drills.md
+      - how-to/disaster-recovery.md
       - how-to/rebuild-zookeeper.md
       - how-to/recover-last-node.md
       - how-to/migrate-from-keepalived.md

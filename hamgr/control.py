@@ -11,6 +11,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta, Struct, field
 
 from hamgr.engine.inspect import Snapshot
+from hamgr.model.drill import DrillResult, DrillStep
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import DeviceName, GroupName, Instant, NodeName, RequestKind
@@ -248,6 +249,8 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     checks: tuple[CheckStatus, ...] = ()
     timeline: Timeline = Timeline()
     monitor: MonitorState = field(default_factory=MonitorState)
+    drills: tuple[DrillResult, ...] = ()
+    """The results of the latest drills, oldest first."""
     peer_statuses: dict[NodeName, str] | None = None
     """The status of each peer that answered, as the JSON text of an AgentStatus without the data
     that all nodes share. None if the peers were not asked."""
@@ -376,6 +379,16 @@ class DatabaseCommand(_Command, frozen=True, tag="database"):
     node: NodeName
 
 
+class DrillCommand(_Command, frozen=True, tag="drill"):
+    """Execute a step of a drill on a node.
+
+    Reply: {"answer": DrillReply}. The answer is null if that node did not respond.
+    """
+
+    node: NodeName
+    step: DrillStep
+
+
 class DeviceTestResult(Struct, frozen=True, kw_only=True):
     """The result of querying one fence device about one node."""
 
@@ -484,5 +497,6 @@ ControlCommand = (
     | ExplainCommand
     | AttributesCommand
     | FenceTestCommand
+    | DrillCommand
     | DatabaseCommand
 )

@@ -13,6 +13,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from hamgr.model.drill import DrillReply, DrillResult, DrillStep
 from hamgr.model.effects import NotifyReplicas, RunDevice, RunService, Write
 from hamgr.model.events import Event
 from hamgr.model.heartbeat import Heartbeat
@@ -68,6 +69,16 @@ class PeerStatus(Protocol):
 
     async def fetch(self, nodes: Iterable[NodeName]) -> dict[NodeName, bytes]:
         """Return the status of each node that sends it within PEER_STATUS_TIMEOUT_S."""
+
+
+class Drills(Protocol):
+    """Executes the steps of `hamgr drill` on any node (protocol rule 1.10)."""
+
+    async def call(self, node: NodeName, step: DrillStep) -> DrillReply | None:
+        """Execute a step on a node. Return None if that node does not answer in time."""
+
+    def results(self) -> tuple[DrillResult, ...]:
+        """Return the results of the latest drills, oldest first."""
 
 
 class RejectedRecord(Struct, frozen=True, kw_only=True):
@@ -622,6 +633,7 @@ class Ports:
 
     transport: Transport
     peer_status: PeerStatus
+    drills: Drills
     coordinator: Coordinator
     addresses: Addresses
     deadman: DeadmanPort

@@ -170,6 +170,7 @@ class Agent:
                 ),
             ).recover,
             fence_test=self._fence_tester.test,
+            drill=ports.drills.call,
             database=ports.services.operate,
         )
         self._control = ControlServer(info.run_dir, handlers)

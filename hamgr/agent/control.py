@@ -32,6 +32,7 @@ from hamgr.control import (
     ConfigurationCommand,
     ControlCommand,
     DatabaseCommand,
+    DrillCommand,
     ErrorCode,
     ExplainCommand,
     FenceTestCommand,
@@ -48,6 +49,7 @@ from hamgr.control import (
     WatchCommand,
 )
 from hamgr.engine.inspect import Explanation
+from hamgr.model.drill import DrillReply, DrillStep
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.types import GroupName, NodeName
 from hamgr.ports import ReloadNote
@@ -82,6 +84,7 @@ _LongCommand = (
     | RebuildCommand
     | RecoverCommand
     | FenceTestCommand
+    | DrillCommand
     | DatabaseCommand
 )
 
@@ -106,6 +109,7 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     apply: Callable[[ConfigRecord, Progress], Awaitable[ConfigRecord]]
     rebuild: Callable[[tuple[NodeName, ...], Progress], Awaitable[str]]
     recover: Callable[[RecoverCommand, Progress], Awaitable[str]]
+    drill: Callable[[NodeName, DrillStep], Awaitable[DrillReply | None]]
     fence_test: Callable[[FenceTestCommand, float, Progress], Awaitable[FenceTestResult]]
     database: Callable[[GroupName, str, str, NodeName], Awaitable[str]]
     """Takes the fields of a `DatabaseCommand`, and returns the refusal or ""."""
@@ -258,6 +262,7 @@ class ControlServer:
                 | DatabaseCommand()
                 | RecoverCommand()
                 | FenceTestCommand()
+                | DrillCommand()
             ):
                 await self._execute_with_progress(command, client)
             case AttributesCommand():
@@ -332,6 +337,8 @@ class ControlServer:
                 return handlers.recover(command, progress)
             case FenceTestCommand(within_s=within_s):
                 return handlers.fence_test(command, min(within_s, WITHIN_S_MAX), progress)
+            case DrillCommand(node, step):
+                return handlers.drill(node, step)
             case DatabaseCommand(group, service, operation, node):
                 return handlers.database(group, service, operation, node)
 

@@ -79,6 +79,7 @@ class StatusReporter:
             fence_tests=dict(ports.fence_tests.last()),
             fence_test_interval_s=config.fence_test_interval / SECOND,
             databases=ports.services.databases(),
+            drills=ports.drills.results(),
             wall_clock=wall_clock(),
             service_details=ports.services.details(),
             checks=ports.services.check_statuses(),
@@ -158,6 +159,7 @@ def encode_for_peers(status: AgentStatus) -> bytes:
             counters={LINKS: status.counters.get(LINKS, {})},
             keys={},
             fence_tests={},
+            drills=(),
         )
     )
 

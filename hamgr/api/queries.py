@@ -47,6 +47,7 @@ class GroupHistory(Struct, frozen=True, kw_only=True):
     plots: dict[str, str]
     """Data URIs of SVG images, by title."""
     failovers: tuple[ObservedOutage, ...]
+    drills: list[str]
 
 
 def query_router(settings: WebSettings, source: AgentSource, collector: Collector) -> Router:
@@ -113,6 +114,7 @@ def query_router(settings: WebSettings, source: AgentSource, collector: Collecto
                 figures=dict(presentation.figures(group)),
                 plots={TITLES[plot.metric]: plot_uri(built, plot) for plot in group.plots},
                 failovers=group.failovers[-_DASHBOARD_FAILOVERS_MAX:],
+                drills=presentation.drill_lines(group)[-_DASHBOARD_FAILOVERS_MAX:],
             )
             for group in built.groups
         ]

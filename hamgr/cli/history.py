@@ -40,7 +40,7 @@ from hamgr.client.history import HistoryUnavailable, cluster_history, local_hist
 def history(
     last: int, local: bool, all_events: bool, as_json: bool, config: Path, state_dir: Path
 ) -> None:
-    """Show past changes of the plan and their causes.
+    """Show past changes of the plan with their causes, and the results of drills.
 
     The history is read from ZooKeeper. The flight recorder holds the local agent's log with
     millisecond timestamps, and can be read while the agent and ZooKeeper are down.

@@ -60,6 +60,7 @@ COMMANDS: Mapping[str, Subcommand] = {
     "database": Subcommand("hamgr.cli.database:database", "Operate a replicated database."),
     "attribute": Subcommand("hamgr.cli.attribute:attribute", "Show or set node attributes."),
     "simulate": Subcommand("hamgr.cli.simulate:simulate", "Predict the effect of a failure."),
+    "drill": Subcommand("hamgr.cli.drill:drill", "Inject a real fault and measure the outage."),
     "history": Subcommand("hamgr.cli.history:history", "Show past changes and their causes."),
     "report": Subcommand("hamgr.cli.web:report", "Report availability and failovers."),
     "web": Subcommand("hamgr.cli.web:web", "Run the dashboard and the HTTP API."),

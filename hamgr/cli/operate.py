@@ -1,7 +1,6 @@
 """`hamgr switchover`, `standby`, `resume`, `clear` and `maintenance`."""
 
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,7 @@ from hamgr.cli import completion, screen
 from hamgr.cli.requests import EXIT_HELP, request_options, run_request
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.database import DatabaseError, all_databases
+from hamgr.client.database import checkpoint_databases
 from hamgr.client.operations import new_request_id
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind
@@ -40,16 +39,8 @@ def switchover(group: str, target: str, **options: Any) -> None:
     if screen.is_interactive() and not options["yes"]:
         warnings += _switchover_risks(group, target, options["run_dir"])
     request = Request(id=new_request_id(), kind=RequestKind.SWITCHOVER, group=group, node=target)
-    prepare = partial(_checkpoint_databases, group, options["run_dir"])
+    prepare = partial(checkpoint_databases, group, options["run_dir"])
     run_request(request, " ".join(warnings), prepare=prepare, **options)
-
-
-def _checkpoint_databases(group: str, run_dir: Path) -> None:
-    """Have the group's databases write their modified data while they still serve clients."""
-    with suppress(AgentDown, AgentRefused, DatabaseError):
-        for database in all_databases(run_dir):
-            if database.group == group:
-                database.checkpoint_primary()
 
 
 def _switchover_risks(group: str, target: str, run_dir: Path) -> Iterator[str]:

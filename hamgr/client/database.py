@@ -2,10 +2,12 @@
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from hamgr.client import agent
+from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.model.types import GroupName, NodeName
 from hamgr.replication.model import State
 from hamgr.replication.summary import OPERATION, PENDING_RESTART, MemberSummary, Summary
@@ -126,3 +128,11 @@ def notes(member: MemberSummary) -> str:
     """Return a member's problem and details, as one line."""
     details = (f"{name.replace('_', ' ')}: {value}" for name, value in member.details.items())
     return "; ".join(filter(None, (member.problem, *details)))
+
+
+def checkpoint_databases(group: str, run_dir: Path) -> None:
+    """Have the group's databases write their modified data while they still serve clients."""
+    with suppress(AgentDown, AgentRefused, DatabaseError):
+        for database in all_databases(run_dir):
+            if database.group == group:
+                database.checkpoint_primary()

@@ -14,6 +14,7 @@ import msgspec
 from hamgr.config.load import load
 from hamgr.model.reasons import Reason
 from hamgr.options.issues import ConfigError
+from hamgr.status.drills import describe_drill
 
 HistoryEntry = dict[str, Any]
 
@@ -23,18 +24,18 @@ class HistoryUnavailable(Exception):
 
 
 def cluster_history(config_file: Path, limit: int) -> list[HistoryEntry]:
-    """Return the last `limit` changes of the plan, oldest first. Raises HistoryUnavailable."""
+    """Return the last `limit` plan changes and drills, oldest first. Raises HistoryUnavailable."""
     from hamgr.client import zookeeper
 
     try:
-        records = zookeeper.read_history(load(config_file), limit)
+        records, drills = zookeeper.read_history(load(config_file), limit)
     except ConfigError as error:
         raise HistoryUnavailable(str(error)) from None
     except zookeeper.ZooKeeperUnavailable as error:
         raise HistoryUnavailable(
             f"{error}; use `hamgr history --local` for this node's own log"
         ) from None
-    entries = [
+    entries: list[HistoryEntry] = [
         {
             "time": _local_time(created_ms / 1000),
             "revision": record.revision,
@@ -45,6 +46,13 @@ def cluster_history(config_file: Path, limit: int) -> list[HistoryEntry]:
         for created_ms, record in records
         for line in record.lines
     ]
+    for drill in drills:
+        # The plan changes keep their order, even if the servers' clocks differ.
+        start = _local_time(drill.at)
+        later = (datetime.fromisoformat(entry["time"]).timestamp() > drill.at for entry in entries)
+        index = next((index for index, is_later in enumerate(later) if is_later), len(entries))
+        line = describe_drill(drill)
+        entries.insert(index, {"time": start, "text": line, "line": line, "drill": drill})
     return entries[-limit:]
 
 

@@ -32,6 +32,7 @@ from hamgr.config.keys import KEY_BYTES_MIN, read_keys
 from hamgr.config.schema import Config
 from hamgr.config.wiring import zookeeper_access
 from hamgr.model.codec import encode
+from hamgr.model.drill import DrillResult
 from hamgr.model.records import (
     CONFIG,
     LEADER,
@@ -77,9 +78,13 @@ def nodes_by_mac(sessions: Mapping[NodeName, Sequence[str]]) -> dict[str, NodeNa
     return {mac: node for node, macs in sessions.items() for mac in macs}
 
 
-def read_history(config: Config, limit: int) -> list[TimedHistoryEntry]:
-    """Return the newest `limit` history records, oldest first."""
-    return _with_tree(config, lambda tree: tree.history(limit))
+def read_history(config: Config, limit: int) -> tuple[list[TimedHistoryEntry], list[DrillResult]]:
+    """Return the newest `limit` history records and the latest drills, each oldest first."""
+
+    async def read(tree: Tree) -> tuple[list[TimedHistoryEntry], list[DrillResult]]:
+        return await tree.history(limit), await tree.drills()
+
+    return _with_tree(config, read)
 
 
 def read_applied(config: Config) -> tuple[ConfigRecord | None, Plan | None, Sequence[NodeName]]:

@@ -8,6 +8,9 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from hamgr.adapters.deadman import DeadmanProcess, KillRule
+from hamgr.adapters.drill.faults import LocalFaults, Surroundings
+from hamgr.adapters.drill.participant import DrillParticipant
+from hamgr.adapters.drill.results import DrillResults
 from hamgr.adapters.fence import Devices, FenceTestRecords
 from hamgr.adapters.net.addresses import Addresses
 from hamgr.adapters.net.interfaces import VipLocation, locate_vips
@@ -93,7 +96,8 @@ class Adapters:
         )
         self.transport.add = gossip.add
         self.peer_status = PeerStatusExchange(self.transport.send_status_message)
-        self.transport.on_status_message = self.peer_status.receive
+        self.transport.on_status_message = self._on_peer_message
+        drill_results = DrillResults()
         self._current_engine: Callable[[], Engine | None] = lambda: None
         self.addresses = create_addresses(startup, post, self._interfaces_changed, self._is_managed)
         self.fence_tests = FenceTestRecords(fence_device_digests(config))
@@ -110,7 +114,9 @@ class Adapters:
             macs=self.addresses.macs,
             attributes=attributes,
             fence_tests=self.fence_tests,
+            drills=drill_results,
         )
+        drill_results.publish = self.coordinator.drills_changed
         attributes.set_admitted(False)
         attributes.publish = self.coordinator.attributes_changed
         self.fence_tests.publish = self.coordinator.fence_tests_changed
@@ -125,6 +131,9 @@ class Adapters:
         self._configure_watchdog()
         self.drivers = create_drivers(startup, post, attributes)
         self.devices = Devices(configured_devices(config), post)
+        self.drills = DrillParticipant(
+            startup.node, self.transport.send_status_message, self._local_faults(), drill_results
+        )
         self.protections = ProtectionMonitor(
             startup.node,
             lambda: self.config,
@@ -140,6 +149,7 @@ class Adapters:
         return Ports(
             transport=self.transport,
             peer_status=self.peer_status,
+            drills=self.drills,
             coordinator=self.coordinator,
             addresses=self.addresses,
             deadman=self.deadman,
@@ -270,6 +280,26 @@ class Adapters:
             None if device is None else Settings(device=device, timeout=int(timeout)),
             {name: self._merged.stop_within(name) for name in self._merged.group},
         )
+
+    def _on_peer_message(self, peer: NodeName, body: bytes, ring: int) -> None:
+        self.peer_status.receive(peer, body, ring)
+        self.drills.receive(peer, body, ring)
+
+    def _local_faults(self) -> LocalFaults:
+        surroundings = Surroundings(
+            peers=lambda: [
+                address
+                for name, node in self.config.node.items()
+                if name != self._node
+                for address in node.addresses
+            ],
+            servers=lambda: [
+                (server.host, server.port) for server in self.config.cluster.zookeeper
+            ],
+            control_groups=self.drivers.service_control_groups,
+            is_supervised=self.notifier.managed,
+        )
+        return LocalFaults(surroundings)
 
     def _on_zookeeper_event(self, event: Event) -> None:
         """Post an event, and keep a duplicate machine from damaging this node's other records."""

@@ -276,6 +276,10 @@ class Driver(ABC, Generic[SettingsT]):
             return [f"{cgroup.current()}/{cgroup_name(group)}".lstrip("/")]
         return []
 
+    def service_control_groups(self, group: GroupName, service: str) -> list[str]:
+        """Return those of `control_groups` that contain one service, for `hamgr drill`."""
+        return self.control_groups(group)
+
     def kill_obstacle(self) -> str:
         """Return the reason why `control_groups` is incomplete, or "". `hamgr status` shows it."""
         return ""

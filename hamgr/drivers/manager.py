@@ -242,6 +242,16 @@ class DriverManager:
                 paths += driver.control_groups(group)
         return tuple(dict.fromkeys(paths))
 
+    def service_control_groups(self, group: GroupName, service: str) -> list[Path]:
+        """Return the directories of the control groups that contain one service's processes."""
+        paths: list[Path] = []
+        for name, driver in self._drivers.items():
+            if self._cgroup_mount is not None and (group, service) in driver.services:
+                with _log_exception(name, "list its control groups"):
+                    own = driver.service_control_groups(group, service)
+                    paths += (self._cgroup_mount / path for path in own)
+        return paths
+
     def kill_obstacle(self, groups: Container[GroupName]) -> str:
         """Return the reason why services of these groups could not be killed, or ""."""
         for name, driver in self._drivers.items():

@@ -28,7 +28,7 @@ class Directive:
     handled: bool = False
 
     @property
-    def words(self) -> list[str]:
+    def tokens(self) -> list[str]:
         """The keyword and the arguments."""
         return [self.keyword, *self.arguments]
 
@@ -102,7 +102,7 @@ def report_unhandled(block: Directive, reasons: Mapping[str, tuple[Kind, str]]) 
 def parse_blocks(
     parser: Lark, file: str, lines: Sequence[tuple[Location, str]], notes: Notes
 ) -> Directive:
-    """Parse lines with a grammar whose trees consist of words and nested trees.
+    """Parse lines with a grammar whose trees consist of tokens and nested trees.
 
     Raises InputError.
     """
@@ -120,11 +120,11 @@ def parse_blocks(
         directives = []
         for item in trees:
             if isinstance(item, Tree):
-                words = [word for word in item.children if isinstance(word, Token)]
-                location = lines[(words[0].line or 1) - 1][0]
+                tokens = [token for token in item.children if isinstance(token, Token)]
+                location = lines[(tokens[0].line or 1) - 1][0]
                 if depth > DEPTH_MAX:
                     raise InputError(location, "the blocks are nested too deeply")
-                keyword, *arguments = map(_unquote, words)
+                keyword, *arguments = map(_unquote, tokens)
                 children = convert(item.children, depth + 1)
                 directives.append(Directive(location, keyword, arguments, children, notes))
         return directives
@@ -132,7 +132,7 @@ def parse_blocks(
     return Directive(Location(file), "", [], convert(tree.children, 0), notes)
 
 
-def _unquote(word: Token) -> str:
-    if word.type != "QUOTED":
-        return str(word).strip()
-    return word[1:-1].replace(f"\\{word[0]}", word[0])
+def _unquote(token: Token) -> str:
+    if token.type != "QUOTED":
+        return str(token).strip()
+    return token[1:-1].replace(f"\\{token[0]}", token[0])

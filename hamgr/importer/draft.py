@@ -88,7 +88,6 @@ class Draft:
         self.fences: dict[str, Table] = {}
         self.checks: dict[str, Table] = {}
         self.groups: dict[str, Table] = {}
-        self.balancers: dict[str, Table] = {}
         self._source = source
         self._secrets: dict[str, str] = {}
 
@@ -171,7 +170,6 @@ class Draft:
             ("fence", self.fences),
             ("check", self.checks),
             ("group", self.groups),
-            ("balancer", self.balancers),
         ):
             if kind == "check":
                 sections.append([_RESOURCES])

@@ -182,6 +182,7 @@ class Collector:
             self._store = store = self._store or Store(self._state_dir)
             groups = (group.name for group in observation.status.groups)
             store.add_samples(observation.time, groups, observation.samples)
+            store.add_drills(observation.agent.drills if observation.agent else ())
             for timeline, offset in timelines:
                 store.add_timeline(timeline, offset)
             if time.monotonic() > self._pruned_at + PRUNE_S:

@@ -8,6 +8,7 @@ from importlib.resources import files
 
 from hamgr.monitoring.report import GroupReport, Report
 from hamgr.monitoring.store import ObservedOutage
+from hamgr.status.drills import describe_drill
 from hamgr.status.formatting import format_duration
 
 NO_DATA = "no data"
@@ -20,6 +21,7 @@ def as_text(report: Report) -> str:
         lines += ["", f"group {group.name}"]
         lines += (f"  {label:<15} {value}" for label, value in figures(group))
         lines += (f"    {_describe(outage)}" for outage in group.failovers)
+        lines += (f"  {line}" for line in drill_lines(group))
     if not report.groups:
         lines.append("There is no data for this period.")
     return "\n".join(lines)
@@ -37,9 +39,10 @@ def as_html(report: Report) -> str:
         )
         images = "".join(plot_image(report, plot) for plot in group.plots)
         failovers = "".join(f"<li>{escape(_describe(outage))}</li>" for outage in group.failovers)
+        drills = "".join(f"<li>{escape(line)}</li>" for line in drill_lines(group))
         sections.append(
             f'<section><h2>{escape(group.name)}</h2><dl class="figures">{rows}</dl>'
-            f'<div class="plots">{images}</div><ol>{failovers}</ol></section>'
+            f'<div class="plots">{images}</div><ol>{failovers}</ol><ul>{drills}</ul></section>'
         )
     style = (files("hamgr.monitoring") / "style.css").read_text()
     return (
@@ -72,6 +75,11 @@ def figures(group: GroupReport) -> Iterator[tuple[str, str]]:
     yield "MTBF", format_duration(group.mtbf_s)
     causes = (f"{count} {_words(cause)}" for cause, count in group.failovers_by_cause.items())
     yield "failovers", ", ".join(causes) or "none"
+
+
+def drill_lines(group: GroupReport) -> list[str]:
+    """Return the time and the description of each drill of a group."""
+    return [f"{_local_time(drill.at)}  {describe_drill(drill)}" for drill in group.drills]
 
 
 def _title(report: Report) -> str:

@@ -10,8 +10,10 @@ from statistics import fmean
 from typing import Literal, NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamgr.control import OutageCause
+from hamgr.model.drill import DrillResult
 from hamgr.model.types import GroupName
 from hamgr.monitoring.samples import Metric, Series
 from hamgr.monitoring.store import BUCKET_S, ObservedOutage, ObservedPeriod, Point, Store
@@ -66,6 +68,8 @@ class GroupReport(Struct, frozen=True, kw_only=True):
     error_rate_percent: float | None
     throughput_per_s: float | None
     plots: tuple[Plot, ...]
+    drills: tuple[DrillResult, ...] = ()
+    """The drills of the group, oldest first. Their outages count like any other."""
 
 
 class Report(Struct, frozen=True, kw_only=True):
@@ -105,7 +109,8 @@ def build_report(store: Store, since: float, until: float) -> Report:
         known = list(intervals(periods, outages, start, end))
         own = {series: line for series, line in points.items() if series.group == name}
         failovers = _failovers(periods, outages, known)
-        groups.append(_group(name, until - since, known, failovers, own, steps))
+        group = _group(name, until - since, known, failovers, own, steps)
+        groups.append(replace(group, drills=store.drills(name, since, until)))
     return Report(
         since=since, until=until, first_step=steps.start, step_s=step_s, groups=tuple(groups)
     )

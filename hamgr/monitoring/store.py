@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Struct
 
 from hamgr.control import Outage, OutageCause, Timeline
+from hamgr.model.drill import DrillResult
 from hamgr.model.types import SECOND, GroupName, Instant, NodeName
 from hamgr.monitoring.samples import Metric, Series
 
@@ -26,6 +27,7 @@ CREATE TABLE IF NOT EXISTS outage (
 CREATE TABLE IF NOT EXISTS period (
     run TEXT, online INTEGER, id INTEGER, start REAL, "end" REAL, PRIMARY KEY (run, online, id));
 CREATE TABLE IF NOT EXISTS "group" (name TEXT PRIMARY KEY, first_seen REAL, last_seen REAL);
+CREATE TABLE IF NOT EXISTS drill (id TEXT PRIMARY KEY, "group" TEXT, at REAL, data TEXT);
 CREATE TABLE IF NOT EXISTS sample (
     bucket INTEGER, metric TEXT, "group" TEXT, source TEXT, count INTEGER, total REAL, maximum REAL,
     PRIMARY KEY (bucket, metric, "group", source)) WITHOUT ROWID;
@@ -124,9 +126,30 @@ class Store:
                 ((bucket, *series, value) for series, value in values.items()),
             )
 
+    def add_drills(self, results: Iterable[DrillResult]) -> None:
+        """Add or update the results of drills."""
+        with self._db:
+            self._db.executemany(
+                "INSERT INTO drill VALUES (?1, ?2, ?3, ?4) ON CONFLICT DO UPDATE SET data = ?4 "
+                "WHERE data != ?4",
+                (
+                    (result.id, result.fault.group, result.at, msgspec.json.encode(result).decode())
+                    for result in results
+                ),
+            )
+
+    def drills(self, group: GroupName, since: float, until: float) -> tuple[DrillResult, ...]:
+        """Return the drills of a group that began in a period, oldest first."""
+        rows = self._db.execute(
+            'SELECT data FROM drill WHERE "group" = ? AND at BETWEEN ? AND ? ORDER BY at',
+            (group, since, until),
+        )
+        return tuple(msgspec.json.decode(data, type=DrillResult) for (data,) in rows)
+
     def delete_before(self, time: float) -> None:
         """Delete everything older than `time`. SQLite reuses the space."""
         with self._db:
+            self._db.execute("DELETE FROM drill WHERE at < ?", (time,))
             self._db.execute("DELETE FROM sample WHERE bucket < ?", (time,))
             self._db.execute('DELETE FROM period WHERE "end" < ?', (time,))
             self._db.execute("UPDATE period SET start = ?1 WHERE start < ?1", (time,))

@@ -1,7 +1,8 @@
 """The functions that inject and undo each kind of fault, listed by name in `KINDS`."""
 
 from hamgr.model.events import AttributeChanged, ServiceChanged, ServiceScored
-from hamgr.model.types import MILLISECOND, SECOND, NodeName, ObservedState
+from hamgr.model.spec import ServiceSpec
+from hamgr.model.types import MILLISECOND, SECOND, GroupName, NodeName, ObservedState
 from hamgr.simulation.disk import Disk
 from hamgr.simulation.duplicates import start_duplicate
 from hamgr.simulation.fault_context import FaultContext, Inject, Undo
@@ -306,22 +307,24 @@ def _service_failure(name: str) -> Inject:
 
 
 def _service_dies(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
-    """Crash one service of each group. Without a monitor, the driver reports the exit."""
-    host = _host(context, target)
+    """Crash one service of each group."""
     for group in context.world.spec.groups:
         if group.services:
             service = group.services[int(fault.amount) % len(group.services)]
-            host.services.die(group.name, service.name)
-            if host.agent is not None and not service.monitor_interval:
-                host.agent.in_process(
-                    host.agent.post,
-                    ServiceChanged(
-                        group=group.name,
-                        service=service.name,
-                        found=ObservedState.STOPPED,
-                        reason="it ended",
-                    ),
-                )
+            crash_service(context, target, group.name, service)
+
+
+def crash_service(
+    context: FaultContext, node: NodeName, group: GroupName, service: ServiceSpec
+) -> None:
+    """Make a service exit. Without a monitor, the driver reports the exit."""
+    host = _host(context, node)
+    host.services.die(group, service.name)
+    if host.agent is not None and not service.monitor_interval:
+        event = ServiceChanged(
+            group=group, service=service.name, found=ObservedState.STOPPED, reason="it ended"
+        )
+        host.agent.in_process(host.agent.post, event)
 
 
 def _device_failure(name: str) -> Inject:

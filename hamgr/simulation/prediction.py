@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
+from hamgr.model.records import Request
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
     MILLISECOND,
@@ -14,6 +15,7 @@ from hamgr.model.types import (
     Maintenance,
     NodeName,
 )
+from hamgr.simulation.faults import crash_service
 from hamgr.simulation.fixed_delays import (
     ASSUMED_ACTION_DURATION,
     PredictedStep,
@@ -35,9 +37,11 @@ EVENTS = {
     "stop": ("stop_agent", "the agent on {node} shuts down cleanly"),
     "standby": ("standby", "an operator puts {node} into standby"),
     "switchover": ("switchover", "an operator requests a switchover to {node}"),
+    "kill-agent": ("", "the agent on {node} is killed and does not return"),
+    "kill-service": ("", "the processes of {service} on {node} are killed"),
     "zookeeper-down": ("zk_down", "all ZooKeeper servers stop"),
 }
-"""For each kind of event, its name in `faults.KINDS` and its description."""
+"""For each kind of event, its name in `faults.KINDS` (if it has one) and its description."""
 
 
 class InjectedEvent(Struct, frozen=True, kw_only=True):
@@ -45,11 +49,14 @@ class InjectedEvent(Struct, frozen=True, kw_only=True):
 
     kind: str
     node: NodeName = ""
+    group: GroupName = ""
+    """For `kill-service`, and optionally for `switchover`."""
+    service: str = ""
 
     @property
     def text(self) -> str:
         """The description shown to the operator."""
-        return EVENTS[self.kind][1].format(node=self.node)
+        return EVENTS[self.kind][1].format(node=self.node or "the successor", service=self.service)
 
 
 class GroupResult(Struct, frozen=True, kw_only=True):
@@ -164,7 +171,14 @@ def _run_stage(world: PredictionWorld, events: Sequence[InjectedEvent]) -> Stage
     for event in events:
         _inject_event(world, event)
     longest = max(action_durations(world.state).values(), default=0)
-    _settle(world, began, QUIET + longest)
+    # A dead service causes no step until its monitor has failed often enough.
+    unnoticed = [
+        service.monitor_interval * service.monitor_fall
+        for group in world.spec.groups
+        for service in group.services
+        if any((event.group, event.service) == (group.name, service.name) for event in events)
+    ]
+    _settle(world, began, QUIET + longest + sum(unnoticed))
     return Stage(
         events=tuple(events),
         steps=tuple(
@@ -213,10 +227,23 @@ def _inject_event(world: PredictionWorld, event: InjectedEvent) -> None:
         _assume_zookeeper_leader(world, event.node)
     if event.kind == "isolate":
         world.isolated.append(event.node)
-    inject(world, EVENTS[event.kind][0], event.node)
+    _apply(world, event)
     if event.kind == "isolate":
         for group in world.spec.groups:
             world.checker.update(group.name)
+
+
+def _apply(world: PredictionWorld, event: InjectedEvent) -> None:
+    group = world.spec.group(event.group)
+    if event.kind == "kill-agent":
+        world.hosts[event.node].kill_agent()
+    elif event.kind == "kill-service" and group is not None:
+        service = next(service for service in group.services if service.name == event.service)
+        crash_service(world.injector, event.node, group.name, service)
+    elif event.kind == "switchover" and group is not None:
+        world.injector.submit(Request(id="", kind=event.kind, group=group.name, node=event.node))
+    else:
+        inject(world, EVENTS[event.kind][0], event.node)
 
 
 def _assume_zookeeper_leader(world: PredictionWorld, node: NodeName) -> None:

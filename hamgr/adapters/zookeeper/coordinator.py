@@ -29,6 +29,7 @@ from hamgr.adapters.zookeeper.permission import DENIED, Permission
 from hamgr.adapters.zookeeper.presence import SessionRecord
 from hamgr.adapters.zookeeper.records import (
     ATTRIBUTES,
+    DRILLS,
     FENCE_TESTS,
     RecordCodec,
     RecordRejectedError,
@@ -79,13 +80,14 @@ class ZooKeeper:
         macs: Callable[[], Sequence[str]] = tuple,
         attributes: Owner | None = None,
         fence_tests: Owner | None = None,
+        drills: Owner | None = None,
     ) -> None:
         """`hosts` are "host:port" strings. Raises ValueError if `cluster` is not a valid znode
         name.
 
         The member records of `nodes` are posted even if they do not exist. `macs` returns this
-        node's MAC addresses for its session record. `attributes` and `fence_tests` manage the
-        shared records of node attributes and fence tests.
+        node's MAC addresses for its session record. `attributes`, `fence_tests` and `drills` manage
+        the shared records of node attributes, fence tests and drill results.
         """
         self._member_paths = tuple(member_path(name) for name in nodes)
         self._post = post
@@ -112,7 +114,11 @@ class ZooKeeper:
         self._presence = SessionRecord(node, self._tree, macs)
         self._shared = {
             folder: SharedRecords(self._tree, folder, owner)
-            for folder, owner in ((ATTRIBUTES, attributes), (FENCE_TESTS, fence_tests))
+            for folder, owner in (
+                (ATTRIBUTES, attributes),
+                (FENCE_TESTS, fence_tests),
+                (DRILLS, drills),
+            )
             if owner is not None
         }
         self._connected = False
@@ -183,6 +189,10 @@ class ZooKeeper:
     def fence_tests_changed(self, name: str) -> None:
         """Schedule a write of the fence test record `name`, if it needs one."""
         self._touch(FENCE_TESTS, name)
+
+    def drills_changed(self, name: str) -> None:
+        """Schedule a write of the drill record `name`, if it needs one."""
+        self._touch(DRILLS, name)
 
     def _touch(self, folder: str, name: str) -> None:
         if folder in self._shared:

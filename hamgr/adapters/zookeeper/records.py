@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import Raw, Struct
 
+from hamgr.adapters.drill.results import StoredResults
 from hamgr.adapters.fence.last_tests import record_of
 from hamgr.attributes.records import decode_record
 from hamgr.model.codec import (
@@ -37,6 +38,8 @@ from hamgr.model.types import NodeName, Rejection
 SESSIONS = "sessions"
 ATTRIBUTES = "attributes"
 """The parent of the attribute records: one per node, and one for the whole cluster."""
+DRILLS = "drills"
+"""The parent of the record with the results of the latest drills."""
 FENCE_TESTS = "fence-tests"
 """The parent of the fence test records: one per node that has passed a test."""
 
@@ -227,6 +230,8 @@ def _decode(path: str, body: bytes) -> Any:
         return decode_record(body)
     if folder == FENCE_TESTS:
         return record_of(fields)
+    if folder == DRILLS:
+        return msgspec.convert(fields, type=StoredResults)
     if folder == SESSIONS:
         return msgspec.convert(fields, type=AgentSession)
     raise msgspec.ValidationError("no record belongs at this path")

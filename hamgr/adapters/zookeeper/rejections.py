@@ -16,7 +16,13 @@ from typing import NamedTuple
 from kazoo.exceptions import KazooException
 
 from hamgr.adapters.zookeeper.client import NotSent
-from hamgr.adapters.zookeeper.records import ATTRIBUTES, FENCE_TESTS, SESSIONS, RecordRejectedError
+from hamgr.adapters.zookeeper.records import (
+    ATTRIBUTES,
+    DRILLS,
+    FENCE_TESTS,
+    SESSIONS,
+    RecordRejectedError,
+)
 from hamgr.adapters.zookeeper.session import NotAnswered
 from hamgr.adapters.zookeeper.tree import Tree
 from hamgr.model.records import HISTORY, LEADER, MEMBERS, PLAN, REQUESTS, ROOT
@@ -33,7 +39,7 @@ AUDIT_S = 300.0
 """The interval at which the records that no agent watches are verified."""
 REPORTED_MAX = 10
 """The most records to report, and to log per REMEMBER_S. An intruder could create thousands."""
-_REMOVABLE = (REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, FENCE_TESTS)
+_REMOVABLE = (REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, DRILLS, FENCE_TESTS)
 _FAILURES = (NotSent, NotAnswered, KazooException)
 
 

@@ -13,6 +13,7 @@ from hamgr.adapters.zookeeper.access import OPEN, Access, AccessError
 from hamgr.adapters.zookeeper.client import NotSent
 from hamgr.adapters.zookeeper.records import (
     ATTRIBUTES,
+    DRILLS,
     FENCE_TESTS,
     PLACEHOLDER,
     SESSIONS,
@@ -26,6 +27,7 @@ from hamgr.adapters.zookeeper.records import (
 from hamgr.adapters.zookeeper.servers import ServerList
 from hamgr.adapters.zookeeper.session import DEADLINE_S, Session
 from hamgr.model.codec import encode
+from hamgr.model.drill import DrillResult
 from hamgr.model.events import RecordRead
 from hamgr.model.records import CONFIG, HISTORY, LEADER, MEMBERS, PLAN, REQUESTS, ROOT, Record
 from hamgr.model.records import History as HistoryRecord
@@ -34,7 +36,7 @@ from hamgr.ports import FenceTestRecord
 
 BASE = "/hamgr"
 FIXED = (ROOT, LEADER, PLAN, CONFIG)
-FOLDERS = (MEMBERS, REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, FENCE_TESTS)
+FOLDERS = (MEMBERS, REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, FENCE_TESTS, DRILLS)
 _DIGITS_MAX = 18
 """The maximum length of a history entry's numeric name. Longer names are ignored."""
 
@@ -166,6 +168,11 @@ class Tree:
     async def fence_tests(self) -> dict[NodeName, FenceTestRecord]:
         """Return each node's fence test record, except rejected records."""
         return await self.children(FENCE_TESTS)
+
+    async def drills(self) -> list[DrillResult]:
+        """Return the results of the latest drills, unless their record is rejected."""
+        records = await self.children(DRILLS)
+        return [result for record in records.values() for result in record.results]
 
     async def children(self, folder: str) -> dict[str, Any]:
         """Return the decoded records below a znode by name, except rejected records."""

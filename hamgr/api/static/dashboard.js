@@ -217,7 +217,8 @@ function historyCard(group) {
     h("dl", { class: "figures" }, Object.entries(group.figures).map(([label, value]) =>
       h("div", {}, h("dt", {}, label), h("dd", {}, value)))),
     h("div", { class: "plots" }, Object.entries(group.plots).map(([alt, src]) => h("img", { alt, src }))),
-    h("ol", { class: "failovers", "aria-label": "Failovers" }, [...group.failovers].reverse().map(failoverRow)));
+    h("ol", { class: "failovers", "aria-label": "Failovers" }, [...group.failovers].reverse().map(failoverRow)),
+    table(`Drills of ${group.name}`, ["Drills"], [...group.drills].reverse().map((line) => [line])));
 }
 
 function scheduleHistory(delayMs) {

@@ -141,6 +141,15 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
         )
         return [f"{self._cgroup_root}/{path}".lstrip("/") for path in paths if path]
 
+    def service_control_groups(self, group: GroupName, service: str) -> list[str]:
+        """Return the control group of one unit, if it is known."""
+        own = self._units[self.services[group, service].settings.unit].control_group
+        return (
+            []
+            if self._cgroup_root is None or not own
+            else [f"{self._cgroup_root}/{own}".lstrip("/")]
+        )
+
     @classmethod
     def preload(cls) -> None:
         """Import dbus-fast."""

@@ -120,7 +120,7 @@ def _virtual_mac(group: NodeGroup, instance: Directive, *, is_alone: bool) -> No
         return
     # RFC 5798, section 7.3.
     family = 2 if ":" in next(iter(group.vips), "") else 1
-    explicit = next((word for word in line.arguments if word.count(":") == 5), "")
+    explicit = next((token for token in line.arguments if token.count(":") == 5), "")
     group.virtual_mac = explicit or f"00:00:5e:00:{family:02x}:{router:02x}"
     line.note(Kind.CHANGED, "the name of the macvlan begins with hamgr; adapt firewall rules")
 

@@ -39,14 +39,14 @@ def vip(entry: Directive, interface: str) -> dict[str, Any] | None:
     except ValueError:
         entry.note(Kind.DROPPED, "this is not an IP address")
         return None
-    words = iter(entry.arguments)
-    for word in words:
-        if word == "dev":
-            interface = next(words, interface)
-        elif word in ("label", "brd", "broadcast", "scope", "preferred_lft"):
-            entry.note(Kind.CHANGED, f"hamgr does not set {word} {next(words, '')}")
+    tokens = iter(entry.arguments)
+    for token in tokens:
+        if token == "dev":
+            interface = next(tokens, interface)
+        elif token in ("label", "brd", "broadcast", "scope", "preferred_lft"):
+            entry.note(Kind.CHANGED, f"hamgr does not set {token} {next(tokens, '')}")
         else:
-            entry.note(Kind.DROPPED, f"hamgr has no equivalent of the option {word}")
+            entry.note(Kind.DROPPED, f"hamgr has no equivalent of the option {token}")
     return {"address": str(address), "interface": interface}
 
 
@@ -85,7 +85,7 @@ def rule(entry: Directive) -> dict[str, Any] | None:
         entry.note(Kind.DROPPED, f"the rule was left out: {error}")
         return None
     if not keys.keys() & {"source", "destination"}:
-        keys["source"] = "::/0" if "inet6" in entry.words else "0.0.0.0/0"
+        keys["source"] = "::/0" if "inet6" in entry.tokens else "0.0.0.0/0"
     if "priority" not in keys:
         entry.note(Kind.CHANGED, "the rule has no priority, so the import has chosen one")
     return keys
@@ -94,16 +94,16 @@ def rule(entry: Directive) -> dict[str, Any] | None:
 def _keys(entry: Directive, names: Mapping[str, str]) -> dict[str, Any]:
     """Parse arguments in the style of ip(8). Raises ValueError for an unsupported one."""
     keys: dict[str, Any] = {}
-    words = iter(word for word in entry.words if word not in ("inet", "inet6", "unicast"))
-    for word in words:
-        if word in names:
-            keys[names[word]] = next(words, "")
-        elif word in _HARMLESS_ROUTE_KEYS:
-            entry.note(Kind.CHANGED, f"hamgr does not set {word} {next(words, '')}")
-        elif names is _ROUTE_KEYS and "destination" not in keys and _is_destination(word):
-            keys["destination"] = word
+    tokens = iter(token for token in entry.tokens if token not in ("inet", "inet6", "unicast"))
+    for token in tokens:
+        if token in names:
+            keys[names[token]] = next(tokens, "")
+        elif token in _HARMLESS_ROUTE_KEYS:
+            entry.note(Kind.CHANGED, f"hamgr does not set {token} {next(tokens, '')}")
+        elif names is _ROUTE_KEYS and "destination" not in keys and _is_destination(token):
+            keys["destination"] = token
         else:
-            raise ValueError(f'hamgr has no equivalent of "{word}"')
+            raise ValueError(f'hamgr has no equivalent of "{token}"')
     for key in keys.keys() & {"metric", "table", "priority", "fwmark"}:
         try:
             keys[key] = 254 if keys[key] == "main" else int(keys[key][:12], 0)
@@ -112,8 +112,8 @@ def _keys(entry: Directive, names: Mapping[str, str]) -> dict[str, Any]:
     return keys
 
 
-def _is_destination(word: str) -> bool:
+def _is_destination(token: str) -> bool:
     with suppress(ValueError):
-        ip_network(word, strict=False)
+        ip_network(token, strict=False)
         return True
-    return word in ("default", "default6")
+    return token in ("default", "default6")

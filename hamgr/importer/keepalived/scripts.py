@@ -47,7 +47,7 @@ class Scripts:
                 is_script = kind == "vrrp_script"
                 keys = self._script(definition) if is_script else _process(definition)
                 default = definition.take("weight")
-                weight = tracking_weight(entry, default.words if default else [])
+                weight = tracking_weight(entry, default.tokens if default else [])
                 if keys and weight is not None:
                     keys |= {"weight": weight} if weight else {}
                     yield TrackedCheck(entry.keyword, keys, entry)
@@ -119,11 +119,11 @@ class Scripts:
 
 def tracking_weight(entry: Directive, default: list[str]) -> int | None:
     """Return the weight of a tracking line, or None after noting that it cannot be translated."""
-    words = entry.arguments if "weight" in entry.arguments[:-1] else default
-    if "reverse" in words:
+    tokens = entry.arguments if "weight" in entry.arguments[:-1] else default
+    if "reverse" in tokens:
         entry.note(Kind.DROPPED, "hamgr cannot reverse a weight; invert the test in a check")
         return None
-    return int(entry.number(words[words.index("weight") + 1])) if "weight" in words[:-1] else 0
+    return int(entry.number(tokens[tokens.index("weight") + 1])) if "weight" in tokens[:-1] else 0
 
 
 def interface_check(entry: Directive, weight: int) -> TrackedCheck:

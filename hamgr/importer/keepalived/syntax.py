@@ -22,9 +22,9 @@ _DEFAULT_DIRECTORY = "/etc/keepalived/"
 _GRAMMAR = r"""
 start: _NEWLINE? _entries
 _entries: (block _NEWLINE? | line _NEWLINE)*
-block: _word+ _OPEN _NEWLINE? _entries line? "}"
-line: _word+
-_word: WORD | QUOTED
+block: _token+ _OPEN _NEWLINE? _entries line? "}"
+line: _token+
+_token: WORD | QUOTED
 _OPEN.2: /\s*\{/
 _NEWLINE: /\n\s*/
 QUOTED: /"(\\.|[^"\\\n])*"/ | /'(\\.|[^'\\\n])*'/

@@ -9,6 +9,7 @@ from typing import Any
 
 from hamgr.importer.directives import Directive, report_unhandled
 from hamgr.importer.draft import Draft, Options, Result, Table, duration, unique_name
+from hamgr.importer.keepalived.balancers import add_balancers
 from hamgr.importer.keepalived.instances import NodeGroup, node_groups
 from hamgr.importer.keepalived.scripts import Scripts
 from hamgr.importer.keepalived.syntax import Reader
@@ -31,6 +32,11 @@ _REASONS = {
     "smtp_* notification_email*": (Kind.DROPPED, "configure email as an alert of hamgr"),
     "static_*": (Kind.DROPPED, "move it to the network configuration of the operating system"),
     "notify_fault notify_stop": (Kind.DROPPED, "hamgr runs the same demote hook in every case"),
+    "SSL_GET SMTP_CHECK DNS_CHECK MISC_CHECK PING_CHECK UDP_CHECK BFD_CHECK FILE_CHECK": (
+        Kind.DROPPED,
+        "HAProxy checks only that the backend accepts a connection",
+    ),
+    "virtual_server_group": (Kind.UNNEEDED, "no imported virtual_server uses it"),
     "lvs_*": (Kind.DROPPED, "hamgr does not use IPVS"),
     "track_file vrrp_track_file": (Kind.DROPPED, "use `hamgr standby`, a check or an attribute"),
 }
@@ -60,6 +66,7 @@ def translate(paths: Sequence[Path], options: Options) -> Result:
     _transport(draft, [*roots.values()])
     for copies in _matched(groups):
         _add_group(draft, sorted(copies, key=lambda copy: -copy.priority))
+    add_balancers(draft, roots)
     reader.report_unused_conditions()
     for root in roots.values():
         report_unhandled(root, _REASONS)
@@ -92,11 +99,11 @@ def _peers(instance: Directive) -> list[Directive]:
     return instance.take_entries("unicast_peer")
 
 
-def _addresses(words: list[str]) -> list[str]:
+def _addresses(tokens: list[str]) -> list[str]:
     found = []
-    for word in words:
+    for token in tokens:
         with suppress(ValueError):
-            found.append(str(ip_address(word)))
+            found.append(str(ip_address(token)))
     return found
 
 

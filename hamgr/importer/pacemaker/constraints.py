@@ -143,9 +143,9 @@ class Constraints:
             if is_sequential:
                 within = pairwise(members) if score > 0 else combinations(members, 2)
                 pairs += [(later, earlier) for earlier, later in within]
-        for (left, is_left_sequential), (right, is_right_sequential) in pairwise(sets):
-            dependents = left[:1] if is_left_sequential else left
-            pairs += product(dependents, right[-1:] if is_right_sequential else right)
+        for (first_set, is_first_sequential), (second_set, is_second_sequential) in pairwise(sets):
+            dependents = first_set[:1] if is_first_sequential else first_set
+            pairs += product(dependents, second_set[-1:] if is_second_sequential else second_set)
         for dependent, target in pairs:
             if score and (link := self._link(constraint, dependent, target, score)):
                 sides = ((dependent, link.dependent), (target, link.target))
@@ -166,9 +166,9 @@ class Constraints:
         pairs = [] if sets else [*self._pairs(constraint, "first", "then", "action")]
         for members, is_sequential in sets:
             pairs += pairwise(members) if is_sequential else ()
-        for (left, is_left_sequential), (right, is_right_sequential) in pairwise(sets):
-            firsts = left[-1:] if is_left_sequential else left
-            pairs += product(firsts, right[:1] if is_right_sequential else right)
+        for (first_set, is_first_sequential), (second_set, is_second_sequential) in pairwise(sets):
+            firsts = first_set[-1:] if is_first_sequential else first_set
+            pairs += product(firsts, second_set[:1] if is_second_sequential else second_set)
         default = "Mandatory" if constraint.score(constraint.get("score", "1")) else "Optional"
         constraint.get("symmetrical")
         if constraint.get("kind", default) != "Mandatory":

@@ -157,6 +157,11 @@ class Resources:
         standard, provider, kind = agent
         name = unique_name(primitive.id, [item.values["name"] for item in resource.table.services])
         service = Table(f"primitive {primitive.id} ({primitive.location})", {"name": name})
+        if kind == "IPsrcaddr" or (kind == "Route" and parameters.text("source")):
+            primitive.discard(
+                Kind.DROPPED, "add a route with `source` to `routes` of the VIP's group"
+            )
+            return None
         if standard == "ocf" and (provider, kind) != ("pacemaker", "remote"):
             owner = f"{resource.name}.{name}"
             plain, secrets = self._draft.split_secrets(

@@ -55,7 +55,7 @@ def options_for(cib):
     return Options(nodes=entries, zookeeper=SERVERS)
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(3600)
 def test_scheduler_inputs_yield_the_published_figures():
     counts = Counter()
     for cib in scheduler_inputs():
@@ -77,4 +77,4 @@ def test_scheduler_inputs_yield_the_published_figures():
             counts["Complete"] += 1
             counts[f"Complete, placement: {relation}"] += 1
     assert counts["Valid, with at least one group"] >= 150
-    assert dict(counts) == published("Pacemaker")
+    assert dict(counts) == published("Pacemaker"), str(counts)

@@ -106,6 +106,7 @@ def handlers(**overrides: Any) -> ControlHandlers:
             "apply": fake_apply,
             "rebuild": fake_rebuild,
             "recover": None,
+            "drill": None,
             "attributes": attributes,
             "fence_test": fake_fence_test,
             **overrides,
@@ -376,6 +377,7 @@ def test_status_socket_answers_queries_and_refuses_everything_else(tmp_path: Pat
                 {"do": "stop"},
                 {"do": "reload"},
                 {"do": "recorder"},
+                {"do": "drill", "node": "n1", "step": {"type": "inject", "token": ""}},
                 {"do": "attributes", "node": "n1", "name": "disk", "value": "new"},
             ):
                 assert (await client.call(command))["code"] == ErrorCode.PERMISSION_DENIED

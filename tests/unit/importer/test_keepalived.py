@@ -166,13 +166,13 @@ def test_malformed_input_gets_a_located_error(run, tmp_path, text, line):
     assert error.value.location == (str(tmp_path / "0.conf"), line)
 
 
-WORDS = """
+TOKENS = """
 vrrp_instance vrrp_sync_group group vrrp_script script track_script track_interface weight
 virtual_ipaddress virtual_routes virtual_rules notify notify_master use_vmac priority via table dev
 virtual_server real_server HTTP_GET url path status_code TCP_CHECK connect_port sorry_server lb_algo
 interface advert_int 10.0.0.9 ::1 a -1 0 80 1e9 nan "" "'" \x1b[2J @a $A= $A
 """
-LINES = st.lists(st.sampled_from(WORDS.split()), min_size=1, max_size=4).map(" ".join)
+LINES = st.lists(st.sampled_from(TOKENS.split()), min_size=1, max_size=4).map(" ".join)
 BLOCKS = st.recursive(
     LINES,
     lambda inner: st.builds(
@@ -208,3 +208,38 @@ def test_guide_shows_the_real_result_and_init_accepts_it(tmp_path, monkeypatch):
     created = CliRunner().invoke(main, "init --from-file imported.toml --as n1 --root node")
     assert created.exit_code == 0, created.output
     assert len(parse(Path("node/etc/hamgr/hamgr.toml").read_text()).config.cluster.zookeeper) == 3
+
+
+VIRTUAL_SERVER = """virtual_server 10.0.0.100 80 {
+lb_algo lc
+delay_loop 6
+real_server 10.0.1.1 8080 {
+HTTP_GET {
+url {
+path /health
+digest 1234
+}
+retry 2
+}
+}
+real_server 10.0.1.2 8080
+real_server 10.0.1.3 8080 {
+weight 0
+}
+}
+virtual_server 10.0.0.100 53 {
+protocol UDP
+real_server 10.0.1.1 53
+}
+"""
+
+
+def test_virtual_server_becomes_a_proxy_that_its_vip_follows(run):
+    config, result = run(VIRTUAL_SERVER + instance())
+    (constraint,) = config.group["vi_1"].colocate_with
+    (proxy,) = config.group[constraint.group].service
+    settings, check = proxy.settings, proxy.settings.health_check
+    assert (settings.listen, settings.algorithm) == ("10.0.0.100:80", "least-connections")
+    assert settings.backends.addresses == ("10.0.1.1:8080", "10.0.1.2:8080")
+    assert (check.path, check.interval, check.fall) == ("/health", 6 * SECOND, 3)
+    assert lines_with(result, Kind.DROPPED) == [8, 18]

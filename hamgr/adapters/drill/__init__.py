@@ -1,0 +1,1 @@
+"""The part of `hamgr drill` that runs in the agents."""

@@ -1,0 +1,1 @@
+"""Runs drills: injects a fault into a real cluster, and measures its effect."""

@@ -1,0 +1,170 @@
+"""Sends requests to a VIP at a fixed rate, to measure an outage or to generate load.
+
+A request never waits for earlier ones, so that slow replies cannot hide an outage. The lab's
+`ProbeResult` evaluates the replies.
+"""
+
+import asyncio
+import contextlib
+import math
+import secrets
+import socket
+import ssl
+import struct
+import threading
+import time
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from hamgr.lab.probe import Acknowledged, ProbeResult
+from hamgr.model.drill import LoadResult
+from hamgr.model.types import MILLISECOND, SECOND, Instant
+
+RATE_MAX = 1000
+REQUEST_TIMEOUT_S = 2.0
+_IN_FLIGHT_MAX = 500
+"""Further requests count as failed. The limit leaves room below the usual 1024 descriptors."""
+_ECHO = {4: (socket.AF_INET, socket.IPPROTO_ICMP, 8, 0), 6: (socket.AF_INET6, 58, 128, 129)}
+"""The family, protocol, request type and reply type of an echo (RFC 792, RFC 4443)."""
+
+
+class Endpoint(NamedTuple):
+    """A VIP and the way to probe it: by ping, by connecting to `port`, or by HTTP with `path`."""
+
+    address: str
+    port: int = 0
+    path: str = ""
+    tls: bool = False
+
+    @property
+    def authority(self) -> str:
+        """The address and port as in a URL."""
+        return (
+            f"[{self.address}]:{self.port}"
+            if ":" in self.address
+            else f"{self.address}:{self.port}"
+        )
+
+    @property
+    def probe_rate(self) -> int:
+        """The requests per second with which an outage is measured. Connections cost more."""
+        return 20 if self.port else 100
+
+    def __str__(self) -> str:
+        if not self.port:
+            return f"ping {self.address}"
+        scheme = ("https" if self.tls else "http") if self.path else "tls" if self.tls else "tcp"
+        return f"{scheme}://{self.authority}{self.path}"
+
+
+class Traffic:
+    """The requests of one thread. It ends after `limit_s`, or when `sending` stops it."""
+
+    def __init__(self, endpoint: Endpoint, rate: int, limit_s: float) -> None:
+        self._endpoint, self._rate, self._limit_s = endpoint, min(rate, RATE_MAX), limit_s
+        self._sent = 0
+        self._replies: list[Acknowledged] = []
+        self.stopping = threading.Event()
+        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        # A certificate rarely names the VIP, and the requests contain nothing secret.
+        self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE
+
+    @property
+    def last_reply(self) -> Instant:
+        """When the latest answered request was sent, or 0 if there is none."""
+        return self._replies[-1].sent if self._replies else 0
+
+    def outage_s(self, since: Instant, until: Instant) -> float:
+        """Return the longest time without a reply that overlaps the given period."""
+        replies = [reply for reply in self._replies if reply.at < until]
+        if not replies:
+            return (until - since) / SECOND
+        end = Acknowledged(self._sent, until, until, "")
+        return round(ProbeResult(self._sent, [*replies, end]).outage(since).ms / 1000, 3)
+
+    def load_result(self) -> LoadResult:
+        """Return the counts and the latency percentiles (nearest rank)."""
+        latencies = sorted((reply.at - reply.sent) / MILLISECOND for reply in self._replies)
+        p50, p95, p99, longest = (
+            round(latencies[math.ceil(share * len(latencies)) - 1], 2) if latencies else None
+            for share in (0.5, 0.95, 0.99, 1)
+        )
+        return LoadResult(
+            rate_per_s=self._rate,
+            requests=self._sent,
+            errors=self._sent - len(latencies),
+            p50_ms=p50,
+            p95_ms=p95,
+            p99_ms=p99,
+            max_ms=longest,
+        )
+
+    async def run(self) -> None:
+        """Send the requests, and then wait for the outstanding ones."""
+        in_flight: set[asyncio.Task[None]] = set()
+        due = time.monotonic()
+        end = due + self._limit_s
+        while due < end and not self.stopping.is_set():
+            if len(in_flight) < _IN_FLIGHT_MAX:
+                task = asyncio.create_task(self._request(self._sent))
+                in_flight.add(task)
+                task.add_done_callback(in_flight.discard)
+            self._sent += 1
+            # Requests that are overdue after a stall are skipped, not sent in a burst.
+            due = max(due + 1 / self._rate, time.monotonic())
+            await asyncio.sleep(due - time.monotonic())
+        await asyncio.gather(*in_flight)
+
+    async def _request(self, number: int) -> None:
+        sent = time.monotonic_ns()
+        with contextlib.suppress(OSError, ValueError):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                await (self._connect() if self._endpoint.port else _ping(self._endpoint.address))
+            self._replies.append(Acknowledged(number, sent, time.monotonic_ns(), ""))
+
+    async def _connect(self) -> None:
+        address, port, path, tls = self._endpoint
+        reader, writer = await asyncio.open_connection(
+            address, port, ssl=self._tls if tls else None
+        )
+        try:
+            if path:
+                head = f"GET {path} HTTP/1.1\r\nHost: {self._endpoint.authority}\r\n"
+                writer.write(f"{head}User-Agent: hamgr-drill\r\nConnection: close\r\n\r\n".encode())
+                version, status, *_ = (await reader.readline()).split()
+                if not version.startswith(b"HTTP/") or int(status) >= 500:
+                    raise ConnectionError("the server has not served the request")
+                while await reader.read(1 << 16):
+                    pass
+        finally:
+            writer.close()
+
+
+@contextlib.contextmanager
+def sending(endpoint: Endpoint, rate: int, limit_s: float) -> Iterator[Traffic]:
+    """Send `rate` requests per second while the block runs, but for at most `limit_s`."""
+    traffic = Traffic(endpoint, rate, limit_s)
+    thread = threading.Thread(target=lambda: asyncio.run(traffic.run()), daemon=True)
+    thread.start()
+    try:
+        yield traffic
+    finally:
+        traffic.stopping.set()
+        thread.join()
+
+
+async def _ping(address: str) -> None:
+    version = 6 if ":" in address else 4
+    family, protocol, request, reply = _ECHO[version]
+    payload = secrets.token_bytes(12)
+    # The kernel computes the checksum for ICMPv6 only (RFC 1071, RFC 3542).
+    checksum = 0xFFFF - (request * 256 + sum(struct.unpack("!6H", payload))) % 0xFFFF
+    loop = asyncio.get_running_loop()
+    with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol) as sock:
+        sock.setblocking(False)
+        sock.connect(socket.getaddrinfo(address, 0, family, flags=socket.AI_NUMERICHOST)[0][4])
+        sock.send(struct.pack("!BBH", request, 0, checksum) + payload)
+        while True:
+            packet = await loop.sock_recv(sock, 256)
+            if packet.endswith(payload) and packet[-4 - len(payload)] == reply:
+                return

@@ -1,0 +1,149 @@
+"""The CRM example on three installed nodes, each with an emulated IPMI controller."""
+
+import json
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from hamgr.lab.netns import run
+from tests.integration.install import bmc
+from tests.integration.install.cluster import NODES, Cluster, install_package, status
+from tests.integration.install.nodes import (
+    CLIENT_ADDRESS,
+    REPOSITORY,
+    Node,
+    Site,
+    fresh_nodes,
+    wait_for,
+)
+from tests.integration.postgresql import tryton_cache
+from tests.integration.postgresql.crm import SAMPLE
+
+PACKAGES = ("postgresql", "nftables", "fence-agents", "ipmitool")
+KEPT_SITE = os.environ.get("HAMGR_SITE", "")
+"""The name of a site to reuse. Its nodes are powered off afterwards, and their disks are kept."""
+WAIT_S = 240.0
+DRILL_TIMEOUT_S = 240
+_PASSWORD = "only-for-this-test"
+_AS_POSTGRES = "runuser -u postgres -- env -C /"
+_UNITS = "hamgr-zookeeper.service hamgr-deadman.socket hamgr.service"
+_DEVICE = """
+[fence.ipmi-{node}]
+agent = "fence_ipmilan"
+nodes = ["{node}"]
+secrets = {{ password = "/etc/hamgr/ipmi.password" }}
+[fence.ipmi-{node}.options]
+ip = "{address}"
+ipport = "{port}"
+username = "{user}"
+lanplus = "1"
+cipher = "3"
+"""
+
+
+class Crm(Cluster):
+    """The cluster. `holder` is the node of the primary database."""
+
+    def healthy(self) -> None:
+        """Wait until the cluster is healthy, apart from untested fence devices."""
+
+        def problems() -> list[str]:
+            found = status(self.site.nodes[0])["problems"]
+            return [problem["text"] for problem in found if problem["code"] != "fence_test_due"]
+
+        try:
+            wait_for(lambda: not problems(), "a healthy cluster", WAIT_S)
+        except TimeoutError as error:
+            error.add_note(f"{problems()}\n{self.journals()}")
+            raise
+
+    def observer(self, group: str = "crm") -> Node:
+        """Return a node that does not hold the group, preferably not its successor."""
+        row = next(row for row in status(self.site.nodes[0])["groups"] if row["name"] == group)
+        return next(n for n in self.site.nodes if n.name not in (row["holder"], row["successor"]))
+
+    def drill(self, node: Node, arguments: str) -> tuple[int, list[dict[str, Any]]]:
+        """Run `hamgr drill` without a question, and return its exit status and its results."""
+        result = node.attempt(f"hamgr drill {arguments} --yes --json --timeout {DRILL_TIMEOUT_S}")
+        print(result.stderr, result.stdout)  # noqa: T201 - pytest shows this for a failed test
+        return result.returncode, [json.loads(line) for line in result.stdout.splitlines()]
+
+    def sql(self, statement: str, database: str = "crm") -> str:
+        """Execute a statement on the primary."""
+        command = f"{_AS_POSTGRES} psql -XAtq -v ON_ERROR_STOP=1 {database}"
+        return self.holder().run(f"{command} <<'END'\n{statement}\nEND").strip()
+
+
+@contextmanager
+def installed_crm() -> Iterator[Crm]:
+    """Yield the healthy cluster."""
+    with ExitStack() as stack:
+        site = stack.enter_context(_kept_site() if KEPT_SITE else fresh_nodes(packages=PACKAGES))
+        for node in site.nodes:
+            stack.enter_context(bmc.management_controller(site, node, _PASSWORD))
+        crm = Crm(site)
+        site.each(install_software)
+        for node in site.nodes:
+            configure(site, node)
+        site.each(lambda node: node.run(f"systemctl start {_UNITS}"))
+        crm.healthy()
+        yield crm
+
+
+def install_software(node: Node) -> None:
+    """Install hamgr and Tryton, unless the node has them."""
+    if not node.read("/etc/tryton/password"):
+        install_package(node)
+        examples = "/usr/share/doc/hamgr/examples/tryton"
+        node.run(
+            f"install -m 0644 {examples}/tryton.service /etc/systemd/system/; "
+            f"install -m 0644 -D {examples}/trytond.conf /etc/tryton/trytond.conf; "
+            f"ln -sfn {REPOSITORY}/tryton {tryton_cache.PREFIX}"
+        )
+        node.write("/etc/tryton/password", f"PGPASSWORD={_PASSWORD}\n", 0o600)
+
+
+@contextmanager
+def _kept_site() -> Iterator[Site]:
+    site = Site(KEPT_SITE)
+    try:
+        if not site.directory.exists():
+            Site.create(KEPT_SITE, 3, PACKAGES)
+        site.heal()
+        yield site
+    finally:
+        site.each(Node.power_off)
+
+
+def configure(site: Site, node: Node) -> None:
+    """Make a node a member without starting it, unless it is one. Begin with the first node."""
+    if node.read("/etc/hamgr/hamgr.toml"):
+        return
+    if node == site["n1"]:
+        _create_database(site, node)
+        devices = "".join(
+            _DEVICE.format(node=n.name, address=CLIENT_ADDRESS, port=bmc.port(n), user=bmc.USER)
+            for n in site.nodes
+        )
+        node.write("/etc/hamgr/ipmi.password", f"{_PASSWORD}\n", 0o600)
+        node.write("crm.toml", NODES + devices + SAMPLE[SAMPLE.index("[group.crm]") :])
+        node.run("hamgr init --from-file crm.toml --timing virtual-machine --no-start")
+    else:
+        node.write("hamgr.bundle", site["n1"].read("hamgr.bundle"), 0o600)
+        node.run("hamgr join hamgr.bundle --no-start")
+    node.run(f"systemctl stop postgresql; systemctl enable {_UNITS}")
+
+
+def _create_database(site: Site, node: Node) -> None:
+    """Restore Tryton's tables into Debian's server, which hamgr then adopts."""
+    cached = tryton_cache.installation()
+    run("cp", "-aT", str(cached.environment), str(site.repository / "tryton"))
+    shutil.copy(cached.dump, site.repository)
+    node.run(
+        "systemctl start postgresql@15-main; "
+        f"{_AS_POSTGRES} psql -c \"CREATE ROLE crm LOGIN PASSWORD '{_PASSWORD}'\"; "
+        f"{_AS_POSTGRES} createdb --owner=crm --template=template0 --encoding=UTF8 crm; "
+        f"{_AS_POSTGRES} pg_restore -1 --no-owner --role=crm -d crm <{REPOSITORY}/crm.dump"
+    )

@@ -1,0 +1,114 @@
+"""Which drills are refused, and what is predicted for the others."""
+
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.config.load import cluster_spec, parse
+from hamgr.drill.planning import DrillRefused, Observation, Request, choose_kind, plan_drill
+from hamgr.model.drill import DrillKind
+from hamgr.status.model import (
+    ClusterStatus,
+    GroupRow,
+    Health,
+    ProblemCode,
+    degraded,
+)
+from tests.unit.cli.test_simulate import healthy_state
+
+TEXT = """
+[cluster]
+name = "crm"
+zookeeper = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+key_file = "/key"
+[node]
+n1.addresses = ["10.0.0.1"]
+n2.addresses = ["10.0.0.2"]
+n3.addresses = ["10.0.0.3"]
+[fence.pdu]
+agent = "fence_apc"
+nodes = { n1 = "1" }
+action = "reboot"
+[group.web]
+nodes = ["n3", "n2", "n1"]
+vips = ["10.0.0.101/24"]
+[group.crm]
+nodes = ["n1", "n2", "n3"]
+vips = ["10.0.0.100/24"]
+stop_within = "1s"
+[[group.crm.service]]
+name = "db"
+promote = "/bin/a"
+demote = "/bin/b"
+monitor = { command = "/bin/c", interval = "20s" }
+on_failure = "move"
+"""
+REQUEST = Request(group="crm", port=5432)
+
+
+def observation(old="", new="", observer="n3", problems=()):
+    config = parse(TEXT.replace(old, new)).config
+    groups = (
+        GroupRow(name="crm", holder="n1", successor="n2"),
+        GroupRow(name="web", holder="n2", successor="n3"),
+    )
+    status = ClusterStatus(
+        source="agent",
+        source_detail="",
+        cluster="crm",
+        node=observer,
+        groups=groups,
+        problems=problems,
+        health=Health.HEALTHY,
+    )
+    return Observation(config, status, healthy_state(spec=cluster_spec(config)))
+
+
+@pytest.mark.parametrize("kind", DrillKind)
+def test_healthy_cluster_gets_a_prediction(kind):
+    reminder = degraded(ProblemCode.FENCE_TEST_DUE, "")
+    plan = plan_drill(kind, REQUEST, observation(problems=(reminder,)))
+    stays = kind in (DrillKind.ZOOKEEPER, DrillKind.KILL_SERVICE)
+    assert [group.after for group in plan.prediction.groups] == ["n1" if stays else "n2", "n2"]
+    assert (plan.predicted_outage_s == 0) == (kind is DrillKind.ZOOKEEPER)
+    assert plan.endpoint.address == "10.0.0.100"
+
+
+@pytest.mark.parametrize(
+    ("kind", "asked", "changes"),
+    [
+        ("zookeeper", REQUEST, {"problems": (degraded(ProblemCode.NODE_OFFLINE, ""),)}),
+        ("isolate", REQUEST, {"observer": "n1"}),
+        ("isolate", REQUEST, {"old": '"reboot"', "new": '"off"'}),
+        ("fence", REQUEST._replace(node="n2"), {}),
+        ("kill-agent", REQUEST._replace(node="n9"), {}),
+        ("kill-agent", REQUEST._replace(group="none"), {}),
+        ("kill-service", REQUEST._replace(port=0), {}),
+        ("kill-service", REQUEST._replace(service="none"), {}),
+        ("kill-service", REQUEST, {"old": '"move"', "new": '"block"'}),
+        ("kill-service", REQUEST, {"old": "monitor =", "new": "#"}),
+    ],
+)
+def test_unsafe_drill_is_refused(kind, asked, changes):
+    with pytest.raises(DrillRefused):
+        plan_drill(DrillKind(kind), asked, observation(**changes))
+
+
+def test_drill_is_refused_if_another_group_would_not_survive():
+    config, status, state = observation('["n3", "n2", "n1"]', '["n2"]')
+    groups = state.plan.groups | {"web": replace(state.plan.groups["web"], successor=None)}
+    pinned = Observation(config, status, replace(state, plan=replace(state.plan, groups=groups)))
+    assert plan_drill(DrillKind.ISOLATE, REQUEST, pinned)
+    with pytest.raises(DrillRefused, match="web"):
+        plan_drill(DrillKind.ISOLATE, REQUEST._replace(node="n2"), pinned)
+
+
+def test_random_choice_is_repeatable_and_avoids_refused_drills():
+    def choices(cluster):
+        rng = Random(7)
+        return [choose_kind([*DrillKind], Request("crm"), cluster, rng) for _ in range(40)]
+
+    assert choices(observation()) == choices(observation())
+    assert {*choices(observation())} == {*DrillKind} - {DrillKind.KILL_SERVICE}
+    assert {*choices(observation(observer="n1"))} == {DrillKind.SWITCHOVER}
