@@ -59,7 +59,9 @@ class Patroni(System):
             self.start(node)
         wanted = [("leader", "running"), ("replica", "streaming"), ("sync_standby", "streaming")]
         self.cluster.wait(
-            lambda: sorted((each["role"], each["state"]) for each in self._members()) == wanted,
+            lambda: (
+                sorted((each["role"], each.get("state", "")) for each in self._members()) == wanted
+            ),
             "Patroni's members to replicate",
         )
 

@@ -105,7 +105,7 @@ ROWS = {
     ),
     "switchover": Row("Switchover", switchover, 5, 1 / 4, "switchover"),
     "successor-cut": Row("Power cut of the successor", successor_cut, 3, 1 / 50, "successor-cut"),
-    "tryton": Row("Tryton's outage minus the SQL outage", api_outage_excess, 3, 2),
     "interruption": Row("Recovery from an interruption, worst", interruption, 10, 3, summarize=max),
     "memory": Row("PSS of the driver's worker", worker_memory, 1, 40, summarize=max, unit="MiB"),
+    "tryton": Row("Tryton's outage minus the SQL outage", api_outage_excess, 3, 2),
 }

@@ -3,7 +3,9 @@
 import itertools
 import time
 from abc import ABC, abstractmethod
+from contextlib import suppress
 
+from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND, Instant
 from tests.integration.postgresql import writer as client
 from tests.integration.postgresql.cluster import AS_POSTGRES, Cluster
@@ -64,10 +66,13 @@ class System(ABC):
     def wait_replayed(self) -> None:
         """Wait until every node has the newest acknowledged row."""
         newest = max(self.cluster.commits(), key=lambda commit: commit.acknowledged)
-        self.cluster.wait(
-            lambda: not any(self.cluster.missing(node, [newest]) for node in self.cluster.nodes),
-            "the replicas to replay",
-        )
+
+        def is_replayed() -> bool:
+            with suppress(LabError):  # A former primary may still be restarting.
+                return not any(self.cluster.missing(node, [newest]) for node in self.cluster.nodes)
+            return False
+
+        self.cluster.wait(is_replayed, "the replicas to replay")
 
     def outage_s(self, since: Instant) -> float:
         """Wait for a write, and return the longest time without one after `since`."""
