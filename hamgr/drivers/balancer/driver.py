@@ -13,7 +13,6 @@ from typing import Any, ClassVar, TypeVar
 
 from msgspec import to_builtins
 
-from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.capabilities import Capability
 from hamgr.adapters.process.client import cgroup_name
 from hamgr.adapters.process.worker import RequestFailedError, Worker, WorkerError
@@ -101,8 +100,6 @@ class BalancerDriver(AsyncDriver[SettingsT]):
         super().__init__(context)
         self._links: dict[ServiceKey, _Link] = {}
         self._settings: dict[ServiceKey, dict[str, Any]] = {}
-        mount = cgroup.mount_point()
-        self._cgroup_parent = None if mount is None else mount / cgroup.current()
 
     def configure(self, services: Sequence[ServiceConfig[SettingsT]]) -> None:
         """Replace the services. The workers of removed services end."""
@@ -177,7 +174,7 @@ class BalancerDriver(AsyncDriver[SettingsT]):
         topology, group, parent = (
             self.context.topology(),
             service.backend_group,
-            self._cgroup_parent,
+            self.context.runner.cgroup_parent,
         )
         setup = Setup(
             name=service.name,

@@ -3,14 +3,15 @@
 import asyncio
 import logging
 import os
+import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
+from http.client import HTTPConnection, HTTPException
 
 from msgspec import Struct
 
 from hamgr.adapters.process.worker_server import Handler, run_blocking
-from hamgr.checks.probes import ProbeHandler
-from hamgr.checks.settings import Probe
+from hamgr.checks.settings import BODY_BYTES_MAX
 from hamgr.drivers.balancer.messages import Act, Report, Update
 from hamgr.drivers.balancer.pool import Backend
 from hamgr.drivers.balancer.reconciler import STOPPED, Reconciler
@@ -33,7 +34,6 @@ class BalancerHandler(Handler):
         self._update: Update | None = None
         self._pushed: Report | None = None
         self._tasks: list[asyncio.Task[None]] = []
-        self._probes = ProbeHandler(push)
 
     async def handle(self, request: Update | Act) -> ObservedState | None:
         """Record an update, and return the result of an action."""
@@ -79,21 +79,33 @@ class BalancerHandler(Handler):
     async def _check(self, reconciler: Reconciler) -> None:
         while True:
             check, targets = reconciler.probe_targets()
-            latencies = await asyncio.gather(*(self._measure(check, each) for each in targets))
+            latencies = await asyncio.gather(*(_measure(check, each) for each in targets))
             names = (each.name for each in targets)
             reconciler.record_probes(check, dict(zip(names, latencies, strict=True)))
             await asyncio.sleep(check.interval / SECOND)
 
-    async def _measure(self, check: HealthCheck, backend: Backend) -> float | None:
-        sample = await self._probes.handle(
-            Probe(
-                kind="http" if check.path else "tcp",
-                target=f"http://{backend.endpoint}{check.path}" if check.path else backend.endpoint,
-                timeout_s=check.timeout / SECOND,
-                status=tuple(range(200, 400)),
-            )
-        )
-        return None if sample.error else sample.latency_s
+
+async def _measure(check: HealthCheck, backend: Backend) -> float | None:
+    """Return a backend's response time in seconds, or None if it fails the check."""
+    try:
+        async with asyncio.timeout(check.timeout / SECOND):
+            return await run_blocking(lambda: _probe(check, backend))
+    except (OSError, HTTPException):
+        return None
+
+
+def _probe(check: HealthCheck, backend: Backend) -> float | None:
+    """Time only the request. On a busy node, every further wake-up would add to the result."""
+    with closing(HTTPConnection(backend.host, backend.port, check.timeout / SECOND)) as connection:
+        connection.connect()
+        if not check.path:
+            return 0.0
+        began = time.monotonic()
+        connection.request("GET", check.path, headers={"Connection": "close"})
+        with connection.getresponse() as response:
+            latency_s = time.monotonic() - began
+            response.read(BODY_BYTES_MAX)  # This spares the server a reset connection.
+            return latency_s if 200 <= response.status < 400 else None
 
 
 def _exit_after_bug(task: "asyncio.Task[None]") -> None:

@@ -57,7 +57,8 @@ def free_port() -> int:
 
 @contextmanager
 def process(argv: list[str]) -> Iterator["subprocess.Popen[bytes]"]:
-    with subprocess.Popen(argv) as child:
+    # With a session of its own, a process gets the same share of the CPU as a daemon (sched(7)).
+    with subprocess.Popen(argv, start_new_session=True) as child:
         try:
             yield child
         finally:
