@@ -7,6 +7,7 @@ import base64
 import http.client
 import itertools
 import json
+import signal
 import socket
 import sys
 import time
@@ -140,4 +141,5 @@ def main(api: Api, record: Path, per_second: float) -> None:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C in the demo needs no traceback.
     main(Api(sys.argv[1], int(sys.argv[2])), Path(sys.argv[3]), float(sys.argv[4]))
