@@ -31,7 +31,7 @@ MODE ?= synchronous
 SOAK ?=
 
 .PHONY: help demo demo-vip demo-lab demo-vip-lab demo-simulated check format docs deb test test-integration test-vagrant test-all \
-	sim soak fuzz fence-soak crm-soak bench crm-bench web-bench balancer-bench clean
+	sim soak fuzz fence-soak crm-soak bench crm-bench database-bench web-bench balancer-bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -135,6 +135,10 @@ crm-bench: $(VENV) ## compare with Patroni; ROWS=switchover RUNS=3 for a part (n
 web-bench: $(VENV) ## compare the role endpoints with Patroni's; RUNS=3 (needs root)
 	@.ci/setup --suites postgresql bench
 	@$(BIN)/python -m tests.bench.roles --runs $(RUNS) $(BENCH)
+
+database-bench: $(VENV) ## time how the VIP follows an election; DATABASE=mysql RUNS=5 (needs root)
+	@.ci/setup --suites $(DATABASE)
+	@$(BIN)/python -m tests.bench.following $(DATABASE) --runs $(RUNS) $(BENCH)
 
 balancer-bench: $(VENV) ## measure the load balancer drivers in RUNS=3 runs (needs root)
 	@.ci/setup --suites balancers bench

@@ -65,6 +65,8 @@ nav:
           - reference/drivers/systemd.md
           - reference/drivers/ocf.md
           - reference/drivers/postgresql.md
+          - reference/drivers/mysql.md
+          - reference/drivers/mongodb.md
           - reference/drivers/balancers.md
       - reference/debian-package.md
       - reference/systemd-units.md
@@ -72,11 +74,13 @@ nav:
       - reference/ports.md
       - reference/protocol.md
       - reference/replication.md
+      - reference/self-electing.md
       - reference/glossary.md
       - reference/limitations.md
   - Explanation:
       - explanation/concepts.md
       - explanation/services.md
+      - explanation/replication-modes.md
       - explanation/placement.md
       - explanation/fencing.md
       - explanation/security.md

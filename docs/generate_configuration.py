@@ -17,7 +17,6 @@ from hamgr.config import monitoring, schema
 from hamgr.config.web import WebSettings
 from hamgr.drivers import registry
 from hamgr.drivers.balancer import settings as balancer
-from hamgr.drivers.postgresql.settings import Tls
 from hamgr.options import values
 
 PAGE = Path(__file__).parent / "reference" / "configuration.md"
@@ -150,8 +149,9 @@ def render() -> str:
         page = "balancers" if issubclass(settings, balancer.BalancerSettings) else name
         summary = f'Additional keys of a service with [`driver = "{name}"`](drivers/{page}.md).'
         lines += [f"## Driver {name}", "", summary, "", *key_table(settings), ""]
-        if name == "postgresql":
-            lines += ["The keys of the `tls` table are:", "", *key_table(Tls), ""]
+        for table in get_args(get_type_hints(settings).get("tls")):
+            if isinstance(table, type) and issubclass(table, Struct):
+                lines += ["The keys of the `tls` table are:", "", *key_table(table), ""]
     return "\n".join(lines)
 
 

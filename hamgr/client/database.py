@@ -67,13 +67,15 @@ class Database:
         """
         began, shown = time.monotonic(), ""
         while True:
-            member = next((each for each in self.summary().members if each.node == node), None)
+            summary = self.summary()
+            member = next((each for each in summary.members if each.node == node), None)
+            states = (State.PRIMARY, State.STREAMING) if summary.self_electing else (state,)
             elapsed = time.monotonic() - began
             text = describe(member) if member else "unknown"
             if text != shown:
                 progress(f"{node}: {text}")
                 shown = text
-            is_done = member and member.state is state and OPERATION not in member.details
+            is_done = member and member.state in states and OPERATION not in member.details
             if is_done and elapsed > _SETTLE_S:
                 return
             if elapsed > max(within_s, 2 * _SETTLE_S):

@@ -204,6 +204,7 @@ def _service_spec(service: Service) -> ServiceSpec:
         name=service.name,
         actions=service.actions,
         promotable=service.promotable,
+        self_electing=service.driver_class.self_electing,
         has_status=service.driver_class.has_status,
         start_timeout=int(service.start_timeout),
         stop_timeout=int(service.stop_timeout),

@@ -190,6 +190,24 @@ def check_services(group: Group, path: KeyPath, issues: Issues) -> None:
         if service.settings is not None:
             _driver_capabilities(service, here, issues)
         _limits(service, here, issues)
+    _self_electing_services(group, path, issues)
+
+
+def _self_electing_services(group: Group, path: KeyPath, issues: Issues) -> None:
+    services = [
+        (here, service)
+        for here, service in issues.items((*path, "service"), group.service)
+        if service.settings is not None and service.promotable
+    ]
+    for here, service in services:
+        if service.driver_class.self_electing and len(services) > 1:
+            issues.error(
+                (*here, "promotable"),
+                "the group follows the primary that this database elects, so it cannot have "
+                "another promotable service; use a separate group",
+            )
+        if service.driver_class.self_electing and service.after_vips:
+            issues.error((*here, "after_vips"), "would put the VIPs on a replica; remove the key")
 
 
 def _driver_capabilities(service: Service, path: KeyPath, issues: Issues) -> None:

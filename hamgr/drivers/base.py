@@ -136,8 +136,12 @@ class Driver(ABC, Generic[SettingsT]):
     """Monitor for services that configure none. With None, they are not polled."""
     supports_promotion: ClassVar[bool] = False
     """Whether services may set `promotable = true`."""
+    self_electing: ClassVar[bool] = False
+    """Whether a service elects its primary itself, so that its group follows (rule 30).
+    The driver passes `primary_term` to `report_score` whenever it changes. `promote` only confirms
+    the role, unless `RunService.switchover` is set, and `demote` leaves the server as it is."""
     reports_lag: ClassVar[bool] = False
-    """Whether the driver implements `summary`."""
+    """Whether the driver reports the lag in bytes in its `summary`."""
     accepts_monitor_command: ClassVar[bool] = False
     """Whether services may set `monitor.command`."""
     accepts_secrets: ClassVar[bool] = True
@@ -299,14 +303,20 @@ class Driver(ABC, Generic[SettingsT]):
         """
         self.details[service] = details
 
-    def report_score(self, service: ServiceKey, score: int, reason: str = "") -> None:
+    def report_score(
+        self, service: ServiceKey, score: int, reason: str = "", primary_term: int = 0
+    ) -> None:
         """Report how suitable this node is for a service, and remember it for `replay_scores`.
 
         Higher is better, and a negative score makes the node ineligible. Report a score before
         finishing the action that determined it, because the result may trigger a promotion.
+        `primary_term` is positive while the member of a self-electing service is the primary, and
+        must not be lower after a later election.
         """
         group, name = service
-        self._scores[service] = ServiceScored(group=group, service=name, score=score, reason=reason)
+        self._scores[service] = ServiceScored(
+            group=group, service=name, score=score, reason=reason, primary_term=primary_term
+        )
         self.context.post(self._scores[service])
 
 

@@ -27,6 +27,8 @@ BUILTIN = {
     "systemd": "hamgr.drivers.systemd.driver:SystemdDriver",
     "ocf": "hamgr.drivers.ocf.driver:OcfDriver",
     "postgresql": "hamgr.drivers.postgresql.driver:PostgresqlDriver",
+    "mysql": "hamgr.drivers.mysql.driver:MysqlDriver",
+    "mongodb": "hamgr.drivers.mongodb.driver:MongodbDriver",
     "haproxy": "hamgr.drivers.balancer.driver:HaproxyDriver",
     "nginx": "hamgr.drivers.balancer.driver:NginxDriver",
     "aws-elb": "hamgr.drivers.balancer.driver:AwsDriver",

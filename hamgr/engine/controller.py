@@ -170,7 +170,7 @@ class GroupController:
         wake = min(self.fencing.wake, self._rings.wake)
         for group in self.groups.values():
             wake = min(wake, group.unclean.wake, group.backoff.until or NEVER)
-            wake = min(wake, group.eligibility.dampener.wake)
+            wake = min(wake, group.eligibility.dampener.wake, group.follower.wake())
             if not group.maintenance.is_on and not group.local.mode.is_frozen:
                 wake = min(wake, group.local.wake(), group.backoff.retry_at)
         return wake
@@ -415,18 +415,22 @@ class GroupController:
             effects += self._start_if_granted(group, plan, now)
             if group.stop_wait is None and not local.is_active:
                 group.stop_wait = self._fence_failure(group, plan)
-        return effects
+        return effects + group.follower.act(view, now, in_maintenance=group.maintenance.is_on)
 
     def _announce_changes(self, group: ManagedGroup, plan: GroupPlan | None, now: Instant) -> None:
         """Request an immediate heartbeat if a group has changed in a way that peers wait for.
 
-        That is a change in this node's eligibility, in whether a group that others start after is
-        up, or the return of the permission to run a stopped group, which is also recorded here.
-        Other changes wait for the next regular heartbeat. Otherwise starting a thousand groups
-        would send a thousand heartbeats.
+        That is a change in this node's eligibility or primary term, in whether a group that others
+        start after is up, or the return of the permission to run a stopped group, which is also
+        recorded here. Other changes wait for the next regular heartbeat. Otherwise starting a
+        thousand groups would send a thousand heartbeats.
         """
         is_awaited_and_up = group.dependency_depth > 0 and group.local.is_up()
-        current = (group.eligibility.is_eligible(now), is_awaited_and_up)
+        current = (
+            group.eligibility.is_eligible(now),
+            is_awaited_and_up,
+            group.follower.primary_term,
+        )
         if current != group.announced:
             group.announced = current
             self._changed = True

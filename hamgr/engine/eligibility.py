@@ -242,14 +242,19 @@ class Eligibility:
         """Return the required services whose promotion scores are currently meaningful.
 
         Services withdraw their scores while they restart, so no score counts during a recovery.
-        During a start, only the replicas that have yet to be promoted count.
+        During a start, only the replicas that have yet to be promoted count. A self-electing
+        service reports its score without being monitored.
         """
         local = self._local
         if local.state is Lifecycle.RECOVERING:
             return []
         required = [service for service in local.services if not service.is_optional]
         if local.state is Lifecycle.STARTING:
-            return [service for service in required if service.spec.promotable and service.is_ready]
+            return [
+                service
+                for service in required
+                if service.spec.self_electing or (service.spec.promotable and service.is_ready)
+            ]
         return required
 
     def is_last_resort_only(self, now: Instant) -> bool:

@@ -13,6 +13,8 @@ This module does not decide whether a group may run; see `hamgr.engine.controlle
 from collections.abc import Callable
 from enum import Enum, StrEnum, auto
 
+from msgspec.structs import replace
+
 from hamgr.engine.service import (
     UP_ACTIONS,
     LocalService,
@@ -195,6 +197,12 @@ class LocalGroup:
         """When the group last became fully active; 0 if it has not since it was started."""
         self.recovering: LocalService | None = None
         """In state RECOVERING, the first service to be restarted."""
+        self._restarted: LocalService | None = None
+        """`recovering` if it has failed. A member that is no longer elected is only demoted."""
+        self.awaits_election = False
+        """The next step is the promotion of the self-electing service (rule 30.3)."""
+        self._is_switchover = False
+        """The last promotion of that service asked the database to switch over."""
         self.failure_reason: Reason | None = None
         """Set if a service exceeded its restart limit, so the group should move (rule 12.4)."""
         self.stop_failure: Reason | None = None
@@ -242,10 +250,20 @@ class LocalGroup:
         """Whether any service may be running or has an action in progress."""
         return any(service.may_be_running for service in self.services)
 
+    @property
+    def self_electing_service(self) -> LocalService | None:
+        """The configured service that elects its primary itself. A group has at most one."""
+        for service in self.services:
+            if service.spec.self_electing and not service.is_orphan:
+                return service
+        return None
+
     def is_up(self) -> bool:
         """Return whether the group is fully started here. Blocked services of a clone count."""
         if not self.spec.clone:
             return self.state is Lifecycle.ACTIVE
+        if any(service.spec.self_electing and service.score < 0 for service in self.services):
+            return False  # The member runs, but is not online in its database (rule 30.9).
         required = [service for service in self.services if not service.is_optional]
         return all(
             service.blocked or service.is_in(service.active_role)
@@ -315,17 +333,40 @@ class LocalGroup:
             return self._remove_addresses() if must_withdraw else []
         self._change_state(LifecycleEvent.STOP)
         self.cause = cause
-        self.recovering = None
+        self.recovering = self._restarted = None
         log = self._log(Code.STOPPING(epoch=self.epoch, cause=cause.reason))
         steps = [*self._advance_stop(now), *self._cancel_runs()]
         # Actions go first so that logging does not delay them. If the stop is already complete,
         # `steps` logs that, and must come after this message.
         return [*steps, log] if self.is_active else [log, *steps]
 
+    def promote_elected(self, service: LocalService, *, switchover: bool) -> list[fx.Effect]:
+        """Issue the promotion that `awaits_election` holds back.
+
+        With `switchover`, the driver must first make the local member the primary.
+        """
+        assert self.awaits_election
+        self._is_switchover = switchover
+        return [replace(self._begin_action(service, ServiceAction.PROMOTE), switchover=switchover)]
+
+    def withdraw(self, service: LocalService, now: Instant) -> list[fx.Effect]:
+        """Remove the VIPs, stop the later services and demote a member that is no longer elected.
+
+        The group keeps its grant and waits for the next election (rule 30.4).
+        """
+        if self.state in _DOWNWARD and service in self._services_to_stop():
+            return []
+        self._change_state(LifecycleEvent.RECOVER)
+        self.recovering, self._restarted = service, None
+        self._monitors.clear()
+        log = self._log(Code.NO_LONGER_PRIMARY(service=service.spec.name))
+        return [*self._advance_stop(now), *self._cancel_runs(), log]
+
     def configure(self, spec: GroupSpec, now: Instant) -> None:
         """Apply a new configuration. The next `tick` stops removed services and starts new ones."""
         self.spec = spec
         self.services = merge_services(spec, self.services, self.state is Lifecycle.ACTIVE)
+        self.awaits_election = False
         if self.is_active:
             self._retry_at = now
         self._drop_obsolete_stop_failure()
@@ -389,7 +430,7 @@ class LocalGroup:
         if not blocked or self.state in (Lifecycle.INACTIVE, Lifecycle.STOPPING):
             return self._advance(now)
         self._change_state(LifecycleEvent.RECOVER)
-        self.recovering = next(
+        self.recovering = self._restarted = next(
             service for service in self.services if service in blocked or service is self.recovering
         )
         return self._advance_stop(now)
@@ -494,7 +535,7 @@ class LocalGroup:
         """Store the promotion score that a service reported."""
         for service in self.services:
             if service.spec.name == event.service:
-                service.record_score(event.score, event.reason)
+                service.record_score(event.score, event.reason, event.primary_term)
 
     # Steps
 
@@ -510,6 +551,7 @@ class LocalGroup:
         If the group is already running, this applies configuration changes instead.
         """
         assert self.state in _UPWARD
+        self.awaits_election = False
         if self._run is not None or self.addresses in (AddressState.ADDING, AddressState.REMOVING):
             return []
         if self.addresses is AddressState.PRESENT and not (
@@ -527,7 +569,9 @@ class LocalGroup:
             lambda service, _: now >= service.retry_at or not service.is_optional,
         )
         if step is not None:
-            return [self._begin_action(*step)]
+            service, action = step
+            self.awaits_election = action is ServiceAction.PROMOTE and service.spec.self_electing
+            return [] if self.awaits_election else [self._begin_action(service, action)]
         for service in self.services:
             if service.retry_at > now:
                 self._retry_at = min(self._retry_at, service.retry_at)
@@ -564,7 +608,7 @@ class LocalGroup:
         for service in reversed(self._services_to_stop()):
             if self._is_exempt_from_stop(service) or (waits and not service.spec.after_vips):
                 continue
-            target = service.stop_target(restart=service is self.recovering)
+            target = service.stop_target(restart=service is self._restarted)
             service.skip_missing_actions(target)
             if action := service.next_action(target):
                 return [self._begin_action(service, action)]
@@ -584,7 +628,7 @@ class LocalGroup:
             and not self._is_exempt_from_stop(service)
             and (
                 service.action
-                or service.next_action(service.stop_target(service is self.recovering))
+                or service.next_action(service.stop_target(service is self._restarted))
             )
             for service in self._services_to_stop()
         )
@@ -600,7 +644,7 @@ class LocalGroup:
         self._change_state(LifecycleEvent.ALL_DOWN)
         self.stop_failure = None
         if self.state is Lifecycle.STARTING:
-            self.recovering = None
+            self.recovering = self._restarted = None
             self._probe = ProbeMode.NONE
             if self.failure_reason:  # The group should move but cannot, so restart it slowly.
                 self._retry_at = now + RESTART_PAUSE
@@ -715,6 +759,11 @@ class LocalGroup:
         """Handle a failed start or promotion."""
         if self.state in _DOWNWARD:  # The action was cancelled, or its result no longer matters.
             return self._advance(now)
+        is_unelected = self._is_switchover or not service.primary_term
+        if service.spec.self_electing and is_unelected and event.action == ServiceAction.PROMOTE:
+            # The member is a working replica, so it is not restarted (rule 30.7).
+            reason = Code.DATABASE_SWITCHOVER_FAILED(service=service.spec.name, detail=event.reason)
+            return [self._log(reason), *self._advance(now)]
         log = self._log(Code.START_FAILED(resource=service.spec.name, detail=event.reason))
         if self.state is Lifecycle.ACTIVE or service.is_optional:
             self._retry_at = now + RESTART_PAUSE
@@ -794,7 +843,7 @@ class LocalGroup:
         elif service.is_over_limit:
             self.failure_reason = Code.FAILED(service=name, detail=detail)
         self._change_state(LifecycleEvent.RECOVER)
-        self.recovering = service
+        self.recovering = self._restarted = service
         self._monitors.clear()
         return [log, *self._advance_stop(now), *self._cancel_runs()]
 
@@ -811,8 +860,9 @@ class LocalGroup:
             runs.append(self._run[0])
         return [fx.CancelService(run=run) for run in runs]
 
-    def _begin_action(self, service: LocalService, action: ServiceAction) -> fx.Effect:
+    def _begin_action(self, service: LocalService, action: ServiceAction) -> fx.RunService:
         assert self._run is None
+        self.awaits_election = False
         effect = self._run_effect(service, action)
         self._run = (effect.run, service)
         service.begin(action)
@@ -838,6 +888,7 @@ class LocalGroup:
 
     def _change_state(self, event: LifecycleEvent) -> None:
         self.state = next_state(LIFECYCLE_TRANSITIONS, self.state, event)
+        self.awaits_election = False
 
     def _change_addresses(self, event: AddressEvent) -> None:
         self.addresses = next_state(ADDRESS_TRANSITIONS, self.addresses, event)

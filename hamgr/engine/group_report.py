@@ -40,6 +40,7 @@ def build_report(
         or ineligibility
         or score
         or health
+        or group.follower.primary_term
         or unexpected
         or probe_pending
         or own_grants(view, plan)
@@ -73,6 +74,8 @@ def build_report(
         stop_failed=local.stop_failure is not None,
         replica_starting=eligibility.is_replica_starting(),
         unsettled=local.spec.clone and ineligibility is None and eligibility.dampener.is_unsettled,
+        primary_term=group.follower.primary_term,
+        switching_over=group.follower.is_switching_over,
     )
 
 
@@ -130,6 +133,8 @@ def group_problem(group: ManagedGroup, now: Instant) -> Reason | None:
     local = group.local
     if not local.is_active:
         return None
+    if local.awaits_election and (awaited := local.self_electing_service) is not None:
+        return Code.AWAITS_ELECTION(service=awaited.spec.name)
     failure = None
     for service in local.services:
         if service.blocked and not local.stop_failure:

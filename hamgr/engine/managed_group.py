@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from hamgr.engine.eligibility import Backoff, Eligibility
 from hamgr.engine.fence_intents import UncleanGrants
+from hamgr.engine.following import PrimaryFollower
 from hamgr.engine.grants import GrantState
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.maintenance import LocalMaintenance
@@ -26,6 +27,7 @@ class ManagedGroup:
         self.backoff = Backoff(local)
         self.eligibility = Eligibility(local, self.backoff)
         self.replicas = ReplicaNotifier(local)
+        self.follower = PrimaryFollower(local)
         self.unclean = UncleanGrants()
         self.wait_reason: Reason | None = None
         """The local condition or other group that delays a start under a usable grant."""
@@ -33,8 +35,8 @@ class ManagedGroup:
         """Set while the group stays down because a former holder may still be running it."""
         self.dependency_depth = 0
         """The length of the longest chain of groups that start after this one."""
-        self.announced = (True, False)
-        """The last values that triggered a heartbeat: (eligible, up and awaited by a group)."""
+        self.announced = (True, False, 0)
+        """The last values that triggered a heartbeat: (eligible, up and awaited, primary term)."""
 
     @property
     def name(self) -> GroupName:

@@ -260,6 +260,8 @@ class LocalService:
         self.score = 0
         """The promotion score that the service last reported for this node."""
         self.score_reason = ""
+        self.primary_term = 0
+        """The term in which a self-electing service has its primary on this node, or 0."""
         self.blocked = False
         """The service exceeded its restart limit and is left as it is until `hamgr clear`."""
         self._was_primary = False
@@ -587,8 +589,9 @@ class LocalService:
         self.failed_monitors += 1
         return True
 
-    def record_score(self, score: int, reason: str) -> None:
-        """Store the promotion score that the service reported, and its explanation."""
+    def record_score(self, score: int, reason: str, primary_term: int) -> None:
+        """Store the promotion score that the service reported, its explanation, and its term."""
+        self.primary_term = primary_term
         self.score = score
         self.score_reason = reason
 

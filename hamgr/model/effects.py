@@ -150,6 +150,8 @@ class RunService(Struct, frozen=True, kw_only=True):
     """The node from which the group moves and the node to which it moves, if known."""
     reason: str = ""
     planned: bool = False
+    switchover: bool = False
+    """For `promote` of a self-electing service: ask the database to make this member primary."""
 
 
 class CancelService(Struct, frozen=True, kw_only=True):

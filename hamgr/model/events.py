@@ -143,6 +143,8 @@ class ServiceScored(Struct, frozen=True, kw_only=True):
     score: int
     """Higher is better. A negative score forbids promotion, and `reason` may explain why."""
     reason: str = ""
+    primary_term: int = 0
+    """For a self-electing service, the term in which this node's member is the primary, or 0."""
 
 
 class AttributeChanged(Struct, frozen=True, kw_only=True):

@@ -86,6 +86,10 @@ class GroupReport(Struct, frozen=True, array_like=True, gc=False):
     """In maintenance, probes have not yet ruled out an instance on the sender (rule 22.7)."""
     unsettled: bool = False
     """The sender is eligible only because a fault is being dampened, or has just recovered."""
+    primary_term: Number = 0
+    """The term in which the sender's member of a self-electing service is the primary, or 0."""
+    switching_over: bool = False
+    """The sender asks the self-electing service to make its member the primary (rule 30.5)."""
 
 
 class Relay(NamedTuple):
@@ -320,7 +324,7 @@ def _key(fragment: Heartbeat) -> tuple[int, int, int]:
 
 BODY_MAX = 1171
 """The maximum size of an encoded heartbeat: `codec.DATAGRAM_MAX` less the header and MAC."""
-ROOM_MIN = 257
+ROOM_MIN = 269
 """Bytes that the fixed fields must leave for the largest group report and an attribute update."""
 ATTRIBUTE_BYTES = 97
 """Bytes reserved in every heartbeat for an attribute update with a promotion score."""

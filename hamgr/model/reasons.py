@@ -211,6 +211,9 @@ class Code(Enum):
     ACTIVE = "active (epoch {epoch})"
     STOPPING = "stopping (epoch {epoch}): {cause}"
     STOPPED = "stopped (epoch {epoch})"
+    DATABASE_SWITCHOVER = "asking the database {service} to make this node's member the primary"
+    DATABASE_SWITCHOVER_FAILED = "the database {service} did not switch over: {detail}"
+    NO_LONGER_PRIMARY = "service {service} is no longer the elected primary; removing the VIPs"
     START_DELAYED = "start delayed: {cause}"
     START_FAILED = "failed to start {resource}: {detail}", ERROR
     STOP_FAILED = (
@@ -330,6 +333,7 @@ class Code(Enum):
     RECOVERED = "waiting to confirm the recovery from: {cause}"
     DAMPENED = "waiting to see whether this lasts and affects only this node: {cause}"
     SCORE = "service {service} reports a promotion score of {score}: {detail}"
+    AWAITS_ELECTION = "service {service} is not the elected primary"
     UNMONITORED = "service {service} is not monitored during maintenance"
     UNCHECKED = "service {service} has not been monitored yet"
     NOT_READY = "service {service} is {state}: {detail}"
@@ -471,6 +475,7 @@ class Code(Enum):
 
     # Results of requests.
     SWITCHED_OVER = "{group} is active on {node} (epoch {epoch})"
+    PRIMARY_STAYS = "the database has its primary on {node}; the log of {target} has the cause"
     NODE_IN_STANDBY = "{node} is in standby"
     GROUP_STAYS = "{group} stays there: {cause}"
     NOT_UP_YET = "{group} is assigned to {node} but is not up yet"

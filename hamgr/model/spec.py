@@ -38,6 +38,8 @@ class ServiceSpec(Struct, frozen=True, kw_only=True):
     """
     promotable: bool = False
     """The service runs as a replica on all the group's nodes, and is promoted on the active one."""
+    self_electing: bool = False
+    """The service is a database that elects its primaries itself (rule 30)."""
     has_status: bool = False
     """The driver can report whether the service is stopped."""
     start_timeout: Duration = 30 * SECOND
@@ -203,6 +205,15 @@ class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
     def vip_rings(self) -> int:
         """The rings of all groups as a bit mask, in which bit 0 is the first ring."""
         return sum({1 << ring for group in self.groups for ring in group.rings})
+
+    @cached_property
+    def self_electing_groups(self) -> tuple[GroupSpec, ...]:
+        """The groups that follow the primary of a self-electing service (rule 30)."""
+        return tuple(
+            group
+            for group in self.groups
+            if not group.clone and any(each.self_electing for each in group.services)
+        )
 
     def group(self, name: GroupName) -> GroupSpec | None:
         """Return the group with this name, or None."""

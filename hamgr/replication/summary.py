@@ -42,6 +42,8 @@ class Summary(Struct, frozen=True, kw_only=True):
     """Why no member can be promoted safely; "" if one can, or if there is a primary."""
     newest: NodeName = ""
     """With an `obstacle`, the reporting member that has the newest data, if there is any."""
+    self_electing: bool = False
+    """The database elects its primary, so a member that restarts may return in another role."""
 
 
 def summarize(

@@ -154,8 +154,14 @@ class PredictionWorld(World):
     def configuration(self) -> ClusterSpec:
         """Return the real cluster's configuration, with the timing settings that are currently in
         force.
+
+        A database's own election cannot be predicted, so it is assumed to elect the successor.
         """
-        return replace(self.state.spec, timing=self.state.plan.times)
+        groups = tuple(
+            replace(g, services=tuple(replace(each, self_electing=False) for each in g.services))
+            for g in self.state.spec.groups
+        )
+        return replace(self.state.spec, groups=groups, timing=self.state.plan.times)
 
     def servers(self) -> tuple[NodeName, ...]:
         """Return the node of each ZooKeeper server, or "" for a dedicated machine."""

@@ -14,7 +14,7 @@ from hamgr.lab.lab import Lab
 from hamgr.replication.model import Mode
 from tests.integration.postgresql.writer import Commit, Writer
 
-DATABASES = ("postgresql",)
+DATABASES = ("postgresql", "mysql", "mongodb")
 
 
 class Options(NamedTuple):

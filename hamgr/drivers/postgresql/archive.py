@@ -5,9 +5,8 @@ import re
 import shlex
 from pathlib import Path
 
-from hamgr.drivers.postgresql import programs
 from hamgr.drivers.postgresql.configuration import Configuration
-from hamgr.drivers.replicated.worker import ServerError
+from hamgr.drivers.replicated.system import ServerError, run
 
 COMMAND_TIMEOUT_S = 30.0
 
@@ -35,7 +34,7 @@ async def archive(configuration: Configuration, *, is_running: bool) -> None:
         marker = file.parent / f"archive_status/{file.name}.ready"
         try:
             async with asyncio.timeout(COMMAND_TIMEOUT_S):
-                await programs.run("sh", "-c", script)
+                await run("sh", "-c", script)
             marker.rename(marker.with_suffix(".done"))
         except (ServerError, OSError) as error:
             reason = str(error) or "timed out"

@@ -1,6 +1,5 @@
 """Checks of the local machine for `hamgr doctor` and `hamgr config apply`."""
 
-import os
 import pwd
 import stat
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ from hamgr.drivers.postgresql.layout import (
     unlogged_problem,
 )
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
+from hamgr.drivers.replicated.system import permits
 from hamgr.drivers.settings import Diagnosis, ServiceConfig
 
 Service = ServiceConfig[PostgresqlSettings]
@@ -46,7 +46,7 @@ def missing_prerequisites(service: Service) -> Iterator[Diagnosis]:
             yield Diagnosis(key, "bin_directory", message, "install all programs of the server")
     parent = next(path for path in layout.data.parents if path.exists())
     for name, directory in (("data_directory", parent), ("socket_directory", layout.sockets)):
-        if not _permits(directory, user, stat.S_IWOTH):
+        if not permits(directory, user, stat.S_IWOTH):
             yield Diagnosis(
                 key,
                 name,
@@ -55,7 +55,7 @@ def missing_prerequisites(service: Service) -> Iterator[Diagnosis]:
             )
     for name in ("ca_file", "cert_file", "key_file") if settings.tls else ():
         file = Path(getattr(settings.tls, name))
-        if not _permits(file, user, stat.S_IROTH):
+        if not permits(file, user, stat.S_IROTH):
             message = f"{settings.user} cannot read {file}"
             yield Diagnosis(key, f"tls.{name}", message, f"install it with owner {settings.user}")
 
@@ -128,15 +128,3 @@ def _parameter(service: Service, layout: Layout, name: str, in_effect: bool = Fa
         read_parameter(layout.data / "postgresql.auto.conf", name),
     ]
     return next(filter(None, reversed(values)), "").lower()
-
-
-def _permits(path: Path, user: pwd.struct_passwd, other_bit: int) -> bool:
-    """Return whether a file's mode gives the user the right that `other_bit` gives to others."""
-    try:
-        file = path.stat()
-    except OSError:
-        return False
-    if file.st_uid == user.pw_uid:
-        return bool(file.st_mode & other_bit << 6)
-    is_in_group = file.st_gid in os.getgrouplist(user.pw_name, user.pw_gid)
-    return bool(file.st_mode & (other_bit << 3 if is_in_group else other_bit))

@@ -16,7 +16,6 @@ from pathlib import Path
 
 from msgspec import DecodeError, Struct, convert, json
 
-from hamgr.drivers.postgresql import programs
 from hamgr.drivers.postgresql.layout import Layout, parameter_name, parameter_value, starts_at_boot
 from hamgr.drivers.postgresql.settings import (
     MANAGED_PARAMETERS,
@@ -25,7 +24,7 @@ from hamgr.drivers.postgresql.settings import (
     replica_name,
 )
 from hamgr.drivers.replicated.messages import Configure
-from hamgr.drivers.replicated.worker import ServerError
+from hamgr.drivers.replicated.system import ServerError, run
 from hamgr.model.types import NodeName
 from hamgr.replication.model import Mode, SyncReplicas
 
@@ -128,12 +127,12 @@ class Configuration:
     async def _try(self, parameters: Mapping[str, object]) -> None:
         options = [f"--{name}={value}" for name, value in parameters.items()]
         program = self.layout.bin / "postgres"
-        await programs.run(program, "-C", "port", "-D", "/", "--config-file=/dev/null", *options)
+        await run(program, "-C", "port", "-D", "/", "--config-file=/dev/null", *options)
 
     async def read(self, name: str) -> str:
         """Return a parameter's value in the written files. Raises ServerError if they are wrong."""
         program, data = self.layout.bin / "postgres", self.layout.data
-        output = await programs.run(program, "-C", name, "-D", data, f"--config-file={self.file}")
+        output = await run(program, "-C", name, "-D", data, f"--config-file={self.file}")
         return "".join(output.splitlines()[-1:])
 
     def conninfo(self, node: NodeName, application: str) -> str:

@@ -5,12 +5,11 @@ import logging
 import time
 from contextlib import suppress
 
-from hamgr.drivers.postgresql import programs
 from hamgr.drivers.postgresql.configuration import REPLICATION_USER, Configuration, password
 from hamgr.drivers.postgresql.programs import LIMITS, format_lsn
 from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, Row, Session
 from hamgr.drivers.postgresql.settings import SAFE_COMMIT_LEVELS, replica_name
-from hamgr.drivers.replicated.worker import ServerError
+from hamgr.drivers.replicated.system import ServerError, run
 from hamgr.model.types import NodeName
 from hamgr.replication.model import Mode
 
@@ -207,7 +206,7 @@ class PeriodicWork:
             return
         program = self._configuration.layout.bin / "pg_isready"
         try:
-            await programs.run(program, "-d", self._conninfo, "-t", CONNECT_TIMEOUT_S)
+            await run(program, "-d", self._conninfo, "-t", CONNECT_TIMEOUT_S)
             self.connection_error, self._connected_at = "", time.monotonic()
         except ServerError as error:
             self.connection_error = f"the server accepts no connections: {error}"

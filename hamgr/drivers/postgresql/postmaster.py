@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamgr.drivers.postgresql.layout import Layout
-from hamgr.drivers.postgresql.programs import WAL_FILE, last_lines
-from hamgr.drivers.replicated.worker import ServerError
+from hamgr.drivers.postgresql.programs import WAL_FILE
+from hamgr.drivers.replicated.system import ServerError, last_lines, spawn
 
 CLEAN_STOP_S = 20.0
 """The time after which a fast shutdown becomes an immediate one."""
@@ -102,21 +102,9 @@ class Postmaster:
             await asyncio.sleep(_POLL_S)
 
     def _spawn(self, argv: list[str]) -> None:
-        def join_cgroup() -> None:
-            if self._cgroup is not None:
-                with suppress(OSError):
-                    os.write(self._cgroup, b"0")
-
         with open(self._layout.log, "ab") as log:
             self._log_start = log.tell()
-            self._child = subprocess.Popen(
-                argv,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-                preexec_fn=join_cgroup,  # noqa: PLW1509 - the function takes no lock
-            )
+            self._child = spawn(argv, log, self._cgroup)
 
     def last_error(self) -> str:
         """Return the last fatal message in the server's log, and where to find the rest."""

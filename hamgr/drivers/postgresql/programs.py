@@ -1,14 +1,10 @@
 """Runs PostgreSQL's programs, and reads the files that describe a data directory."""
 
-import asyncio
-import os
 import re
 import sys
-from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
-from hamgr.drivers.replicated.worker import ServerError
+from hamgr.drivers.replicated.system import ServerError, run
 
 LIMITS = {
     "max_connections": "max_connections setting",
@@ -19,53 +15,7 @@ LIMITS = {
 }
 """The parameters that must not be lower on a replica, with their names in pg_controldata."""
 FIRST_USER_OID = 16384
-_OUTPUT_MAX = 8192
 WAL_FILE = re.compile(r"[0-9A-F]{24}")
-
-
-async def run(*argv: object, on_output: Callable[[str], None] = lambda text: None) -> str:
-    """Run a program in the C locale and return the end of its output. Raises ServerError.
-
-    If the calling task is cancelled, the program is killed first.
-    """
-    process = await asyncio.create_subprocess_exec(
-        *map(str, argv),
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
-        env={**os.environ, "LC_ALL": "C"},
-    )
-    assert process.stdout is not None
-    output = ""
-    try:
-        while chunk := await process.stdout.read(_OUTPUT_MAX):
-            output = (output + chunk.decode(errors="replace"))[-_OUTPUT_MAX:]
-            on_output(output)
-        await process.wait()
-    finally:
-        if process.returncode is None:
-            # pg_basebackup forks a WAL receiver, which would outlive it.
-            for pid in (*_children(process.pid), process.pid):
-                with suppress(ProcessLookupError):
-                    os.kill(pid, 9)
-            await process.wait()
-    if process.returncode:
-        raise ServerError(f"{Path(str(argv[0])).name} failed: {last_lines(output)}")
-    return output
-
-
-def _children(pid: int) -> list[int]:
-    with suppress(OSError):
-        return [
-            int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-        ]
-    return []
-
-
-def last_lines(output: str) -> str:
-    """Return the last lines of a program's output as one line."""
-    lines = [line.strip() for line in output.splitlines() if line.strip()]
-    return " / ".join(lines[-3:])[-400:]
 
 
 def system_identifier(data: Path) -> str:

@@ -18,7 +18,7 @@ from hamgr.drivers.postgresql import programs
 from hamgr.drivers.postgresql.layout import Layout
 from hamgr.drivers.postgresql.programs import WAL_FILE, ControlData
 from hamgr.drivers.replicated.store import sync_directory
-from hamgr.drivers.replicated.worker import ServerError
+from hamgr.drivers.replicated.system import ServerError, run
 
 log = logging.getLogger(__name__)
 
@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 async def create(layout: Layout, user: str) -> None:
     """Create an empty database cluster. Raises ServerError or OSError."""
     await _prepare_staging(layout)
-    await programs.run(
+    await run(
         layout.bin / "initdb",
         *("-D", layout.staging, "-U", user, "--data-checksums", "--encoding=UTF8"),
         *("--locale=C.UTF-8", "--auth-local=peer", "--auth-host=scram-sha-256"),
@@ -43,7 +43,7 @@ async def fetch(layout: Layout, conninfo: str, on_progress: Callable[[str], None
             on_progress(percentages[-1])
 
     await _prepare_staging(layout)
-    await programs.run(
+    await run(
         layout.bin / "pg_basebackup",
         *("-D", layout.staging, "-d", conninfo, "--no-password", "--progress"),
         *("--wal-method=stream", "--checkpoint=fast", "--no-manifest"),
@@ -74,7 +74,7 @@ async def rewind(layout: Layout, conninfo: str, keep_from: int | None) -> None:
     if control.timeline != control.checkpoint_timeline:
         # pg_rewind 15 takes the timeline from the checkpoint, and would overlook later changes.
         raise ServerError("the data has no checkpoint on its last timeline, so it needs a new copy")
-    await programs.run(
+    await run(
         layout.bin / "pg_rewind",
         *("-D", layout.data, "--source-server", conninfo, "--no-ensure-shutdown"),
     )

@@ -19,8 +19,9 @@ from hamgr.drivers.postgresql.programs import FIRST_USER_OID, LIMITS, ControlDat
 from hamgr.drivers.postgresql.session import SUPERUSER_OPTIONS, Session
 from hamgr.drivers.postgresql.settings import replica_name
 from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.replicated.runtime import exit_if_failed
 from hamgr.drivers.replicated.store import sync_directory
-from hamgr.drivers.replicated.worker import ServerError, exit_if_failed
+from hamgr.drivers.replicated.system import ServerError
 from hamgr.replication import model
 from hamgr.replication.model import Action, Mode, Observation, Report, State, SyncReplicas
 from hamgr.replication.summary import ERROR, PENDING_RESTART, TRANSACTIONS

@@ -9,7 +9,7 @@ from typing import Any
 
 import psycopg
 
-from hamgr.drivers.replicated.worker import ServerError
+from hamgr.drivers.replicated.system import ServerError
 
 Row = tuple[Any, ...]
 SUPERUSER_OPTIONS = (

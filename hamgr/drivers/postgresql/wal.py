@@ -6,7 +6,7 @@ from contextlib import suppress
 from hamgr.drivers.postgresql import programs
 from hamgr.drivers.postgresql.layout import Layout
 from hamgr.drivers.postgresql.programs import WAL_FILE, ControlData, format_lsn, parse_lsn
-from hamgr.drivers.replicated.worker import ServerError
+from hamgr.drivers.replicated.system import ServerError, run
 
 
 async def has_record(layout: Layout, offset: int, segment_bytes: int) -> bool:
@@ -58,7 +58,7 @@ async def _dump(layout: Layout, *arguments: object) -> tuple[bool, str]:
 
     with suppress(ServerError):
         program, wal = layout.bin / "pg_waldump", layout.data / "pg_wal"
-        return True, await programs.run(program, "-p", wal, *arguments, on_output=on_output)
+        return True, await run(program, "-p", wal, *arguments, on_output=on_output)
     if not output:
         raise ServerError("pg_waldump failed without a message")
     return False, output

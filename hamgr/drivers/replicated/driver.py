@@ -169,6 +169,7 @@ class ReplicatedDriver(AsyncDriver[SettingsT]):
             cgroup="" if parent is None else str(parent / cgroup_name(service.group)),
             paused=may_pause and service.group in context.topology().maintenance,
             settings=self.worker_settings(service.settings),
+            secrets=context.secrets.values(service),
         )
 
     def _on_status(self, key: ServiceKey, status: Status) -> None:
@@ -177,7 +178,7 @@ class ReplicatedDriver(AsyncDriver[SettingsT]):
         before, self._statuses[key] = self._statuses.get(key), status
         for member in status.summary.members:
             if member.node == self.context.node:
-                self.report_details(key, _details(member))
+                self.report_details(key, member_details(member))
         # The score comes first, so that a failed primary hands over instead of restarting.
         if not before or (before.score, before.score_reason) != (status.score, status.score_reason):
             self.report_score(key, status.score, status.score_reason)
@@ -197,7 +198,7 @@ class ReplicatedDriver(AsyncDriver[SettingsT]):
             self.report_score(key, -1, reason)
 
 
-def _details(member: MemberSummary) -> ServiceDetails:
+def member_details(member: MemberSummary) -> ServiceDetails:
     """Return what `hamgr status` shows about the local member."""
     details = dict(member.details)
     problem = "; ".join(filter(None, (member.problem, details.pop(ERROR, ""))))

@@ -32,6 +32,8 @@ class Configure(Struct, frozen=True, kw_only=True, tag=True):
     """The group is in maintenance."""
     settings: dict[str, Any]
     """The driver's own settings."""
+    secrets: dict[str, str] = {}
+    """The values of the service's `secrets`."""
 
 
 class Act(Struct, frozen=True, tag=True):
@@ -70,3 +72,5 @@ class Status(Struct, frozen=True, kw_only=True):
     failure: str
     """Why the member stopped being the primary."""
     summary: Summary
+    primary_term: int = 0
+    """For a self-electing database, the term in which the member is the primary, or 0."""

@@ -9,15 +9,26 @@ import contextlib
 import hmac
 import socket
 from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Generic, Protocol, TypeVar
 
 from msgspec import DecodeError, Struct, msgpack
 
 from hamgr.drivers.replicated.messages import Operation
 from hamgr.model.types import NodeName
-from hamgr.replication.model import Report
 
 _MAC_BYTES = 32
 _DATAGRAM_MAX = 65535
+
+
+class NodeReport(Protocol):
+    """The state that a worker sends to its peers: a struct that names its sender."""
+
+    @property
+    def node(self) -> NodeName:
+        """The sender."""
+
+
+ReportT = TypeVar("ReportT", bound=NodeReport)
 
 
 class Order(Struct, frozen=True, array_like=True):
@@ -29,13 +40,13 @@ class Order(Struct, frozen=True, array_like=True):
     """The `Envelope.ticket` of the member. A ticket is valid once, which prevents replays."""
 
 
-class Envelope(Struct, frozen=True, array_like=True):
+class Envelope(Struct, Generic[ReportT], frozen=True, array_like=True):
     """The content of a datagram."""
 
     run: str
     """Identifies the sending process."""
     sequence: int
-    report: Report
+    report: ReportT
     details: dict[str, str]
     ticket: str
     orders: tuple[Order, ...]
@@ -43,12 +54,17 @@ class Envelope(Struct, frozen=True, array_like=True):
     """The ID of the last order that the sender has executed, and its refusal or ""."""
 
 
-class Transport:
+class Transport(Generic[ReportT]):
     """Sends to all addresses of all peers, and passes on the newest envelopes that arrive."""
 
-    def __init__(self, port: int, deliver: Callable[[Envelope, bytes], None]) -> None:
+    def __init__(
+        self,
+        port: int,
+        report_type: type[ReportT],
+        deliver: Callable[[Envelope[ReportT], bytes], None],
+    ) -> None:
         """`deliver` receives an envelope and the key that signed it."""
-        self._port, self._deliver = port, deliver
+        self._port, self._report_type, self._deliver = port, report_type, deliver
         self._sockets: dict[socket.AddressFamily, socket.socket] = {}
         self._peers: Mapping[NodeName, Sequence[str]] = {}
         self._keys: Sequence[bytes] = ()
@@ -70,7 +86,7 @@ class Transport:
             self._sockets[family] = endpoint
             asyncio.get_running_loop().add_reader(endpoint, self._receive, endpoint)
 
-    def send(self, envelope: Envelope) -> None:
+    def send(self, envelope: Envelope[ReportT]) -> None:
         """Send an envelope to every peer. Errors count as lost datagrams."""
         datagram = seal(envelope, self._keys[0])
         for addresses in self._peers.values():
@@ -80,7 +96,7 @@ class Transport:
 
     def _receive(self, endpoint: socket.socket) -> None:
         try:
-            opened = unseal(endpoint.recv(_DATAGRAM_MAX), self._keys)
+            opened = unseal(endpoint.recv(_DATAGRAM_MAX), self._keys, self._report_type)
         except OSError:
             return
         if opened is None or opened[0].report.node not in self._peers:
@@ -92,19 +108,21 @@ class Transport:
             self._deliver(envelope, key)
 
 
-def seal(envelope: Envelope, key: bytes) -> bytes:
+def seal(envelope: Envelope[Any], key: bytes) -> bytes:
     """Return the datagram for an envelope."""
     body = msgpack.encode(envelope)
     return hmac.digest(key, body, "sha256") + body
 
 
-def unseal(datagram: bytes, keys: Sequence[bytes]) -> tuple[Envelope, bytes] | None:
+def unseal(
+    datagram: bytes, keys: Sequence[bytes], report_type: type[ReportT]
+) -> tuple[Envelope[ReportT], bytes] | None:
     """Return the envelope in a datagram and the key that signed it, or None if it is invalid."""
     mac, body = datagram[:_MAC_BYTES], datagram[_MAC_BYTES:]
     for key in keys:
         if hmac.compare_digest(mac, hmac.digest(key, body, "sha256")):
             with contextlib.suppress(DecodeError):
-                return msgpack.decode(body, type=Envelope), key
+                return msgpack.decode(body, type=Envelope[report_type]), key  # type: ignore[valid-type]
     return None
 
 

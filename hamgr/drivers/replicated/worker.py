@@ -3,22 +3,19 @@
 import asyncio
 import contextlib
 import logging
-import os
-import secrets
 import time
-import traceback
 from abc import abstractmethod
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamgr.adapters.process.worker_server import Handler
-from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Request, Status
+from hamgr.drivers.replicated.messages import Configure, Operation, Status
+from hamgr.drivers.replicated.runtime import BaseRuntime, RuntimeHandler, exit_worker
 from hamgr.drivers.replicated.store import StateFile
-from hamgr.drivers.replicated.transport import Envelope, Order, Transport
+from hamgr.drivers.replicated.system import ServerError
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
 from hamgr.replication import actions
@@ -37,12 +34,6 @@ REPEAT_MIN_S = 0.03
 
 REOPEN_S = 30.0
 """The time after which a worker without its state file exits. Only root can open the file."""
-
-T = TypeVar("T")
-
-
-class ServerError(Exception):
-    """An action on the database server failed. The message is shown to operators."""
 
 
 class Server(Protocol):
@@ -67,36 +58,19 @@ class Server(Protocol):
         """Return further values for `hamgr status`."""
 
 
-class ReplicatedHandler(Handler):
+class ReplicatedHandler(RuntimeHandler):
     """Serves the requests of one replicated service."""
-
-    request_type = Request
-
-    def __init__(self, push: Callable[[Struct], None]) -> None:
-        super().__init__(push)
-        self._runtime: Runtime | None = None
 
     @abstractmethod
     def open_server(self, configure: Configure) -> Server:
         """Return the local server. Raises ServerError if the database is not installed."""
 
-    async def handle(self, request: Request) -> object:
-        """Apply the configuration in a request, and then execute the request."""
-        if isinstance(request, Operate):
-            if self._runtime is None:
-                return "the driver is starting"
-            return await self._runtime.operate(request.operation, request.node)
-        configure = request.configure if isinstance(request, Act) else request
-        while self._runtime is None:
-            try:
-                self._runtime = Runtime(configure, self.push, self.open_server)
-            except BlockingIOError:  # The previous worker has not exited yet.
-                await asyncio.sleep(0.05)
-        self._runtime.configure(configure)
-        return await self._runtime.act(request.run) if isinstance(request, Act) else None
+    def open_runtime(self, configure: Configure) -> "Runtime":
+        """Return the runtime of the replication protocol."""
+        return Runtime(configure, self.push, self.open_server)
 
 
-class Runtime:
+class Runtime(BaseRuntime[Report]):
     """Runs one member. Every change goes through `_publish`, which first writes it to disk."""
 
     def __init__(
@@ -114,34 +88,26 @@ class Runtime:
             raise
         except OSError as error:  # A stop must work without the state disk.
             disk_error = f"cannot use {configure.state_file}: {error}"
-            asyncio.get_running_loop().call_later(REOPEN_S, _exit, disk_error)
-        self._config, self._push, self._open_server = configure, push, open_server
+            asyncio.get_running_loop().call_later(REOPEN_S, exit_worker, disk_error)
+        super().__init__(configure, Report)
+        self._push, self._open_server = push, open_server
         self._member = Member(configure.node, configure.policy, stored)
         self._member.disk_error = disk_error
-        self._transport = Transport(configure.port, self._receive)
         self._server: Server | None = None
         self._unavailable = "this node is not in the group"
-        self._run, self._sequence = secrets.token_hex(8), 0
-        self._ticket, self._answer = secrets.token_hex(8), ("", "")
-        self._orders: dict[str, Order] = {}
-        self._envelopes: dict[NodeName, Envelope] = {}
         self._essentials: object = None
         self._status: Status | None = None
         self._logged: tuple[object, ...] = (None, "", None)
         self._changed_at = time.monotonic()
         self._wake = asyncio.Event()
         """Set when the next observation is due."""
-        self._published = asyncio.Event()
-        """Set and replaced whenever the member may have changed."""
-        self._tasks: set[asyncio.Task[None]] = set()
         self._spawn(self._report_periodically())
 
     def configure(self, configure: Configure) -> None:
         """Apply a configuration, and open the server if that is possible. Raises OSError."""
-        self._config, member = configure, self._member
+        member = self._member
         member.local.policy, member.paused = configure.policy, configure.paused
-        peers = {node: at for node, at in configure.addresses.items() if node != configure.node}
-        self._transport.configure(peers, configure.keys)
+        super().configure(configure)
         if self._server is not None:
             self._server.configure(configure)
         elif configure.node in configure.policy.members or member.stored.history:
@@ -175,20 +141,8 @@ class Runtime:
         finally:
             self._publish()
 
-    async def operate(self, operation: Operation, node: NodeName) -> str:
-        """Have the member on `node` execute an operation. Return its refusal, or ""."""
-        if node == self._config.node:
-            return await self._execute(operation)
-        if all(peer.node != node for peer in self._member.local.peers(time.monotonic_ns())):
-            return f"{node} does not answer"
-        order = Order(secrets.token_hex(8), operation, self._envelopes[node].ticket)
-        self._orders[order.id] = order
-        try:
-            self._send()
-            await self._until(lambda: self._envelopes[node].answer[0] == order.id or None)
-            return self._envelopes[node].answer[1]
-        finally:
-            del self._orders[order.id]
+    def _is_reachable(self, node: NodeName) -> bool:
+        return any(peer.node == node for peer in self._member.local.peers(time.monotonic_ns()))
 
     async def _execute(self, operation: Operation) -> str:
         member, now, refusal = self._member, time.monotonic_ns(), ""
@@ -213,21 +167,6 @@ class Runtime:
         self._hurry()
         self._publish()
         return refusal
-
-    async def _execute_order(self, order: Order) -> None:
-        self._answer = order.id, await self._execute(order.operation)
-        self._send()
-
-    async def _until(self, condition: Callable[[], T | None]) -> T:
-        while (result := condition()) is None:
-            await self._published.wait()
-        return result
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(exit_if_failed)
 
     def _hurry(self) -> None:
         self._changed_at = time.monotonic()
@@ -278,17 +217,11 @@ class Runtime:
             await asyncio.sleep(self._pause_s(REPEAT_MIN_S))
             self._publish(periodic=True)
 
-    def _receive(self, envelope: Envelope, key: bytes) -> None:
-        report, before = envelope.report, self._envelopes.get(envelope.report.node)
-        self._envelopes[report.node] = envelope
+    def _on_report(self, report: Report, before: Report | None, key: bytes) -> None:
         self._member.receive(report, time.monotonic_ns())
         if self._server is not None:
             self._server.hear(report, key)
-        for order in envelope.orders:
-            if order.ticket == self._ticket:
-                self._ticket = secrets.token_hex(8)
-                self._spawn(self._execute_order(order))
-        if before is None or essentials(before.report) != essentials(report):
+        if before is None or essentials(before) != essentials(report):
             self._hurry()
         self._publish()
 
@@ -328,10 +261,6 @@ class Runtime:
             self._push(status)
         self._wake_waiters()
 
-    def _wake_waiters(self) -> None:
-        published, self._published = self._published, asyncio.Event()
-        published.set()
-
     def _details(self) -> dict[str, str]:
         details = self._server.details() if self._server is not None else {}
         if self._member.is_restarting or self._member.is_reinitializing:
@@ -341,19 +270,7 @@ class Runtime:
     def _send(self) -> None:
         if self._file is None or self._file.stored != self._member.stored:
             return  # A report must not promise what a restart would forget.
-        self._sequence += 1
-        report, orders = self._member.report(time.monotonic_ns()), tuple(self._orders.values())
-        self._transport.send(
-            Envelope(
-                self._run,
-                self._sequence,
-                report,
-                self._details(),
-                self._ticket,
-                orders,
-                self._answer,
-            )
-        )
+        self._send_report(self._member.report(time.monotonic_ns()), self._details())
 
     def _log_changes(self, report: Report) -> None:
         name, members = self._config.name, report.sync_set.members if report.sync_set else ()
@@ -365,15 +282,3 @@ class Runtime:
             log.error("%s: %s", name, report.problem)
         if members and members != logged_members:
             log.info("%s: the sync set is %s", name, ", ".join(members))
-
-
-def exit_if_failed(task: asyncio.Task[None]) -> None:
-    """End the worker if a background task has ended with an exception."""
-    if not task.cancelled() and (error := task.exception()):
-        _exit("".join(traceback.format_exception(error)))
-
-
-def _exit(message: str) -> None:
-    """End the worker, because its state can no longer be trusted. The agent starts a new one."""
-    os.write(2, message.encode())
-    os._exit(1)

@@ -10,6 +10,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from hamgr.engine.fence_intents import first_fencing_voter
+from hamgr.engine.following import elected_node
 from hamgr.engine.leader.draft import LIVE_STATES, Draft, standby_after_fencing
 from hamgr.engine.leader.election import is_majority_reachable, unreachable_and_confirmed_down
 from hamgr.engine.leader.inputs import nodes_being_fenced
@@ -423,7 +424,36 @@ def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChange
     for name, (_, target) in _groups_to_drain(draft).items():
         if target:
             changes.moves.setdefault(name, target)
+    for spec in draft.view.spec.self_electing_groups:
+        if spec.name not in changes.moves and (target := _primary_to_follow(draft, spec)):
+            changes.moves[spec.name] = target
     return changes
+
+
+def _primary_to_follow(draft: Draft, spec: GroupSpec) -> NodeName:
+    """Return the node of the elected primary if the group must move there, or "" (rule 30.6)."""
+    group = draft.plan.groups.get(spec.name, UNPLANNED)
+    holder = group.holder.node if group.holder is not None else ""
+    reports = {
+        node: report
+        for node in sorted(spec.nodes, key=lambda node: node != holder)
+        if (heartbeat := draft.heartbeat_of(node)) is not None
+        and (report := heartbeat.report(spec.name)) is not None
+    }
+    target = elected_node((node, report.primary_term) for node, report in reports.items())
+    if target in ("", holder) or group.maintenance is not Maintenance.OFF:
+        return ""
+    if group.holder is None:
+        return "" if _target_refusal(draft, spec, target) else target
+    if (
+        not is_reported_active(draft, group.holder, spec.name)
+        or holder not in reports
+        or reports[holder].switching_over
+        or unfenced_grantee_reason(draft, spec.name)
+        or _move_refusal(draft, spec, group.holder, target)
+    ):
+        return ""
+    return target
 
 
 def _enforce_timeout(
@@ -591,6 +621,11 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
                     )
                 ),
             )
+        elif spec in draft.view.spec.self_electing_groups and (
+            primary := _primary_to_follow(draft, spec)
+        ):
+            refusal = Code.PRIMARY_STAYS(node=primary, target=target)
+            return draft.answer(request, RequestState.REFUSED, refusal)
         waits = draft.placer.assignment(spec.name).wait_reason
         changes.waits[request.id] = (
             _handover_wait(draft, spec.name, target, target)

@@ -326,7 +326,7 @@ def prepared_cluster(
             )
         )
         cluster = Cluster(lab, version, stack)
-        stack.callback(_save_logs, cluster)
+        stack.callback(save_logs, cluster)
         for node in cluster.nodes:
             shutil.chown(cluster.path(node, "/run/postgresql"), "postgres", "postgres")
             if disk_mb:
@@ -367,7 +367,7 @@ def _remove_shared_memory(cluster: Cluster) -> None:
             subprocess.run(["ipcrm", "-m", line.split()[1]], check=False)
 
 
-def _save_logs(cluster: Cluster) -> None:
+def save_logs(cluster: Cluster) -> None:
     """Copy the logs to the directory in HAMGR_TEST_LOGS, if that is set."""
     if target := os.environ.get("HAMGR_TEST_LOGS"):
         Path(target).mkdir(parents=True, exist_ok=True)

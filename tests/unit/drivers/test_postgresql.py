@@ -190,9 +190,9 @@ def test_report_needs_one_of_the_keys() -> None:
     report = Report(node="n1", state=State.PRIMARY, promised=Ballot(3, 1), sync_set=None)
     envelope = Envelope("run", 1, report, {}, "ticket", (), ("", ""))
     datagram = seal(envelope, b"old")
-    assert unseal(datagram, (b"new", b"old")) == (envelope, b"old")
-    assert unseal(datagram, (b"new",)) is None
-    assert unseal(datagram.replace(b"n1", b"n2"), (b"old",)) is None
+    assert unseal(datagram, (b"new", b"old"), Report) == (envelope, b"old")
+    assert unseal(datagram, (b"new",), Report) is None
+    assert unseal(datagram.replace(b"n1", b"n2"), (b"old",), Report) is None
 
 
 @pytest.mark.parametrize(("mode", "is_valid"), [("synchronous", True), ("asynchronous", False)])

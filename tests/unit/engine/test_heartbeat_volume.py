@@ -29,6 +29,14 @@ def test_groups_starting_in_sequence_do_not_each_trigger_a_heartbeat() -> None:
 def test_largest_group_report_fits_into_the_reserved_space() -> None:
     reason = truncate(Code.ZK_UNSAFE_TIMING(detail="w" * REASON_MAX), REASON_MAX)
     report = GroupReport(
-        "g" * 32, 2**62, 2**62, True, True, score=-(2**62), reason=reason, health=-(2**62)
+        "g" * 32,
+        2**62,
+        2**62,
+        True,
+        True,
+        score=-(2**62),
+        reason=reason,
+        health=-(2**62),
+        primary_term=2**62,
     )
     assert len(msgspec.msgpack.encode(report)) + ATTRIBUTE_BYTES <= ROOM_MIN

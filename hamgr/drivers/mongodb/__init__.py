@@ -1,0 +1,1 @@
+"""The driver for MongoDB replica sets. See docs/reference/drivers/mongodb.md."""

@@ -1,0 +1,38 @@
+"""The driver class, which connects the MongoDB modules to the agent and the CLI."""
+
+import re
+from collections.abc import Sequence
+
+from hamgr.drivers.mongodb.settings import MANAGED_OPTIONS, MongodbSettings
+from hamgr.drivers.self_electing import settings as shared
+from hamgr.drivers.self_electing.driver import SelfElectingDriver
+from hamgr.drivers.settings import ServiceConfig
+from hamgr.model.types import SECOND
+from hamgr.options.issues import Issues
+
+
+class MongodbDriver(SelfElectingDriver[MongodbSettings]):
+    """Runs the members of a MongoDB replica set."""
+
+    settings_type = MongodbSettings
+    immutable_keys = ("replica_set", "port", "user", "data_directory")
+    handler = "hamgr.drivers.mongodb.worker:MongodbHandler"
+    library = "pymongo"
+    unit = "mongod.service"
+
+    @classmethod
+    def validate(cls, services: Sequence[ServiceConfig[MongodbSettings]], issues: Issues) -> None:
+        """Report configuration errors."""
+        shared.validate(services, issues, MANAGED_OPTIONS, ("password", "key"))
+        for service in services:
+            settings, path = service.settings, service.path
+            if not service.promotable:
+                issues.error(
+                    (*path, "promotable"),
+                    "a replica set has a primary and replicas; set promotable = true, in a group "
+                    "that is not a clone",
+                )
+            if not re.fullmatch(r"\w[\w.-]*", settings.replica_set, re.ASCII):
+                issues.error((*path, "replica_set"), 'is not valid; write a name like "rs0"')
+            if settings.election_timeout < SECOND:
+                issues.error((*path, "election_timeout"), 'is too short; write at least "1s"')

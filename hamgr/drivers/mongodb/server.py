@@ -1,0 +1,417 @@
+"""Observes and changes one MongoDB server.
+
+The commands follow the MongoDB Manual, "Replication Commands".
+
+A server that a replica set lists as a member discards its data in the initial sync. A data
+directory that hamgr does not know is therefore first *examined*: the server runs standalone, on a
+private socket, until its data is known to be safe or the member is chosen to initiate the set.
+"""
+
+import base64
+import hmac
+import os
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pymongo
+from msgspec import convert
+from pymongo.errors import OperationFailure, PyMongoError
+
+from hamgr.drivers.mongodb.settings import MongodbSettings
+from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.replicated.store import sync_directory
+from hamgr.drivers.replicated.system import ServerError
+from hamgr.drivers.self_electing.server import QUERY_S, SWITCHOVER_S, Server
+from hamgr.drivers.self_electing.settings import DATABASE_USER
+from hamgr.model.types import MILLISECOND
+from hamgr.replication.membership import Observation, Phase, Report
+from hamgr.replication.summary import ERROR, TRANSACTIONS
+
+Document = dict[str, Any]
+Client = pymongo.MongoClient[Document]
+
+NODE_TAG = "hamgrNode"
+"""The tag of the members that hamgr has added, and may therefore remove."""
+AUTHENTICATION_FAILED = 18
+SET_DATA = "replica-set:1"
+"""Stands for the data of a replica set, whose members reconcile their logs by themselves."""
+_SYSTEM_DATABASES = {"admin", "config", "local"}
+_COUNTED_OPERATIONS = ("insert", "query", "update", "delete")
+_EMPTY, _STANDALONE, _MEMBER = "empty", "standalone", "member"
+"""What the data directory contained when it was examined."""
+
+
+class AuthenticationError(ServerError):
+    """The server refuses hamgr's account."""
+
+
+def read_settings(configure: Configure) -> MongodbSettings:
+    """Return the settings in a configuration."""
+    return convert(configure.settings, MongodbSettings, dec_hook=lambda kind, value: kind(value))
+
+
+def command(client: Client, name: str, value: object = 1, **fields: Any) -> Document:
+    """Run a command in the database `admin`. Raises ServerError."""
+    with _translated(name):
+        return dict(client.admin.command(name, value, **fields))
+
+
+@contextmanager
+def _translated(activity: str) -> Iterator[None]:
+    try:
+        yield
+    except OperationFailure as error:
+        if error.code == AUTHENTICATION_FAILED:
+            raise AuthenticationError(
+                f"the server refuses the account {DATABASE_USER}; correct the secret `password`, "
+                "or create the account as docs/reference/drivers/mongodb.md describes"
+            ) from None
+        raise ServerError(f"{activity} failed: {(error.details or {}).get('errmsg')}") from None
+    except PyMongoError as error:
+        raise ServerError(f"{activity} failed: {str(error).partition(' (')[0]}") from None
+
+
+class MongodbServer(Server):
+    """A member of a replica set."""
+
+    settings: MongodbSettings
+    lock_file = "WiredTiger.lock"
+    log_name = "mongod.log"
+
+    def __init__(self, configure: Configure, cgroup: int | None) -> None:
+        super().__init__(configure, cgroup)
+        self._clients: dict[tuple[str, str], Client] = {}
+        """The lasting connections to the local server, by address and password."""
+        self._system = ""
+
+    def configure(self, configure: Configure) -> None:
+        """Use a new configuration."""
+        super().configure(configure)
+        self.settings = read_settings(configure)
+
+    @staticmethod
+    def is_error_line(line: str) -> bool:
+        """Return whether a line of the log reports an error. Option errors are not JSON."""
+        return '"s":"F"' in line or '"s":"E"' in line or not line.startswith("{")
+
+    @property
+    def _private(self) -> Path:
+        """The directory of hamgr's files, which only the server's user can enter."""
+        return self.data / ".hamgr"
+
+    @property
+    def _origin(self) -> str:
+        """What the data directory contained when it was examined, or "" if it has not been."""
+        with suppress(OSError, ValueError):
+            inode, origin = (self._private / "origin").read_text().split()
+            # An operator may have replaced the data. An empty directory had no inode yet.
+            if inode in ("0", str((self.data / self.lock_file).stat().st_ino)):
+                return origin
+        return ""
+
+    def _record_origin(self, origin: str) -> None:
+        lock, new = self.data / self.lock_file, self._private / "origin.new"
+        text = f"{lock.stat().st_ino if lock.exists() else 0} {origin}\n"
+        with suppress(FileNotFoundError):
+            if (self._private / "origin").read_text() == text:
+                return
+        with open(new, "w") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+        new.replace(self._private / "origin")
+        sync_directory(self._private)
+
+    # Connections
+
+    def _connect(self, host: str, password: str, timeout_s: float) -> Client:
+        options: Document = {"username": DATABASE_USER, "password": password} if password else {}
+        if (tls := self.settings.tls) is not None and not host.startswith("/"):
+            options |= {"tlsCAFile": tls.ca_file, "tlsCertificateKeyFile": tls.pem_file}
+            options |= {"tls": True, "tlsAllowInvalidHostnames": host == self._loopback}
+        with _translated("connecting"):
+            return pymongo.MongoClient(
+                "mongodb://" + host.replace("/", "%2F"),
+                directConnection=True,
+                appname="hamgr",
+                serverMonitoringMode="poll",
+                serverSelectionTimeoutMS=2000,
+                connectTimeoutMS=int(QUERY_S * 1000),
+                socketTimeoutMS=int(timeout_s * 1000),
+                **options,
+            )
+
+    @property
+    def _loopback(self) -> str:
+        return f"127.0.0.1:{self.settings.port}"
+
+    def _local(self, password: str = "", host: str = "") -> Client:
+        key = host or self._loopback, password
+        if key not in self._clients:
+            self._clients[key] = self._connect(*key, QUERY_S)
+        return self._clients[key]
+
+    def _remote(self, host: str) -> Client:
+        """Return a new client of hamgr's account. The caller closes it."""
+        return self._connect(host, self.password, SWITCHOVER_S)
+
+    # Observation
+
+    def observe(self) -> Observation:
+        """Return the state of the running server. This needs no authentication."""
+        if self.has_argument(self._examine_argument):
+            return self._examine()
+        hello = command(self._local(), "hello")
+        is_managed = self.has_argument(self._key_argument)
+        if "setName" not in hello:
+            if not is_managed:
+                return Observation(phase=Phase.FAILED)
+            # A member that was removed from its set answers like one that has never been in it.
+            if origin := self._origin:
+                self._record_origin(origin)  # A new directory has its inode now.
+            known = {_EMPTY: "", _MEMBER: SET_DATA}.get(origin, self._standalone_data)
+            return Observation(phase=Phase.OUTSIDE, transactions=known)
+        if hello["setName"] != self.settings.replica_set:
+            raise ServerError(self._other_set(hello["setName"]))
+        if is_managed:
+            self._record_origin(_MEMBER)
+        phase, problem = Phase.RECOVERING, "catching up with the replica set"
+        if hello["isWritablePrimary"]:
+            phase, problem = Phase.PRIMARY, ""
+        elif hello["secondary"]:
+            phase, problem = Phase.REPLICA, "" if "primary" in hello else "there is no primary"
+        # An election ID ends with the term.
+        term = int.from_bytes(hello["electionId"].binary[4:]) if "electionId" in hello else 0
+        return Observation(
+            phase=phase, transactions=SET_DATA, system=self._system, term=term, problem=problem
+        )
+
+    @property
+    def _standalone_data(self) -> str:
+        return f"standalone-{self.config.node}:1"
+
+    def _other_set(self, name: str) -> str:
+        return (
+            f"{self.data} belongs to the replica set {name}; correct replica_set or "
+            "data_directory, or run `hamgr database reinit`"
+        )
+
+    def _examine(self) -> Observation:
+        if self._origin:
+            return Observation(phase=Phase.FAILED)  # The server must restart as a member.
+        client = self._local(host=str(self._private / "examine.sock"))
+        with _translated("examining the data"):
+            stored = client.local["system.replset"].find_one()
+            has_data = bool(set(client.list_database_names()) - _SYSTEM_DATABASES)
+            has_data |= client.admin["system.users"].find_one() is not None
+        if stored is not None and stored["_id"] != self.settings.replica_set:
+            raise ServerError(self._other_set(stored["_id"]))
+        if stored is None and has_data:
+            return Observation(phase=Phase.OUTSIDE, transactions=self._standalone_data)
+        self._record_origin(_EMPTY if stored is None else _MEMBER)
+        return Observation(phase=Phase.FAILED)
+
+    # The process
+
+    @property
+    def _examine_argument(self) -> str:
+        return f"--bind_ip={self._private}/examine.sock"
+
+    @property
+    def _key_argument(self) -> str:
+        return f"--keyFile={self._private}/key"
+
+    async def start(self) -> None:
+        """Start the server as a member, or for the examination of its data."""
+        is_initialized, key = self.is_initialized(), self._key()
+        self._private.mkdir(mode=0o700, exist_ok=True)
+        if not is_initialized:
+            self._record_origin(_EMPTY)
+        settings, self._system = self.settings, ""
+        arguments = [
+            f"--{name}" if value is True else f"--{name}={value}"
+            for name, value in settings.parameters.items()
+            if value is not False
+        ]
+        arguments += [f"--dbpath={self.data}", f"--port={settings.port}", "--nounixsocket"]
+        if is_initialized and not self._origin:
+            # The TTL monitor of a standalone server would delete documents without logging that.
+            self.launch(
+                [*arguments, self._examine_argument, "--setParameter=ttlMonitorEnabled=false"]
+            )
+            return
+        (self._private / "key").write_text(key)
+        arguments += [f"--replSet={settings.replica_set}", self._key_argument, "--bind_ip_all"]
+        # By default, a member waits 15 seconds for its clients before it shuts down.
+        arguments.append("--setParameter=shutdownTimeoutMillisForSignaledShutdown=1000")
+        if any(":" in address for address in self.config.addresses[self.config.node]):
+            arguments.append("--ipv6")
+        if settings.tls is not None:
+            arguments += [
+                "--tlsMode=requireTLS",
+                "--tlsAllowConnectionsWithoutCertificates",
+                f"--tlsCAFile={settings.tls.ca_file}",
+                f"--tlsCertificateKeyFile={settings.tls.pem_file}",
+            ]
+        self.launch(arguments)
+
+    def _key(self) -> str:
+        """Return the key with which the members authenticate each other."""
+        digest = hmac.digest(self.password.encode(), b"hamgr replica set key", "sha384")
+        return self.config.secrets.get("key") or base64.b64encode(digest).decode()
+
+    async def leave(self) -> None:
+        """Stop a server that must be started with other options."""
+        await self.stop()
+
+    # The replica set
+
+    def _member(self, number: int) -> Document:
+        node = self.config.node
+        return {
+            "_id": number,
+            "host": self.endpoint(node, self.settings.port),
+            "tags": {NODE_TAG: node},
+        }
+
+    def bootstrap(self) -> None:
+        """Initiate the replica set. Standalone data is first restarted as a member's."""
+        if self.has_argument(self._examine_argument):
+            self._record_origin(_STANDALONE)
+            return
+        timeout_ms = self.settings.election_timeout // MILLISECOND
+        configuration = {
+            "_id": self.settings.replica_set,
+            "members": [self._member(0)],
+            "settings": {
+                "electionTimeoutMillis": timeout_ms,
+                "heartbeatIntervalMillis": min(timeout_ms // 4, 2000),
+                "heartbeatTimeoutSecs": timeout_ms // 1000,
+            },
+        }
+        # A server without accounts admits local clients. Adopted data may have accounts.
+        with self._remote(self._loopback) as client, suppress(AuthenticationError):
+            command(client, "replSetInitiate", configuration)
+            return
+        with self._connect(self._loopback, "", SWITCHOVER_S) as client:
+            command(client, "replSetInitiate", configuration)
+
+    def clone(self, source: Report) -> None:
+        """Join the replica set, which then copies the data by an initial sync."""
+        self.join(source)
+
+    def join(self, source: Report) -> None:
+        """Have the primary add this member, and wait until the server knows that."""
+        with self._remote(self.endpoint(source.node, self.settings.port)) as client:
+            primary = command(client, "hello").get("primary")
+        if primary is None:
+            raise ServerError("the replica set has no primary that could add this member")
+        with self._remote(primary) as client:
+            members = command(client, "replSetGetConfig")["config"]["members"]
+            own = self._member(max(member["_id"] for member in members) + 1)
+            if all(member["host"] != own["host"] for member in members):
+                _change_members(client, add=own)
+        deadline = time.monotonic() + SWITCHOVER_S
+        while "setName" not in command(self._local(), "hello"):
+            if time.monotonic() > deadline:
+                raise ServerError(
+                    "the replica set does not reach this member; check the firewall, and that all "
+                    "nodes have the same secrets"
+                )
+            time.sleep(0.2)
+
+    def switch_over(self) -> None:
+        """Have the primary step down while the other members are kept from being elected."""
+        local = self._local(self.password)
+        hello = command(local, "hello")
+        if "primary" not in hello:
+            raise ServerError("the replica set has no primary; it is electing one")
+        status = command(local, "replSetGetStatus")
+        others = [m["name"] for m in status["members"] if m["health"] and not m.get("self")]
+        with ExitStack() as stack:
+            clients = {host: stack.enter_context(self._remote(host)) for host in others}
+            if hello["primary"] not in clients:
+                raise ServerError("the primary is unreachable; the replica set is electing one")
+            for host, client in clients.items():
+                stack.callback(_freeze, client, 0)
+                if host != hello["primary"]:
+                    _freeze(client, int(SWITCHOVER_S))
+            _freeze(local, 0)
+            command(
+                clients[hello["primary"]],
+                "replSetStepDown",
+                int(SWITCHOVER_S),
+                secondaryCatchUpPeriodSecs=int(QUERY_S),
+            )
+            _step_up(local)
+
+    def maintain(self) -> None:
+        """Create hamgr's account, remove former members, and report the lag and rollbacks."""
+        client, details = self._local(self.password), {}
+        try:
+            status = command(client, "replSetGetStatus")
+        except AuthenticationError as error:
+            # The server allows this only on a primary that has no account yet.
+            try:
+                command(
+                    self._local(), "createUser", DATABASE_USER, pwd=self.password, roles=["root"]
+                )
+            except ServerError:
+                raise error from None
+            return
+        configuration = command(client, "replSetGetConfig")["config"]
+        self._system = str(configuration["settings"].get("replicaSetId", ""))
+        own: Document = next((member for member in status["members"] if member.get("self")), {})
+        primary: Document = next(
+            (member for member in status["members"] if member["state"] == 1), {}
+        )
+        if own is not primary and "optimeDate" in own and "optimeDate" in primary:
+            lag = primary["optimeDate"] - own["optimeDate"]
+            details["lag_s"] = str(max(0, int(lag.total_seconds())))
+        operations = command(client, "serverStatus")["opcounters"]
+        details[TRANSACTIONS] = str(sum(operations[name] for name in _COUNTED_OPERATIONS))
+        if files := list((self.data / "rollback").glob("*/*.bson")):
+            details["rollback_files"] = str(len(files))
+            details[ERROR] = (
+                f"writes were rolled back; recover what you need from {self.data}/rollback, and "
+                "then remove that directory"
+            )
+        self.details = details
+        for member in configuration["members"] if own is primary else ():
+            node = member.get("tags", {}).get(NODE_TAG)
+            if node not in (None, self.config.node, *self.config.policy.members):
+                _change_members(client, remove=member)
+                break
+
+
+def _change_members(
+    primary: Client, add: Document | None = None, remove: Mapping[str, Any] | None = None
+) -> None:
+    """Add or remove one member. The version makes a concurrent change fail."""
+    configuration = command(primary, "replSetGetConfig")["config"]
+    members = [m for m in configuration["members"] if not remove or m["host"] != remove["host"]]
+    configuration["members"] = [*members, add] if add else members
+    configuration["version"] += 1
+    configuration.pop("term", None)
+    command(primary, "replSetReconfig", configuration, maxTimeMS=int(2 * QUERY_S * 1000))
+
+
+def _freeze(client: Client, seconds: int) -> None:
+    """Keep a secondary from being elected, or with 0 allow it again. Errors do no harm."""
+    with suppress(ServerError):
+        command(client, "replSetFreeze", seconds)
+
+
+def _step_up(client: Client) -> None:
+    """Run for election until the member wins. It loses while another has a newer log."""
+    deadline = time.monotonic() + QUERY_S
+    while (hello := command(client, "hello")).get("primary") != hello.get("me"):
+        try:
+            command(client, "replSetStepUp")
+        except ServerError:
+            if time.monotonic() > deadline:
+                raise
+        time.sleep(0.05)

@@ -1,0 +1,64 @@
+"""The configuration keys of the `mongodb` driver."""
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from hamgr.model.types import SECOND
+from hamgr.options.values import Scalar, TimeSpan
+
+MANAGED_OPTIONS = frozenset(
+    {
+        "bind_ip",
+        "bind_ip_all",
+        "config",
+        "dbpath",
+        "fork",
+        "keyFile",
+        "noauth",
+        "port",
+        "replSet",
+        "tlsMode",
+        "transitionToAuth",
+    }
+)
+"""The server options that `parameters` may not set."""
+
+
+class Tls(Struct, frozen=True, kw_only=True):
+    """A service's `tls` table. The server's user must be able to read its files."""
+
+    ca_file: Annotated[str, Meta(examples=['"/etc/mongodb/ca.pem"'])]
+    """Certificate of the authority that issued the certificates of all nodes."""
+    pem_file: Annotated[str, Meta(examples=['"/etc/mongodb/server.pem"'])]
+    """This node's certificate and private key. The certificate must name the node's first address,
+    and be valid for both servers and clients."""
+
+
+class MongodbSettings(Struct, frozen=True, kw_only=True):
+    """The keys of a service with `driver = "mongodb"`."""
+
+    replica_set: str = "rs0"
+    """Name of the replica set."""
+    election_timeout: TimeSpan = TimeSpan(2 * SECOND)
+    """Time without the primary after which the members elect another. It applies when hamgr
+    initiates the replica set. MongoDB's own default is 10 seconds."""
+    parameters: dict[str, Scalar] = {}
+    """Command-line options of the server, such as `wiredTigerCacheSizeGB`. Write `true` for an
+    option without a value. They apply when a server starts."""
+    tls: Tls | None = None
+    """Certificates. With them, all members and clients must use TLS."""
+    port: int = 27017
+    """TCP port of the server. hamgr uses the UDP port with the same number."""
+    user: str = "mongodb"
+    """System user that runs the server."""
+    program: str = "/usr/bin/mongod"
+    """The server's program."""
+    data_directory: str = "/var/lib/mongodb"
+    """Data directory. It must exist and belong to `user`."""
+
+    @property
+    def files(self) -> dict[str, str]:
+        """The files that the server must be able to read, by key."""
+        names = Tls.__struct_fields__ if self.tls else ()
+        return {f"tls.{name}": getattr(self.tls, name) for name in names}

@@ -1,0 +1,1 @@
+"""The driver for MySQL Group Replication. See docs/reference/drivers/mysql.md."""

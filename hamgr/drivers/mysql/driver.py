@@ -1,0 +1,42 @@
+"""The driver class, which connects the MySQL modules to the agent and the CLI."""
+
+from collections.abc import Sequence
+
+from hamgr.drivers.mysql.settings import MANAGED_OPTIONS, MysqlSettings
+from hamgr.drivers.self_electing import settings as shared
+from hamgr.drivers.self_electing.driver import SelfElectingDriver
+from hamgr.drivers.settings import ServiceConfig
+from hamgr.options.issues import Issues
+
+
+class MysqlDriver(SelfElectingDriver[MysqlSettings]):
+    """Runs the members of a MySQL replication group."""
+
+    settings_type = MysqlSettings
+    immutable_keys = ("multi_primary", "port", "group_port", "user", "data_directory", "socket")
+    handler = "hamgr.drivers.mysql.worker:MysqlHandler"
+    library = "pymysql"
+    unit = "mysql.service"
+
+    @classmethod
+    def validate(cls, services: Sequence[ServiceConfig[MysqlSettings]], issues: Issues) -> None:
+        """Report configuration errors."""
+        shared.validate(services, issues, MANAGED_OPTIONS, ("password",))
+        for service in services:
+            settings, path = service.settings, service.path
+            if settings.multi_primary and not service.clone:
+                issues.error(
+                    (*path, "multi_primary"),
+                    'makes every member writable; set mode = "clone" for the group, and put a '
+                    "load balancer in front of it",
+                )
+            elif not settings.multi_primary and not service.promotable:
+                issues.error(
+                    (*path, "promotable"),
+                    "a MySQL group has a primary and replicas; set promotable = true, or "
+                    "multi_primary = true in a clone group",
+                )
+            if not 1024 <= settings.group_port <= 65535 or settings.group_port == settings.port:
+                issues.error(
+                    (*path, "group_port"), "is not valid; write an unused port from 1024 to 65535"
+                )

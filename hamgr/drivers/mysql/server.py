@@ -1,0 +1,408 @@
+"""Observes and changes one MySQL server.
+
+The statements follow the MySQL 8.4 Reference Manual, chapter "Group Replication".
+"""
+
+import json
+import shutil
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
+
+import pymysql
+from msgspec import convert
+from pymysql.constants import ER
+from pymysql.converters import escape_string
+
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.drivers.mysql import settings as keys
+from hamgr.drivers.mysql.settings import MysqlSettings
+from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.replicated.store import sync_directory
+from hamgr.drivers.replicated.system import ServerError, run
+from hamgr.drivers.self_electing.server import QUERY_S, STOP_S, SWITCHOVER_S, Server
+from hamgr.drivers.self_electing.settings import DATABASE_USER
+from hamgr.options.values import Scalar
+from hamgr.replication import transactions
+from hamgr.replication.membership import Observation, Phase, Report
+from hamgr.replication.summary import TRANSACTIONS
+
+JOIN_S = 180.0
+"""The timeout of statements that wait for the group. The server gives up a join after a minute."""
+ER_CLONE_RESTART = 3707
+"""The clone is complete, and the server exits because nothing supervises it."""
+CR_SERVER_LOST = 2013
+_MARKER = "--group_replication_start_on_boot=OFF"
+"""The argument by which a server that hamgr has started is recognized."""
+_UNSAFE_IF_PERSISTED = {
+    "group_replication_bootstrap_group": "ON",
+    "super_read_only": "OFF",
+    "read_only": "OFF",
+}
+_USERS = """\
+ALTER USER root@localhost IDENTIFIED BY '{password}';
+CREATE USER {name}@localhost IDENTIFIED BY '{password}', {name}@'%' IDENTIFIED BY '{password}';
+GRANT ALL ON *.* TO {name}@localhost;
+GRANT REPLICATION SLAVE, CONNECTION_ADMIN, BACKUP_ADMIN ON *.* TO {name}@'%';
+"""
+_STATE = """
+SELECT @@gtid_executed, @@server_uuid, @@super_read_only,
+  (SELECT GROUP_CONCAT(received_transaction_set)
+   FROM performance_schema.replication_connection_status
+   WHERE channel_name = 'group_replication_applier'),
+  (SELECT MAX(group_name) FROM performance_schema.replication_connection_status),
+  (SELECT MAX(view_id) FROM performance_schema.replication_group_member_stats
+   WHERE member_id = @@server_uuid)
+"""
+_MEMBERS = """
+SELECT member_id, member_state, member_role, member_host, member_port
+FROM performance_schema.replication_group_members
+"""
+_IS_CHANGING = """
+SELECT COUNT(*) FROM performance_schema.processlist
+WHERE info LIKE 'START GROUP_REPLICATION%' OR info LIKE 'CLONE INSTANCE%'
+"""
+_HAS_DATA = """
+SELECT COUNT(*) FROM information_schema.schemata
+WHERE schema_name NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')
+"""
+_QUEUE = """
+SELECT count_transactions_remote_in_applier_queue, count_transactions_local_proposed
+FROM performance_schema.replication_group_member_stats WHERE member_id = @@server_uuid
+"""
+
+
+def user_script(password: str) -> str:
+    """Return the statements that create the accounts of a new database."""
+    return _USERS.format(name=DATABASE_USER, password=escape_string(password))
+
+
+class GroupMember(NamedTuple):
+    """A row of performance_schema.replication_group_members."""
+
+    uuid: str
+    state: str
+    role: str
+    host: str
+    port: int
+
+
+class StatementError(ServerError):
+    """The server refused a connection or a statement."""
+
+    def __init__(self, number: int, message: str) -> None:
+        super().__init__(f"{message} (error {number})")
+        self.number = number
+
+
+class Session:
+    """A connection of hamgr's account. Methods raise StatementError."""
+
+    def __init__(self, path: str, password: str, timeout_s: float | None) -> None:
+        with _translated():
+            self._connection = pymysql.connect(
+                unix_socket=path,
+                user=DATABASE_USER,
+                password=password.encode(),
+                autocommit=True,
+                ssl_disabled=True,
+                connect_timeout=int(QUERY_S),
+                read_timeout=timeout_s,
+                write_timeout=timeout_s,
+            )
+
+    def query(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
+        """Execute a statement, and return its rows."""
+        with _translated(), self._connection.cursor() as cursor:
+            cursor.execute(statement, values or None)
+            return list(cursor.fetchall())
+
+    def value(self, statement: str) -> Any:
+        """Return the first value that a query selects, or None."""
+        return next((row[0] for row in self.query(statement)), None)
+
+    def members(self) -> list[GroupMember]:
+        """Return the members of the group, as this server sees them."""
+        return [GroupMember(*row) for row in self.query(_MEMBERS)]
+
+    def close(self) -> None:
+        """Close the connection."""
+        with suppress(pymysql.Error):
+            self._connection.close()
+
+
+@contextmanager
+def _translated() -> Iterator[None]:
+    try:
+        yield
+    except pymysql.Error as error:
+        number, message = error.args if len(error.args) == 2 else (0, repr(error))
+        if number in (ER.ACCESS_DENIED_ERROR, 1698):
+            message = (
+                f"the server refuses the account {DATABASE_USER}@localhost; correct the secret "
+                "`password`, or create the account as docs/reference/drivers/mysql.md describes"
+            )
+        raise StatementError(number, message) from None
+
+
+class MysqlServer(Server):
+    """A member of a replication group."""
+
+    settings: MysqlSettings
+    lock_file = "ibdata1"
+    log_name = "mysqld.log"
+    _observer: Session | None = None
+
+    def configure(self, configure: Configure) -> None:
+        """Use a new configuration."""
+        super().configure(configure)
+        self.settings = convert(configure.settings, MysqlSettings)
+
+    @staticmethod
+    def is_error_line(line: str) -> bool:
+        """Return whether a line of the log reports an error."""
+        return "[ERROR]" in line
+
+    def observe(self) -> Observation:
+        """Return the state of the running server."""
+        try:
+            if self._observer is None:
+                self._observer = Session(self.settings.socket_path, self.password, QUERY_S)
+            return self._observe(self._observer)
+        except StatementError:
+            if self._observer is not None:
+                self._observer.close()
+            self._observer = None
+            raise
+
+    def _observe(self, session: Session) -> Observation:
+        # A join that ends between the queries must not make the member look idle.
+        is_changing = session.value(_IS_CHANGING)
+        members = session.members()
+        [(executed, uuid, is_read_only, received, group, view)] = session.query(_STATE)
+        own = next((member for member in members if member.uuid == uuid), None)
+        known = transactions.union((executed, received or ""))
+        if own is None or own.state in ("OFFLINE", "ERROR"):
+            if is_changing:
+                return Observation()
+            if not known and session.value(_HAS_DATA):
+                known = f"unlogged-{uuid}:1"  # The data was written without GTIDs.
+            is_ready = (own is None or own.state == "OFFLINE") and is_read_only
+            is_ready = is_ready and self.has_argument(_MARKER)
+            return Observation(
+                phase=Phase.OUTSIDE if is_ready else Phase.FAILED, transactions=known
+            )
+        phase, problem = _phase_in_group(own, members, bool(is_read_only))
+        return Observation(
+            phase=phase,
+            transactions=known,
+            system=group or "",
+            # A view's ID ends with a counter of the membership changes.
+            term=int((view or "").partition(":")[2] or 1),
+            problem=problem,
+        )
+
+    async def start(self) -> None:
+        """Create the data directory if it is empty, and start the server read-only."""
+        await self._initialize()
+        self._check_persisted()
+        config, settings = self.config, self.settings
+        options: dict[str, Scalar] = {
+            "plugin_load_add": "group_replication.so;mysql_clone.so",
+            "server_id": keys.server_id(config.node),
+            "report_host": config.addresses[config.node][0],
+            "pid_file": f"{self.data}/mysqld.pid",
+            **keys.DEFAULT_OPTIONS,
+        }
+        managed: dict[str, Scalar] = {
+            "datadir": str(self.data),
+            "port": settings.port,
+            "socket": settings.socket_path,
+            "gtid_mode": True,
+            "enforce_gtid_consistency": True,
+            "super_read_only": True,
+            "group_replication_group_name": keys.group_name(config.cluster, config.name),
+            "group_replication_local_address": self.endpoint(config.node, settings.group_port),
+            "group_replication_bootstrap_group": False,
+            "group_replication_single_primary_mode": not settings.multi_primary,
+            "group_replication_enforce_update_everywhere_checks": settings.multi_primary,
+            **self._peer_options(),
+            **keys.tls_options(settings.tls),
+        }
+        # The process that the lock file names may exist again after a reboot.
+        with suppress(FileNotFoundError):
+            (self.data / f"{settings.socket_path}.lock").unlink()
+        arguments = (*keys.arguments(options), *keys.arguments(settings.parameters))
+        self.launch([self._defaults(), *arguments, *keys.arguments(managed), _MARKER])
+
+    def _defaults(self) -> str:
+        file = self.settings.config_file
+        return f"--defaults-file={file}" if file else "--no-defaults"
+
+    def _peer_options(self) -> dict[str, str]:
+        members, port = self.config.policy.members, self.settings.group_port
+        addresses = (address for node in members for address in self.config.addresses[node])
+        return {
+            "group_replication_group_seeds": ",".join(self.endpoint(n, port) for n in members),
+            "group_replication_ip_allowlist": ",".join(addresses),
+        }
+
+    async def _initialize(self) -> None:
+        """Create the database in a subdirectory first, so that a power failure does no harm."""
+        new, complete = self.data / ".hamgr-new", self.data / ".hamgr-complete"
+        if not complete.exists():
+            if self.is_initialized():
+                return
+            script = self.data / ".hamgr-accounts"
+            await run_blocking(lambda: shutil.rmtree(new, ignore_errors=True))
+            script.write_text(user_script(self.password))
+            # The plugins are not loaded, so their options are unknown.
+            loose = {
+                f"loose_{name.removeprefix('loose_')}": value
+                for name, value in self.settings.parameters.items()
+            }
+            try:
+                await run(
+                    self.settings.program,
+                    self._defaults(),
+                    *keys.arguments(loose),
+                    "--initialize-insecure",
+                    f"--datadir={new}",
+                    f"--init-file={script}",
+                )
+            finally:
+                script.unlink()
+            new.rename(complete)
+            sync_directory(self.data)
+        for path in list(complete.iterdir()):
+            path.rename(self.data / path.name)
+        complete.rmdir()
+        sync_directory(self.data)
+
+    def _check_persisted(self) -> None:
+        """Refuse to start with a persisted variable that would override a safety setting."""
+        file = self.data / "mysqld-auto.cnf"
+        try:
+            sections = json.loads(file.read_text()).values()
+        except (FileNotFoundError, ValueError):
+            return
+        for section in (each for each in sections if isinstance(each, dict)):
+            for name, unsafe in _UNSAFE_IF_PERSISTED.items():
+                if section.get(name, {}).get("Value") == unsafe:
+                    raise ServerError(f"{file} sets {name} to {unsafe}; remove that entry")
+
+    @contextmanager
+    def _session(self, timeout_s: float | None) -> Iterator[Session]:
+        session = Session(self.settings.socket_path, self.password, timeout_s)
+        try:
+            yield session
+        finally:
+            session.close()
+
+    def bootstrap(self) -> None:
+        """Form a group, unless another member's group communication answers."""
+        for node in self.config.policy.members:
+            address = self.config.addresses[node][0]
+            if node != self.config.node and _accepts(address, self.settings.group_port):
+                raise ServerError(f"not bootstrapping, because {node} is in a group")
+        with self._session(JOIN_S) as session:
+            try:
+                self._start_replication(session, bootstrap=True)
+            finally:
+                session.query("SET GLOBAL group_replication_bootstrap_group = OFF")
+
+    def join(self, source: Report) -> None:
+        """Join the group of `source`, whose name differs from the default if it was adopted."""
+        with self._session(JOIN_S) as session:
+            session.query("SET GLOBAL group_replication_group_name = %s", source.server.system)
+            self._start_replication(session, bootstrap=False)
+
+    def _start_replication(self, session: Session, *, bootstrap: bool) -> None:
+        self._set_peer_options(session)
+        session.query("SET GLOBAL group_replication_bootstrap_group = %s", int(bootstrap))
+        session.query(
+            "START GROUP_REPLICATION USER = %s, PASSWORD = %s", DATABASE_USER, self.password
+        )
+
+    def _set_peer_options(self, session: Session) -> None:
+        for name, value in self._peer_options().items():
+            if session.value(f"SELECT @@{name}") != value:
+                session.query(f"SET GLOBAL {name} = %s", value)
+
+    def clone(self, source: Report) -> None:
+        """Copy the data of `source`. The server then exits, and is started again."""
+        host, port = self.config.addresses[source.node][0], self.settings.port
+        with self._session(None) as session:
+            session.query("SET GLOBAL clone_valid_donor_list = %s", f"{host}:{port}")
+            # read_only stays on, and this empty server has no accounts for clients.
+            session.query("SET GLOBAL super_read_only = OFF")
+            try:
+                statement = "CLONE INSTANCE FROM %s@%s:%s IDENTIFIED BY %s"
+                statement += " REQUIRE SSL" if self.settings.tls else ""
+                session.query(statement, DATABASE_USER, host, port, self.password)
+            except StatementError as error:
+                if error.number not in (ER_CLONE_RESTART, CR_SERVER_LOST):
+                    session.query("SET GLOBAL super_read_only = ON")
+                    raise
+        deadline = time.monotonic() + STOP_S
+        while self.pid() and time.monotonic() < deadline:
+            time.sleep(0.05)
+
+    async def leave(self) -> None:
+        """Stop group replication, or the whole server if it lacks hamgr's options."""
+
+        def stop_replication() -> None:
+            with self._session(JOIN_S) as session:
+                session.query("STOP GROUP_REPLICATION")
+                session.query("SET GLOBAL super_read_only = ON")
+
+        await (run_blocking(stop_replication) if self.has_argument(_MARKER) else self.stop())
+
+    def switch_over(self) -> None:
+        """Have the group make this member the primary."""
+        with self._session(SWITCHOVER_S + QUERY_S) as session:
+            members = session.members()
+            # The group takes five seconds to notice that a member is unreachable.
+            if not any(
+                member.role == "PRIMARY" and _greets(member.host, member.port) for member in members
+            ):
+                raise ServerError("the group has no reachable primary; it is electing one")
+            uuid = session.value("SELECT @@server_uuid")
+            session.query("SELECT group_replication_set_as_primary(%s, %s)", uuid, int(QUERY_S))
+
+    def maintain(self) -> None:
+        """Admit new members, report the lag, and give a new group its first transaction."""
+        with self._session(QUERY_S) as session:
+            self._set_peer_options(session)
+            for lag, proposed in session.query(_QUEUE):
+                self.details = {"lag_transactions": str(lag), TRANSACTIONS: str(proposed)}
+            if session.value("SELECT @@gtid_executed = '' AND NOT @@super_read_only"):
+                # This changes nothing, but distinguishes a clone of the group from an empty server.
+                session.query(f"ALTER USER {DATABASE_USER}@localhost ACCOUNT UNLOCK")
+
+
+def _phase_in_group(
+    own: GroupMember, members: list[GroupMember], is_read_only: bool
+) -> tuple[Phase, str]:
+    unreachable = [member.host for member in members if member.state == "UNREACHABLE"]
+    if 2 * len(unreachable) >= len(members):
+        return Phase.RECOVERING, f"no majority without {', '.join(unreachable)}"
+    if own.state != "ONLINE":
+        return Phase.RECOVERING, "catching up with the group"
+    # A new primary stays read-only until it has applied its backlog.
+    return Phase.PRIMARY if own.role == "PRIMARY" and not is_read_only else Phase.REPLICA, ""
+
+
+def _accepts(host: str, port: int) -> bool:
+    with suppress(OSError), socket.create_connection((host, port), timeout=1):
+        return True
+    return False
+
+
+def _greets(host: str, port: int) -> bool:
+    """Return whether a server sends its greeting. The kernel accepts even for a frozen one."""
+    with suppress(OSError), socket.create_connection((host, port), timeout=2) as connection:
+        return bool(connection.recv(1))
+    return False

@@ -1,0 +1,124 @@
+"""The configuration keys of the `mysql` driver, and the server options that follow from them."""
+
+import uuid
+import zlib
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from hamgr.options.values import Scalar
+
+MANAGED_OPTIONS = frozenset(
+    {
+        "datadir",
+        "enforce_gtid_consistency",
+        "group_replication_bootstrap_group",
+        "group_replication_enforce_update_everywhere_checks",
+        "group_replication_group_name",
+        "group_replication_group_seeds",
+        "group_replication_ip_allowlist",
+        "group_replication_local_address",
+        "group_replication_single_primary_mode",
+        "group_replication_start_on_boot",
+        "gtid_mode",
+        "port",
+        "read_only",
+        "socket",
+        "super_read_only",
+        "user",
+    }
+)
+"""The server options that hamgr sets, and that `parameters` may not override."""
+
+DEFAULT_OPTIONS: dict[str, Scalar] = {
+    "bind_address": "*",
+    "skip_name_resolve": True,
+    "loose_mysqlx": False,
+    "log_bin": "binlog",
+    "relay_log": "relay-bin",
+    "group_replication_recovery_get_public_key": True,
+    "group_replication_member_expel_timeout": 0,
+    "group_replication_unreachable_majority_timeout": 10,
+    "group_replication_autorejoin_tries": 0,
+    "group_replication_exit_state_action": "READ_ONLY",
+}
+"""Server options that `parameters` may override. The manual explains each."""
+
+
+class Tls(Struct, frozen=True, kw_only=True):
+    """A service's `tls` table. The server's user must be able to read its files."""
+
+    ca_file: Annotated[str, Meta(examples=['"/etc/mysql/ca.pem"'])]
+    """Certificate of the authority that issued the certificates of all nodes."""
+    cert_file: Annotated[str, Meta(examples=['"/etc/mysql/server.pem"'])]
+    """This node's certificate, for use as both server and client."""
+    key_file: Annotated[str, Meta(examples=['"/etc/mysql/server.key"'])]
+    """The private key of `cert_file`."""
+
+
+class MysqlSettings(Struct, frozen=True, kw_only=True):
+    """The keys of a service with `driver = "mysql"`."""
+
+    multi_primary: bool = False
+    """Let every member accept writes. The group must have `mode = "clone"`."""
+    parameters: dict[str, Scalar] = {}
+    """Server options. They override `config_file`, and apply when a server starts."""
+    tls: Tls | None = None
+    """Certificates. With them, members must use TLS with each other and verify the authority."""
+    port: int = 3306
+    """TCP port of the server. hamgr uses the UDP port with the same number."""
+    group_port: int = 33061
+    """TCP port for the communication within the group."""
+    user: str = "mysql"
+    """System user that runs the server."""
+    program: str = "/usr/sbin/mysqld"
+    """The server's program."""
+    data_directory: str = "/var/lib/mysql"
+    """Data directory. It must exist and belong to `user`."""
+    socket: str = ""
+    """The server's Unix socket. The default is `mysql.sock` in the data directory."""
+    config_file: str = ""
+    """An option file for the server, such as `"/etc/mysql/my.cnf"`. By default it reads none."""
+
+    @property
+    def socket_path(self) -> str:
+        """The effective path of the socket."""
+        return self.socket or f"{self.data_directory}/mysql.sock"
+
+    @property
+    def files(self) -> dict[str, str]:
+        """The files that the server must be able to read, by key."""
+        names = Tls.__struct_fields__ if self.tls else ()
+        files = {f"tls.{name}": getattr(self.tls, name) for name in names}
+        return files | ({"config_file": self.config_file} if self.config_file else {})
+
+
+def group_name(cluster: str, service: str) -> str:
+    """Return the UUID of a group that hamgr bootstraps. It is the same on every member."""
+    return str(uuid.uuid5(uuid.NAMESPACE_URL, f"hamgr:{cluster}/{service}"))
+
+
+def server_id(node: str) -> int:
+    """Return the `server_id` of a node. It does not depend on the order of the nodes."""
+    return zlib.crc32(node.encode()) or 1
+
+
+def tls_options(tls: Tls | None) -> dict[str, Scalar]:
+    """Return the options that encrypt and verify all connections between members."""
+    if tls is None:
+        return {}
+    files = {"ca": tls.ca_file, "cert": tls.cert_file, "key": tls.key_file}
+    prefixes = ("ssl", "group_replication_recovery_ssl", "loose_clone_ssl")
+    return {
+        **{f"{prefix}_{name}": file for prefix in prefixes for name, file in files.items()},
+        "group_replication_ssl_mode": "VERIFY_CA",
+        "group_replication_recovery_use_ssl": True,
+    }
+
+
+def arguments(options: dict[str, Scalar]) -> list[str]:
+    """Return the command-line arguments for server options."""
+    return [
+        f"--{name}={('OFF', 'ON')[value] if isinstance(value, bool) else value}"
+        for name, value in options.items()
+    ]

@@ -1,0 +1,18 @@
+"""The entry point of the driver's worker process."""
+
+from msgspec import convert
+
+from hamgr.drivers.mysql.settings import MysqlSettings
+from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.self_electing.server import Server
+from hamgr.drivers.self_electing.worker import SelfElectingHandler
+
+
+class MysqlHandler(SelfElectingHandler):
+    """Serves the requests of one service."""
+
+    def load(self, configure: Configure) -> tuple[MysqlSettings, type[Server]]:
+        """Return the settings and the class of the server. Raises ImportError."""
+        from hamgr.drivers.mysql.server import MysqlServer
+
+        return convert(configure.settings, MysqlSettings), MysqlServer

@@ -1,0 +1,155 @@
+"""The part of a database's worker that is independent of who elects the primary.
+
+It serves the agent's requests, and exchanges reports and operators' orders with the peers.
+"""
+
+import asyncio
+import os
+import secrets
+import traceback
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from typing import Any, Generic, TypeVar
+
+from msgspec import Struct
+
+from hamgr.adapters.process.worker_server import Handler
+from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Request
+from hamgr.drivers.replicated.transport import Envelope, Order, ReportT, Transport
+from hamgr.model.effects import RunService
+from hamgr.model.types import NodeName
+from hamgr.replication.actions import Result
+
+T = TypeVar("T")
+
+
+class BaseRuntime(ABC, Generic[ReportT]):
+    """Runs one member of a database."""
+
+    def __init__(self, configure: Configure, report_type: type[ReportT]) -> None:
+        self._config = configure
+        self._transport = Transport(configure.port, report_type, self._receive)
+        self._run, self._sequence = secrets.token_hex(8), 0
+        self._ticket, self._answer = secrets.token_hex(8), ("", "")
+        self._orders: dict[str, Order] = {}
+        self._envelopes: dict[NodeName, Envelope[ReportT]] = {}
+        self._published = asyncio.Event()
+        """Set and replaced whenever the member may have changed."""
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def configure(self, configure: Configure) -> None:
+        """Apply a configuration. Raises OSError."""
+        self._config = configure
+        peers = {node: at for node, at in configure.addresses.items() if node != configure.node}
+        self._transport.configure(peers, configure.keys)
+
+    @abstractmethod
+    async def act(self, run: RunService) -> Result:
+        """Perform a service action."""
+
+    async def operate(self, operation: Operation, node: NodeName) -> str:
+        """Have the member on `node` execute an operation. Return its refusal, or ""."""
+        if node == self._config.node:
+            return await self._execute(operation)
+        if not self._is_reachable(node):
+            return f"{node} does not answer"
+        order = Order(secrets.token_hex(8), operation, self._envelopes[node].ticket)
+        self._orders[order.id] = order
+        try:
+            self._send()
+            await self._until(lambda: self._envelopes[node].answer[0] == order.id or None)
+            return self._envelopes[node].answer[1]
+        finally:
+            del self._orders[order.id]
+
+    @abstractmethod
+    async def _execute(self, operation: Operation) -> str:
+        """Execute an operation on the local member. Return its refusal, or ""."""
+
+    @abstractmethod
+    def _is_reachable(self, node: NodeName) -> bool:
+        """Return whether a peer has reported recently."""
+
+    @abstractmethod
+    def _on_report(self, report: ReportT, before: ReportT | None, key: bytes) -> None:
+        """Handle a peer's report, given its previous one and its key. Call `_wake_waiters`."""
+
+    @abstractmethod
+    def _send(self) -> None:
+        """Call `_send_report` with the current report."""
+
+    def _send_report(self, report: ReportT, details: dict[str, str]) -> None:
+        self._sequence += 1
+        orders = tuple(self._orders.values())
+        self._transport.send(
+            Envelope(self._run, self._sequence, report, details, self._ticket, orders, self._answer)
+        )
+
+    def _receive(self, envelope: Envelope[ReportT], key: bytes) -> None:
+        report, before = envelope.report, self._envelopes.get(envelope.report.node)
+        self._envelopes[report.node] = envelope
+        for order in envelope.orders:
+            if order.ticket == self._ticket:
+                self._ticket = secrets.token_hex(8)
+                self._spawn(self._execute_order(order))
+        self._on_report(report, before.report if before is not None else None, key)
+
+    async def _execute_order(self, order: Order) -> None:
+        self._answer = order.id, await self._execute(order.operation)
+        self._send()
+
+    async def _until(self, condition: Callable[[], T | None]) -> T:
+        while (result := condition()) is None:
+            await self._published.wait()
+        return result
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(exit_if_failed)
+
+    def _wake_waiters(self) -> None:
+        published, self._published = self._published, asyncio.Event()
+        published.set()
+
+
+class RuntimeHandler(Handler):
+    """Serves the requests of one database service."""
+
+    request_type = Request
+
+    def __init__(self, push: Callable[[Struct], None]) -> None:
+        super().__init__(push)
+        self._runtime: BaseRuntime[Any] | None = None
+
+    @abstractmethod
+    def open_runtime(self, configure: Configure) -> BaseRuntime[Any]:
+        """Return the runtime. Raises BlockingIOError while the previous worker has not exited."""
+
+    async def handle(self, request: Request) -> object:
+        """Apply the configuration in a request, and then execute the request."""
+        if isinstance(request, Operate):
+            if self._runtime is None:
+                return "the driver is starting"
+            return await self._runtime.operate(request.operation, request.node)
+        configure = request.configure if isinstance(request, Act) else request
+        while self._runtime is None:
+            try:
+                self._runtime = self.open_runtime(configure)
+            except BlockingIOError:
+                await asyncio.sleep(0.05)
+        self._runtime.configure(configure)
+        return await self._runtime.act(request.run) if isinstance(request, Act) else None
+
+
+def exit_if_failed(task: asyncio.Task[None]) -> None:
+    """End the worker if a background task has ended with an exception."""
+    if not task.cancelled() and (error := task.exception()):
+        exit_worker("".join(traceback.format_exception(error)))
+
+
+def exit_worker(message: str) -> None:
+    """End the worker, because its state can no longer be trusted. The agent starts a new one."""
+    os.write(2, message.encode())
+    os._exit(1)

@@ -1,0 +1,132 @@
+"""Runs a database's programs as its system user."""
+
+import asyncio
+import os
+import pwd
+import subprocess
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import BinaryIO
+
+_OUTPUT_MAX = 8192
+
+
+class ServerError(Exception):
+    """An action on the database server failed. The message is shown to operators."""
+
+
+async def run(*argv: object, on_output: Callable[[str], None] = lambda text: None) -> str:
+    """Run a program in the C locale and return the end of its output. Raises ServerError.
+
+    If the calling task is cancelled, the program is killed first.
+    """
+    process = await asyncio.create_subprocess_exec(
+        *map(str, argv),
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+        env={**os.environ, "LC_ALL": "C"},
+    )
+    assert process.stdout is not None
+    output = ""
+    try:
+        while chunk := await process.stdout.read(_OUTPUT_MAX):
+            output = (output + chunk.decode(errors="replace"))[-_OUTPUT_MAX:]
+            on_output(output)
+        await process.wait()
+    finally:
+        if process.returncode is None:
+            # pg_basebackup forks a WAL receiver, which would outlive it.
+            for pid in (*_children(process.pid), process.pid):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, 9)
+            await process.wait()
+    if process.returncode:
+        raise ServerError(f"{Path(str(argv[0])).name} failed: {last_lines(output)}")
+    return output
+
+
+def _children(pid: int) -> list[int]:
+    with suppress(OSError):
+        return [
+            int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+        ]
+    return []
+
+
+def last_lines(output: str) -> str:
+    """Return the last lines of a program's output as one line."""
+    lines = [line.strip() for line in output.splitlines() if line.strip()]
+    return " / ".join(lines[-3:])[-400:]
+
+
+def spawn(
+    argv: Sequence[str], log: BinaryIO, cgroup: int | None, directory: Path | None = None
+) -> "subprocess.Popen[bytes]":
+    """Start a server that outlives the worker, in the control group from `change_user`."""
+
+    def join_cgroup() -> None:
+        if cgroup is not None:
+            with suppress(OSError):
+                os.write(cgroup, b"0")
+
+    return subprocess.Popen(
+        argv,
+        stdin=subprocess.DEVNULL,
+        stdout=log,
+        stderr=log,
+        cwd=directory,
+        start_new_session=True,
+        preexec_fn=join_cgroup,  # noqa: PLW1509 - the function takes no lock
+    )
+
+
+def change_user(user: pwd.struct_passwd, cgroup_directory: str) -> int | None:
+    """Change to a user for good. Raises ServerError.
+
+    Returns the open member list of the server's control group, or None if there is none.
+    """
+    cgroup = _open_cgroup(cgroup_directory)
+    try:
+        _become(user)
+    except PermissionError:
+        raise ServerError(
+            f"cannot run as {user.pw_name}; hamgr.service needs CAP_SETUID and CAP_SETGID"
+        ) from None
+    return cgroup
+
+
+@cache  # After the change of user, another attempt could not open it.
+def _open_cgroup(directory: str) -> int | None:
+    """Open a control group's member list. Linux 5.16 checks the opener's rights on each write."""
+    with suppress(OSError):
+        if directory:
+            Path(directory).mkdir(exist_ok=True)
+            return os.open(f"{directory}/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
+    return None
+
+
+def _become(user: pwd.struct_passwd) -> None:
+    """Give up root for good, and take on an environment without the agent's variables."""
+    if os.getuid() != user.pw_uid:
+        os.initgroups(user.pw_name, user.pw_gid)
+        os.setgid(user.pw_gid)
+        os.setuid(user.pw_uid)
+    path = os.environ.get("PATH", os.defpath)
+    os.environ.clear()
+    os.environ.update(PATH=path, HOME=user.pw_dir, USER=user.pw_name, LANG="C.UTF-8")
+    os.umask(0o077)
+
+
+def permits(path: Path, user: pwd.struct_passwd, other_bit: int) -> bool:
+    """Return whether a file's mode gives the user the right that `other_bit` gives to others."""
+    try:
+        file = path.stat()
+    except OSError:
+        return False
+    if file.st_uid == user.pw_uid:
+        return bool(file.st_mode & other_bit << 6)
+    is_in_group = file.st_gid in os.getgrouplist(user.pw_name, user.pw_gid)
+    return bool(file.st_mode & (other_bit << 3 if is_in_group else other_bit))

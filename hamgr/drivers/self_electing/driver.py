@@ -1,0 +1,109 @@
+"""The part of a self-electing database's driver that runs in the agent."""
+
+from collections.abc import Hashable, Iterable, Sequence
+from importlib.util import find_spec
+from typing import Any, ClassVar
+
+from msgspec import to_builtins
+from msgspec.structs import replace
+
+from hamgr.drivers.replicated.driver import ReplicatedDriver, member_details
+from hamgr.drivers.replicated.messages import Configure, Status
+from hamgr.drivers.self_electing import settings as shared
+from hamgr.drivers.settings import Diagnosis, ServiceConfig, ServiceKey, SettingsT
+from hamgr.model.types import Duration, GroupName
+from hamgr.ports import ServiceDetails
+from hamgr.replication.model import Policy
+
+
+class SelfElectingDriver(ReplicatedDriver[SettingsT]):
+    """Reports the database's election to the engine. Its settings are `shared.ServerSettings`."""
+
+    self_electing = True
+    reports_lag = False  # The databases do not measure it in bytes.
+    accepts_secrets = True
+    library: ClassVar[str]
+    """The module of the client library, which only the worker imports."""
+    unit: ClassVar[str]
+    """The systemd unit of the vendor's package."""
+
+    @classmethod
+    def identity(cls, settings: Any) -> Hashable:
+        """Return a value that identifies the data directory."""
+        return cls.library, settings.data_directory
+
+    @classmethod
+    def stop_time(cls, settings: SettingsT) -> Duration:
+        """Return 0, because the database itself keeps a former primary from committing."""
+        return 0
+
+    @classmethod
+    def describe_change(cls, old: SettingsT, new: SettingsT) -> Iterable[str]:
+        """Say when changed settings take effect."""
+        if old != new:
+            yield "the servers are not restarted; run `hamgr database restart` to apply the change"
+
+    @classmethod
+    def missing_prerequisites(cls, services: Sequence[ServiceConfig[Any]]) -> Iterable[Diagnosis]:
+        """Yield what keeps the services from running on this machine."""
+        for service in services:
+            if find_spec(cls.library) is None:
+                remedy = f"install hamgr with the extra `{service.driver}`"
+                yield Diagnosis(service.key, "driver", f"{cls.library} is not installed", remedy)
+            for problem in shared.prerequisites(service.settings):
+                yield Diagnosis(service.key, *problem)
+
+    @classmethod
+    def diagnose(cls, services: Sequence[ServiceConfig[Any]]) -> Iterable[Diagnosis]:
+        """Yield the findings for `hamgr doctor`."""
+        yield from cls.missing_prerequisites(services)
+        for service in services:
+            yield from shared.diagnose(service, cls.unit)
+
+    @classmethod
+    def policy(cls, service: ServiceConfig[SettingsT]) -> Policy:
+        """Return the members. The database has its own quorum, so hamgr's voters do not count."""
+        return Policy(members=service.nodes, voters=())
+
+    @classmethod
+    def report_port(cls, settings: Any) -> int:
+        """Return the number of the server's TCP port."""
+        return int(settings.port)
+
+    @classmethod
+    def worker_settings(cls, settings: SettingsT) -> dict[str, Any]:
+        """Return the settings as plain values."""
+        values: dict[str, Any] = to_builtins(settings, enc_hook=int)
+        return values
+
+    def control_groups(self, group: GroupName) -> list[str]:
+        """Return nothing, because the loss of the lease must not kill the server (rule 30.8)."""
+        return []
+
+    def _configuration(self, service: ServiceConfig[SettingsT], *, may_pause: bool) -> Configure:
+        configure = super()._configuration(service, may_pause=may_pause)
+        # The deadman kills the group's own control group for the sake of its other services.
+        return replace(configure, cgroup=configure.cgroup and f"{configure.cgroup}@{service.name}")
+
+    def _on_status(self, key: ServiceKey, status: Status) -> None:
+        if key not in self.services:
+            return
+        before, self._statuses[key] = self._statuses.get(key), status
+        for member in status.summary.members:
+            if member.node == self.context.node:
+                self.report_details(key, _with_numbers(member_details(member)))
+        if before is None or _score(before) != _score(status):
+            self.report_score(key, *_score(status))
+
+
+def _score(status: Status) -> tuple[int, str, int]:
+    return status.score, status.score_reason, status.primary_term
+
+
+def _with_numbers(details: ServiceDetails) -> ServiceDetails:
+    """Convert the numeric details, which travel as text."""
+    values = {
+        name: int(value) if isinstance(value, str) and value.isdecimal() else value
+        for name, value in details.values.items()
+    }
+    return replace(details, values=values)

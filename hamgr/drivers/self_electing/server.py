@@ -1,0 +1,184 @@
+"""The base class of a self-electing database's server: its process and its data directory."""
+
+import asyncio
+import fcntl
+import os
+import signal
+import struct
+import subprocess
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import ClassVar
+
+from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.replicated.store import sync_directory
+from hamgr.drivers.replicated.system import ServerError, last_lines, spawn
+from hamgr.drivers.self_electing.settings import KEPT_PREFIX, ServerSettings
+from hamgr.model.types import NodeName
+from hamgr.replication.membership import Observation, Report
+
+STOP_S = 20.0
+"""The time after which a server that is shutting down is killed."""
+QUERY_S = 5.0
+"""The timeout of a query that needs no other member."""
+SWITCHOVER_S = 15.0
+"""The time that the primary gets to finish its transactions and hand over."""
+_FLOCK = struct.Struct("hhqqi4x")
+"""struct flock of Linux on 64-bit machines (fcntl(2))."""
+
+
+class Server(ABC):
+    """A database server.
+
+    Methods that are not coroutines may block, and run in threads. `observe` overlaps with the
+    others. All raise ServerError or OSError.
+    """
+
+    settings: ServerSettings
+    lock_file: ClassVar[str]
+    """A file in the data directory that always exists, and that a running server locks."""
+    log_name: ClassVar[str]
+    """The file in the data directory that receives the server's output."""
+
+    def __init__(self, configure: Configure, cgroup: int | None) -> None:
+        self._cgroup = cgroup
+        self._child: subprocess.Popen[bytes] | None = None
+        self.details: dict[str, str] = {}
+        """Further values for `hamgr status`."""
+        self.configure(configure)
+
+    def configure(self, configure: Configure) -> None:
+        """Use a new configuration. Subclasses set `settings`."""
+        self.config = configure
+
+    @abstractmethod
+    def observe(self) -> Observation:
+        """Return the state of the running server within a few seconds, even if it hangs."""
+
+    @abstractmethod
+    async def start(self) -> None:
+        """Create the data directory if it is empty, and start the server outside its group."""
+
+    @abstractmethod
+    def bootstrap(self) -> None:
+        """Form a group that consists of this member."""
+
+    @abstractmethod
+    def clone(self, source: Report) -> None:
+        """Give the empty server a copy of the data of `source`."""
+
+    @abstractmethod
+    def join(self, source: Report) -> None:
+        """Join the group of `source`. The server must refuse if that would discard its data."""
+
+    @abstractmethod
+    async def leave(self) -> None:
+        """Bring a failed server into a state from which it can join. This may stop it."""
+
+    @abstractmethod
+    def switch_over(self) -> None:
+        """Make this member the primary. Fails at once if no primary is reachable."""
+
+    @abstractmethod
+    def maintain(self) -> None:
+        """Keep the settings and `details` of a working member current. Called each second."""
+
+    @property
+    def data(self) -> Path:
+        """The data directory."""
+        return Path(self.settings.data_directory)
+
+    @property
+    def password(self) -> str:
+        """The password of hamgr's account. Raises ServerError if it has not been read."""
+        if not (password := self.config.secrets.get("password")):
+            raise ServerError("the secret `password` is empty or cannot be read")
+        return password
+
+    def endpoint(self, node: NodeName, port: int) -> str:
+        """Return "address:port" with the first address of a node."""
+        address = self.config.addresses[node][0]
+        return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
+    def pid(self) -> int:
+        """Return the ID of the server's process, even if hamgr did not start it, or 0."""
+        if (child := self._child) is not None and child.poll() is None:
+            return child.pid
+        try:
+            with open(self.data / self.lock_file, "rb") as file:
+                query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+                kind, *_, pid = _FLOCK.unpack(fcntl.fcntl(file, fcntl.F_GETLK, query))
+        except OSError:
+            return 0
+        return max(int(pid), 0) if kind != fcntl.F_UNLCK else 0
+
+    def has_argument(self, argument: str) -> bool:
+        """Return whether the running server was started with this argument."""
+        with suppress(OSError):
+            return argument.encode() in Path(f"/proc/{self.pid()}/cmdline").read_bytes().split(
+                b"\0"
+            )
+        return False
+
+    def exit_error(self) -> str:
+        """Return why the server that this worker started has exited, or "" if it was orderly."""
+        child = self._child
+        if child is None or not child.poll():
+            return ""
+        text, log = "", self.data / self.log_name
+        with suppress(OSError), open(log, "rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - 16384))
+            text = file.read().decode(errors="replace")
+        cause = last_lines("\n".join(filter(self.is_error_line, text.splitlines()[-30:])))
+        return f"the server exited with status {child.returncode}: {cause} (see {log})"
+
+    @staticmethod
+    @abstractmethod
+    def is_error_line(line: str) -> bool:
+        """Return whether a line of the log reports an error. This only selects text to show."""
+
+    def launch(self, arguments: Sequence[str]) -> None:
+        """Start the server's process, and return without waiting for it."""
+        with open(self.data / self.log_name, "ab") as log:
+            self._child = spawn([self.settings.program, *arguments], log, self._cgroup, self.data)
+
+    async def stop(self) -> None:
+        """Shut the server down, and kill it if that takes too long."""
+        deadline, number = time.monotonic() + STOP_S, signal.SIGTERM
+        while pid := self.pid():
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+            while self.pid() == pid and time.monotonic() < deadline:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            deadline, number = time.monotonic() + 1, signal.SIGKILL
+        self._child = None
+
+    def entries(self) -> list[Path]:
+        """Return the contents of the data directory, except files that are not the database's."""
+        ignored = ("lost+found", self.log_name)
+        paths = sorted(self.data.iterdir())
+        return [path for path in paths if path.name not in ignored and path.name[0] != "."]
+
+    def is_initialized(self) -> bool:
+        """Return whether the directory has a database. Raises ServerError if it has other files."""
+        if (self.data / self.lock_file).exists():
+            return True
+        if entries := self.entries():
+            raise ServerError(
+                f"{self.data} contains {entries[0].name}, but no database; correct "
+                "data_directory, or empty the directory"
+            )
+        return False
+
+    def set_aside(self) -> None:
+        """Move the stopped server's data into a hidden subdirectory."""
+        kept = self.data / f"{KEPT_PREFIX}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+        kept.mkdir()
+        # The lock file goes first, so that the rest is never taken for a database.
+        for path in sorted(self.entries(), key=lambda path: path.name != self.lock_file):
+            path.rename(kept / path.name)
+        sync_directory(kept)
+        sync_directory(self.data)

@@ -1,0 +1,353 @@
+"""The worker process of a self-electing database: connects a `Member` to its server and peers."""
+
+import asyncio
+import contextlib
+import logging
+import pwd
+import shutil
+import time
+from abc import abstractmethod
+from collections.abc import Callable
+from functools import partial
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.drivers.replicated.messages import Configure, Operation, Status
+from hamgr.drivers.replicated.runtime import BaseRuntime, RuntimeHandler
+from hamgr.drivers.replicated.system import ServerError, change_user
+from hamgr.drivers.self_electing.server import Server
+from hamgr.drivers.self_electing.settings import ServerSettings, prerequisites
+from hamgr.model.effects import RunService
+from hamgr.model.types import NodeName, ObservedState, ServiceAction
+from hamgr.replication.actions import Result
+from hamgr.replication.membership import (
+    WORKING,
+    Action,
+    Member,
+    Observation,
+    Phase,
+    Report,
+    Step,
+    display_state,
+    summarize,
+)
+from hamgr.replication.summary import ERROR, OPERATION
+
+log = logging.getLogger(__name__)
+
+POLL_S = 0.1
+"""The time between observations. It adds to the time until the VIP follows an election."""
+REPORT_S = 0.5
+MAINTAIN_S = 1.0
+FREE_BYTES_MIN = 1 << 20
+HANDOVER_S = 4.0
+"""How long the stop of a primary waits for the next holder to take the role over."""
+PROMOTION_S = 5.0
+"""How long a member may take to become writable after the database has switched over."""
+
+
+class SelfElectingHandler(RuntimeHandler):
+    """Runs as root until it opens the server, and as the database's user from then on."""
+
+    @abstractmethod
+    def load(self, configure: Configure) -> tuple[ServerSettings, type[Server]]:
+        """Return the settings, and import the class of the server. Raises ImportError."""
+
+    def open_runtime(self, configure: Configure) -> "Runtime":
+        """Return the runtime of the member."""
+        return Runtime(configure, self.push, self._open_server)
+
+    def _open_server(self, configure: Configure) -> Server:
+        try:
+            settings, server_type = self.load(configure)
+        except ImportError as error:
+            raise ServerError(f"{error}; install hamgr with the extra of this driver") from None
+        cgroup = None
+        # Under hamgr.service, root cannot read files that are private to the database's user.
+        with contextlib.suppress(KeyError):
+            cgroup = change_user(pwd.getpwnam(settings.user), configure.cgroup)
+        for _, message, remedy in prerequisites(settings):
+            raise ServerError(f"{message}; {remedy}")
+        return server_type(configure, cgroup)
+
+
+class Runtime(BaseRuntime[Report]):
+    """Runs one member."""
+
+    def __init__(
+        self,
+        configure: Configure,
+        push: Callable[[Struct], None],
+        open_server: Callable[[Configure], Server],
+    ) -> None:
+        super().__init__(configure, Report)
+        self._push, self._open_server = push, open_server
+        members = configure.policy.members
+        self._member = Member(configure.node, members, self._run, time.monotonic_ns())
+        self._server: Server | None = None
+        self._unavailable = "this node is not in the group"
+        self._observing = asyncio.Lock()
+        """Keeps an earlier observation from replacing a later one."""
+        self._is_observed = False
+        self._action: asyncio.Task[str] | None = None
+        self._maintenance_error = ""
+        self._sent: Report | None = None
+        self._status: Status | None = None
+        self._logged: tuple[object, str] = (None, "")
+        self._spawn(self._report_periodically())
+
+    def configure(self, configure: Configure) -> None:
+        """Apply a configuration, and open the server if that is possible. Raises OSError."""
+        self._member.members, self._member.paused = configure.policy.members, configure.paused
+        super().configure(configure)
+        if self._server is not None:
+            self._server.configure(configure)
+        elif configure.node in configure.policy.members:
+            try:
+                self._server = self._open_server(configure)
+            except (ServerError, OSError) as error:
+                self._unavailable, self._is_observed = str(error), True
+                self._member.observe(Observation(phase=Phase.STOPPED, problem=str(error)))
+            else:
+                self._is_observed = False
+                self._spawn(self._watch(self._server))
+                self._spawn(self._maintain(self._server))
+        else:
+            self._is_observed = True
+            self._member.observe(Observation(phase=Phase.STOPPED))
+
+    async def act(self, run: RunService) -> Result:
+        """Perform a service action. The member repairs its server, so a monitor does not fail."""
+        member, server = self._member, self._server
+        if server is None:
+            if run.action in (ServiceAction.PROBE, ServiceAction.DEMOTE, ServiceAction.STOP):
+                return Result(True, ObservedState.STOPPED)
+            return Result(False, ObservedState.ABSENT, self._unavailable)
+        if run.action is ServiceAction.STOP:
+            return await self._stop(server)
+        if run.action is ServiceAction.DEMOTE:
+            return Result(True, ObservedState.STARTED)
+        await self._until(lambda: self._is_observed or None)  # The score must precede the result.
+        if run.action is ServiceAction.PROBE:
+            return Result(True, ObservedState.STARTED if server.pid() else ObservedState.STOPPED)
+        member.wanted = True
+        self._publish()
+        if run.action is ServiceAction.PROMOTE:
+            return await self._promote(server, run.switchover)
+        return Result(True, ObservedState.STARTED)
+
+    def _is_primary(self) -> bool:
+        return self._member.report.server.phase is Phase.PRIMARY
+
+    async def _promote(self, server: Server, switchover: bool) -> Result:
+        error = ""
+        if switchover and not self._is_primary():
+            error = await self._switch_over(server)
+        if self._is_primary():
+            return Result(True, ObservedState.PROMOTED)
+        return Result(False, ObservedState.STARTED, error or "the member is not the primary")
+
+    async def _switch_over(self, server: Server) -> str:
+        """Request the primary role. Return the error, or "", as soon as any member is elected."""
+
+        def primaries() -> set[NodeName]:
+            reports = (self._member.report, *self._member.peers(time.monotonic_ns()).values())
+            return {report.node for report in reports if report.server.phase is Phase.PRIMARY}
+
+        async def request() -> str:
+            try:
+                await run_blocking(server.switch_over)
+            except (ServerError, OSError) as error:
+                return str(error)
+            await self._observe(server)
+            await asyncio.sleep(PROMOTION_S)
+            return ""
+
+        before, task = primaries(), asyncio.create_task(request())
+        task.add_done_callback(lambda _: self._wake_waiters())
+        try:
+            await self._until(lambda: task.done() or primaries() - before or None)
+            return task.result() if task.done() else "the database has elected another member"
+        finally:
+            task.cancel()
+
+    async def _stop(self, server: Server) -> Result:
+        member = self._member
+        peers = member.peers(time.monotonic_ns()).values()
+        if any(peer.server.phase is Phase.REPLICA for peer in peers):
+            await self._wait(lambda: not self._is_primary(), HANDOVER_S)
+        member.wanted = False
+        if self._action is not None and member.report.action is not Action.STOP:
+            self._action.cancel()
+        try:
+            await server.stop()
+        except OSError as error:
+            return Result(False, ObservedState.FAILED, f"cannot stop the server: {error}")
+        return Result(True, ObservedState.STOPPED)
+
+    async def _wait(self, condition: Callable[[], bool], within_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._until(lambda: condition() or None), within_s)
+
+    async def _execute(self, operation: Operation) -> str:
+        member, now, refusal = self._member, time.monotonic_ns(), ""
+        if self._server is None:
+            return self._unavailable
+        if operation is Operation.CHECKPOINT:
+            return ""  # A switchover shuts no server down.
+        if member.paused:
+            return "the group is in maintenance"
+        if operation is Operation.ACCEPT_LOSS:
+            refusal = member.accept_loss(now)
+        elif operation is Operation.REINITIALIZE:
+            refusal = member.reinitialize(now)
+        else:
+            member.operation = member.operation or Action.STOP
+        if not refusal:
+            log.info("%s: an operator requested %s", self._config.name, operation)
+        self._publish()
+        return refusal
+
+    async def _watch(self, server: Server) -> None:
+        while True:
+            await self._observe(server)
+            await asyncio.sleep(POLL_S)
+
+    async def _observe(self, server: Server, completed: str | None = None) -> None:
+        """Observe the server. `completed` is the error of an action that has just ended, or ""."""
+        async with self._observing:
+            observation = await run_blocking(partial(_observe, server))
+            if completed is None:
+                self._member.observe(observation)
+            else:
+                self._member.completed(completed, observation, time.monotonic_ns())
+        self._is_observed = True
+        self._publish()
+
+    async def _maintain(self, server: Server) -> None:
+        while True:
+            await asyncio.sleep(MAINTAIN_S)
+            error = ""
+            if self._member.report.server.phase not in WORKING:
+                server.details = {}
+            elif not self._member.paused:
+                try:
+                    await run_blocking(server.maintain)
+                except (ServerError, OSError) as failure:
+                    error = str(failure)
+            self._maintenance_error = error
+
+    async def _run_step(self, server: Server, step: Step) -> None:
+        began = time.monotonic()
+        task = self._action = asyncio.create_task(_perform(server, step))
+        await asyncio.wait([task])
+        self._action, error = None, "interrupted" if task.cancelled() else task.result()
+        took = f"{self._config.name}: {step.action} took {time.monotonic() - began:.3f} s"
+        log.info("%s", f"{took} and failed: {error}" if error else took)
+        await self._observe(server, error)
+
+    async def _report_periodically(self) -> None:
+        while True:
+            await asyncio.sleep(REPORT_S)
+            self._publish(periodic=True)
+
+    def _is_reachable(self, node: NodeName) -> bool:
+        return node in self._member.peers(time.monotonic_ns())
+
+    def _on_report(self, report: Report, before: Report | None, key: bytes) -> None:
+        self._member.receive(report, time.monotonic_ns())
+        self._publish()
+
+    def _publish(self, periodic: bool = False) -> None:
+        """Begin the member's next step, and let the peers, the agent and waiters know its state."""
+        if not self._is_observed:
+            return
+        member, now = self._member, time.monotonic_ns()
+        if (step := member.decide(now)) and self._server is not None:
+            self._spawn(self._run_step(self._server, step))
+        # The transactions of a working member change constantly, and can wait for the next report.
+        essentials = replace(member.report, server=replace(member.report.server, transactions=""))
+        is_changed, self._sent = essentials != self._sent, essentials
+        if is_changed:
+            self._log_changes()
+        if is_changed or periodic:
+            self._send()
+            self._push_status(now)
+        self._wake_waiters()
+
+    def _push_status(self, now: int) -> None:
+        member = self._member
+        details = {node: envelope.details for node, envelope in self._envelopes.items()}
+        details[self._config.node] = self._details()
+        score, reason = member.score(now)
+        status = Status(
+            score=score,
+            score_reason=reason,
+            is_primary=score > 0,
+            failure="",
+            summary=summarize(member, details, now),
+            primary_term=member.report.server.term if score > 0 else 0,
+        )
+        if status != self._status:
+            self._status = status
+            self._push(status)
+
+    def _details(self) -> dict[str, str]:
+        details = dict(self._server.details) if self._server is not None else {}
+        if self._maintenance_error:
+            details[ERROR] = self._maintenance_error
+        if self._member.operation:
+            details[OPERATION] = "restart" if self._member.operation is Action.STOP else "reinit"
+        return details
+
+    def _send(self) -> None:
+        if self._config.node in self._member.members:
+            self._send_report(self._member.report, self._details())
+
+    def _log_changes(self) -> None:
+        report, name = self._member.report, self._config.name
+        (state, problem), self._logged = self._logged, (display_state(report), report.problem)
+        if display_state(report) != state and self._server is not None:
+            log.info("%s: the database is %s", name, display_state(report))
+        if report.problem and report.problem != problem:
+            log.warning("%s: %s", name, report.problem)
+
+
+def _observe(server: Server) -> Observation:
+    try:
+        if server.pid():
+            observation = server.observe()
+        else:
+            observation = Observation(phase=Phase.STOPPED, problem=server.exit_error())
+        if shutil.disk_usage(server.data).free < FREE_BYTES_MIN:
+            problem = f"the disk of {server.data} is full; free some space"
+            return replace(observation, is_disk_full=True, problem=problem)
+    except (ServerError, OSError) as error:
+        return Observation(
+            phase=Phase.UNKNOWN if server.pid() else Phase.STOPPED, problem=str(error)
+        )
+    return observation
+
+
+async def _perform(server: Server, step: Step) -> str:
+    """Perform a step. Return its error, or ""."""
+    try:
+        match step:
+            case Step(Action.START):
+                await server.start()
+            case Step(Action.STOP):
+                await server.stop()
+            case Step(Action.LEAVE):
+                await server.leave()
+            case Step(Action.SET_ASIDE):
+                await run_blocking(server.set_aside)
+            case Step(Action.BOOTSTRAP):
+                await run_blocking(server.bootstrap)
+            case Step(action, Report() as source):
+                method = server.clone if action is Action.CLONE else server.join
+                await run_blocking(partial(method, source))
+    except (ServerError, OSError) as error:
+        return str(error) or repr(error)
+    return ""

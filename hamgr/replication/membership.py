@@ -1,0 +1,361 @@
+"""Decides when a member of a self-electing database starts, joins or bootstraps its group.
+
+The database replicates and elects by itself. It cannot decide which member forms the group at the
+first start or after a total outage. docs/reference/self-electing.md has the rules, cited as "M1".
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from enum import StrEnum, auto
+from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamgr.model.types import SECOND, Duration, Instant, NodeName
+from hamgr.replication import transactions
+from hamgr.replication.model import State
+from hamgr.replication.summary import MemberSummary, Summary
+
+REPORT_TTL: Duration = 3 * SECOND
+"""The time after which a peer that has sent no report counts as unreachable."""
+PROPOSAL_TTL: Duration = 4 * SECOND
+"""The time after which a proposal to bootstrap is replaced, which voids the consents to it."""
+CONSENT_TTL: Duration = 5 * SECOND
+"""How long a consent binds a member. It exceeds PROPOSAL_TTL by more than any clock drift."""
+FORCE_TTL: Duration = 120 * SECOND
+"""How long an operator's permission to bootstrap without some members lasts."""
+RETRY_MIN: Duration = SECOND
+RETRY_MAX: Duration = 8 * SECOND
+"""Bounds of the pause after a failed action, which doubles with each failure."""
+_SHOWN_MAX = 300
+
+
+class Phase(StrEnum):
+    """The state of a database server in relation to its group."""
+
+    STOPPED = auto()
+    UNKNOWN = auto()
+    """The server runs, but does not answer or is changing its membership."""
+    OUTSIDE = auto()
+    """The server is read-only and belongs to no group."""
+    FAILED = auto()
+    """The server must leave the group, or be restarted, before it can join."""
+    RECOVERING = auto()
+    """The server belongs to a group, but is catching up or has lost the majority."""
+    REPLICA = auto()
+    PRIMARY = auto()
+
+
+WORKING = (Phase.REPLICA, Phase.PRIMARY)
+
+
+class Action(StrEnum):
+    """What a member does to its server."""
+
+    START = auto()
+    STOP = auto()
+    BOOTSTRAP = auto()
+    CLONE = auto()
+    JOIN = auto()
+    LEAVE = auto()
+    SET_ASIDE = auto()
+    """Keep the stopped server's data under another name, so that the member is cloned again."""
+
+
+class Observation(Struct, frozen=True, kw_only=True, array_like=True):
+    """The state of a server."""
+
+    phase: Phase = Phase.UNKNOWN
+    transactions: str = ""
+    """All that the server has received (see `transactions`). It is "" only without any data."""
+    system: str = ""
+    """The identifier of the group to which the server belongs."""
+    term: int = 0
+    """A number that is not lower after a later election. It is positive on a primary."""
+    problem: str = ""
+    is_disk_full: bool = False
+
+
+class Report(Struct, frozen=True, kw_only=True, array_like=True):
+    """The state that each member sends to all others. Reports may be lost, repeated or delayed."""
+
+    node: NodeName
+    server: Observation = Observation()
+    action: Action | None = None
+    """The action in progress, which `server` may not reflect yet."""
+    proposal: str = ""
+    """A value that is never used again, while the member asks for consent to bootstrap."""
+    forced: bool = False
+    """An operator has accepted that the member's bootstrap may lose transactions."""
+    consent: str = ""
+    """The proposal to which the member consents."""
+    problem: str = ""
+
+    @property
+    def is_idle_outside(self) -> bool:
+        """Whether the server belongs to no group and is not about to."""
+        return self.server.phase is Phase.OUTSIDE and self.action is None
+
+
+class Step(NamedTuple):
+    """An action, and for CLONE and JOIN the report of a working member."""
+
+    action: Action
+    source: Report | None = None
+
+
+class Choice(NamedTuple):
+    """What a member outside the group should do."""
+
+    step: Step | None = None
+    founder: NodeName = ""
+    """The member that should bootstrap the group."""
+    problem: str = ""
+    needs_operator: bool = False
+    """Only `accept-loss` or the return of a member resolves `problem`."""
+
+
+def choose(members: Sequence[NodeName], own: Report, peers: Mapping[NodeName, Report]) -> Choice:
+    """Return the next step of a member outside the group, given the reachable peers' reports."""
+    if working := [peer for peer in peers.values() if peer.server.phase in WORKING]:
+        return _choose_join(own, working)
+    reports = {**peers, own.node: own}
+    present = [
+        reports[node]
+        for node in members
+        if node in reports and reports[node].server.phase is not Phase.STOPPED
+    ]
+    if busy := [report.node for report in present if not report.is_idle_outside]:
+        return Choice(problem=f"waiting for {', '.join(busy)}")
+    if forced := [report.node for report in present if report.forced]:
+        return Choice(founder=forced[0])
+    if missing := [node for node in members if all(each.node != node for each in present)]:
+        problem = f"{', '.join(missing)} may have newer transactions, but the server is not running"
+        return Choice(problem=problem, needs_operator=True)
+    if founder := most_complete(present):
+        return Choice(founder=founder)
+    problem = "no member has all the data of the others"
+    return Choice(problem=problem, needs_operator=True)
+
+
+def most_complete(reports: Sequence[Report]) -> NodeName:
+    """Return the first member that has the transactions of all, or "" if there is none (M2)."""
+    everything = transactions.union(report.server.transactions for report in reports)
+    complete = (r for r in reports if not transactions.subtract(everything, r.server.transactions))
+    return next((report.node for report in complete), "")
+
+
+def errant_transactions(own: Report, working: Sequence[Report]) -> str:
+    """Return the member's transactions that no working member has (M5)."""
+    group = transactions.union(peer.server.transactions for peer in working)
+    return transactions.subtract(own.server.transactions, group)
+
+
+def _choose_join(own: Report, working: Sequence[Report]) -> Choice:
+    if errant := errant_transactions(own, working):
+        return Choice(
+            problem=f"this member has data that the group lacks ({errant[:_SHOWN_MAX]}); recover "
+            "what you need from it, and then run `hamgr database reinit`"
+        )
+    sources = [peer for peer in working if peer.server.transactions]
+    if not sources:
+        return Choice(problem="waiting for the group's first transaction")
+    source = min(sources, key=lambda peer: peer.server.phase is Phase.PRIMARY)  # Spare the primary.
+    return Choice(Step(Action.JOIN if own.server.transactions else Action.CLONE, source))
+
+
+class Member:
+    """The decisions of one member. It keeps nothing on disk, because the server has the state."""
+
+    def __init__(self, node: NodeName, members: Sequence[NodeName], run: str, now: Instant) -> None:
+        """`run` is a value that no other process of any member uses."""
+        self.members = members
+        self.wanted: bool | None = None
+        """Whether the server should run. None until the agent has said so."""
+        self.paused = False
+        """The group is in maintenance, so the server is only observed."""
+        self.operation: Action | None = None
+        """STOP or SET_ASIDE while an operator's restart or reinitialization is pending."""
+        self.report = Report(node=node)
+        self.choice = Choice()
+        self._run, self._proposals = run, 0
+        self._peers: dict[NodeName, tuple[Report, Instant]] = {}
+        self._proposed_at: Instant = 0
+        self._forced_until: Instant = 0
+        # An earlier process of this member may have given a consent.
+        self._bound_to, self._bound_until = "", now + CONSENT_TTL
+        self._error, self._retry_at, self._pause = "", now, RETRY_MIN
+
+    def receive(self, report: Report, now: Instant) -> None:
+        """Take note of a peer's report."""
+        self._peers[report.node] = report, now
+
+    def peers(self, now: Instant) -> dict[NodeName, Report]:
+        """Return the reports of the other members that are reachable."""
+        return {
+            node: report
+            for node, (report, at) in self._peers.items()
+            if now - at < REPORT_TTL and node in self.members
+        }
+
+    def observe(self, server: Observation) -> None:
+        """Record the state of the server."""
+        self.report = replace(self.report, server=server)
+        if server.phase in WORKING:
+            self._error, self._forced_until, self._pause = "", 0, RETRY_MIN
+        if self.wanted is None and server.phase is not Phase.STOPPED:
+            self.wanted = True
+
+    def decide(self, now: Instant) -> Step | None:
+        """Update `report`, and return the step to begin. Call `completed` when it has ended."""
+        own = self.report = replace(self.report, forced=now < self._forced_until)
+        peers = self.peers(now)
+        is_seeking = self.wanted and not (self.paused or self.operation) and own.is_idle_outside
+        self.choice = choose(self.members, own, peers) if is_seeking else Choice()
+        self._negotiate(peers, now)
+        step = None if own.action or self.paused else self._next_step(peers, now)
+        problems = (self._foreign(peers), own.server.problem, self.choice.problem or self._error)
+        self.report = replace(self.report, problem="; ".join(filter(None, problems)))
+        if step is not None:
+            self.report = replace(self.report, action=step.action, proposal="", consent="")
+        return step
+
+    def completed(self, error: str, server: Observation, now: Instant) -> None:
+        """Record the end of the action, and an observation that began after it."""
+        action, self.report = self.report.action, replace(self.report, action=None)
+        self.observe(server)
+        self._error = error
+        if action is self.operation and (action is Action.SET_ASIDE or not error):
+            self.operation = None
+        if error:
+            self._retry_at, self._pause = now + self._pause, min(2 * self._pause, RETRY_MAX)
+
+    def score(self, now: Instant) -> tuple[int, str]:
+        """Return the promotion score and its reason. Only a working member can be the primary."""
+        phase = self.report.server.phase
+        if phase in WORKING and not self._foreign(self.peers(now)):
+            return int(phase is Phase.PRIMARY), ""
+        return -1, self.report.problem or f"the database is {display_state(self.report)}"
+
+    def accept_loss(self, now: Instant) -> str:
+        """Let this member bootstrap without the consent of absent members. Return the refusal."""
+        if not self.choice.needs_operator:
+            return "this member is not waiting for an operator; see `hamgr database status`"
+        self._forced_until = now + FORCE_TTL
+        return ""
+
+    def reinitialize(self, now: Instant) -> str:
+        """Have the data set aside and cloned again. Return the refusal, or ""."""
+        if self.report.server.phase is Phase.PRIMARY or not any(
+            peer.server.phase is Phase.PRIMARY for peer in self.peers(now).values()
+        ):
+            return "this member must be a replica, and another member must be the primary"
+        self.operation = Action.SET_ASIDE
+        return ""
+
+    def _negotiate(self, peers: Mapping[NodeName, Report], now: Instant) -> None:
+        """Propose to bootstrap, or consent to the founder's proposal, but never both (M3)."""
+        founder, proposal, consent = self.choice.founder, "", ""
+        if founder == self.report.node:
+            proposal = self.report.proposal
+            if not proposal or now - self._proposed_at >= PROPOSAL_TTL:
+                self._proposals += 1
+                proposal, self._proposed_at = f"{self._run}.{self._proposals}", now
+        elif founder and (consent := peers[founder].proposal):
+            is_other = now < self._bound_until and self._bound_to != founder
+            self._bound_to, self._bound_until = "" if is_other else founder, now + CONSENT_TTL
+        self.report = replace(self.report, proposal=proposal, consent=consent)
+
+    def _next_step(self, peers: Mapping[NodeName, Report], now: Instant) -> Step | None:
+        phase = self.report.server.phase
+        if (self.wanted is False or self.operation) and phase is not Phase.STOPPED:
+            return Step(Action.STOP)
+        if self.operation:
+            return Step(self.operation)
+        if not self.wanted or now < self._retry_at:
+            return None
+        if self.report.server.is_disk_full:
+            return Step(Action.STOP) if phase is Phase.PRIMARY and _has_room(peers) else None
+        if phase in (Phase.STOPPED, Phase.FAILED):
+            return Step(Action.START if phase is Phase.STOPPED else Action.LEAVE)
+        if self.report.proposal:
+            return Step(Action.BOOTSTRAP) if self._has_consent(peers) else None
+        return None if self._is_bound(peers, now) else self.choice.step
+
+    def _has_consent(self, peers: Mapping[NodeName, Report]) -> bool:
+        """Return whether all other members consent; after `accept-loss`, all running ones (M3)."""
+        own = self.report
+        running = [node for node, peer in peers.items() if peer.server.phase is not Phase.STOPPED]
+        return all(
+            node == own.node or (node in peers and peers[node].consent == own.proposal)
+            for node in (running if own.forced else self.members)
+        )
+
+    def _is_bound(self, peers: Mapping[NodeName, Report], now: Instant) -> bool:
+        """Return whether a consent could still let another member bootstrap (M4)."""
+        founder = peers.get(self._bound_to)
+        has_formed = founder is not None and founder.server.phase in WORKING
+        return now < self._bound_until and not has_formed
+
+    def _foreign(self, peers: Mapping[NodeName, Report]) -> str:
+        """Return a problem if the server works in another group than most members do (M6)."""
+        own = self.report.server
+        groups = Counter(p.server.system for p in peers.values() if p.server.phase in WORKING)
+        if own.phase in WORKING and any(
+            system != own.system and count > groups[own.system] for system, count in groups.items()
+        ):
+            return (
+                f"the server belongs to another group ({own.system}) than its peers; stop the "
+                "servers of the wrong group, or run `hamgr database reinit` for them"
+            )
+        return ""
+
+
+def _has_room(peers: Mapping[NodeName, Report]) -> bool:
+    """Return whether a peer could replace a primary that cannot commit on its full disk (M7)."""
+    return any(p.server.phase in WORKING and not p.server.is_disk_full for p in peers.values())
+
+
+def display_state(report: Report) -> State:
+    """Return a member's state as shown to operators."""
+    if report.action is Action.CLONE:
+        return State.CLONING
+    return {
+        Phase.STOPPED: State.STARTING if report.action is Action.START else State.STOPPED,
+        Phase.UNKNOWN: State.STARTING,
+        Phase.REPLICA: State.STREAMING,
+        Phase.PRIMARY: State.PRIMARY,
+    }.get(report.server.phase, State.WAITING)
+
+
+def _has_no_lag(report: Report, details: Mapping[str, str]) -> bool:
+    """Return whether a replica is current. These databases do not measure their lag in bytes."""
+    lags = [value for name, value in details.items() if name.startswith("lag_")]
+    return report.server.phase is Phase.REPLICA and lags == ["0"]
+
+
+def summarize(member: Member, details: Mapping[NodeName, dict[str, str]], now: Instant) -> Summary:
+    """Describe all members, as `member` sees them."""
+    reports = {**member.peers(now), member.report.node: member.report}
+    members = tuple(
+        MemberSummary(
+            node=node,
+            state=display_state(report),
+            timeline=report.server.term,
+            lag=0 if _has_no_lag(report, details.get(node, {})) else None,
+            in_sync_set=report.server.phase in WORKING,
+            problem=report.problem,
+            details=details.get(node, {}),
+        )
+        if (report := reports.get(node)) is not None
+        else MemberSummary(node=node, state=None)
+        for node in member.members
+    )
+    summary = Summary(members=members, self_electing=True)
+    if not member.choice.needs_operator:
+        return summary
+    outside = [reports[node] for node in member.members if node in reports]
+    outside = [report for report in outside if report.is_idle_outside]
+    newest = most_complete(outside) or "NODE"
+    return replace(summary, obstacle=member.choice.problem, newest=newest)

@@ -1,0 +1,50 @@
+"""Tests the worker with one real server and no agent."""
+
+import asyncio
+import subprocess
+
+import pytest
+
+from hamgr.drivers.mysql.settings import arguments
+from hamgr.drivers.replicated.messages import Operate, Operation
+from tests.support.databases.mysql import Mysql, as_root
+from tests.support.databases.product import SYSTEM_USER
+from tests.support.databases.single import Machine, SingleMember, free_port, temporary_machine
+
+
+@pytest.fixture
+def machine():
+    with temporary_machine(Mysql(), group_port=free_port()) as machine:
+        machine.settings["parameters"]["bind_address"] = "127.0.0.1"
+        yield machine
+
+
+class TestSingleMember(SingleMember):
+    pass
+
+
+@pytest.mark.timeout(900)
+def test_adopts_a_running_standalone_server_once_the_missing_member_is_given_up(machine: Machine):
+    async def scenario():
+        await machine.wait(lambda: as_root(machine.data, "CREATE DATABASE old", "SELECT 1"))
+        async with machine.running():
+            await machine.act("monitor")
+            await machine.wait(lambda: machine.statuses and machine.statuses[-1].summary.obstacle)
+            assert as_root(machine.data, "SELECT @@super_read_only") == [(1,)]
+            assert not await machine.worker.call(Operate(Operation.ACCEPT_LOSS, "n1"), str, 30)
+            await machine.wait_primary()
+            await machine.wait(lambda: as_root(machine.data, "SELECT @@gtid_executed") != [("",)])
+            assert as_root(machine.data, "SHOW DATABASES LIKE 'old'")
+
+    machine.members = ("n1", "n2")
+    machine.data.rmdir()
+    machine.database.prepare(machine.data)
+    options = {f"loose_{name}": value for name, value in Mysql.parameters.items()}
+    options |= {"user": SYSTEM_USER, "datadir": machine.data, "socket": machine.data / "mysql.sock"}
+    options |= {"skip_networking": True, "mysqlx": False}
+    server = subprocess.Popen([machine.database.program, "--no-defaults", *arguments(options)])
+    try:
+        asyncio.run(scenario())
+    finally:
+        server.kill()
+        server.wait()

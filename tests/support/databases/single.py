@@ -1,0 +1,197 @@
+"""A worker with one real server and no agent, and the tests that every driver passes with it."""
+
+import asyncio
+import os
+import shutil
+import signal
+import socket
+import tempfile
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from hamgr.adapters.process.client import CommandRunner
+from hamgr.adapters.process.worker import Worker
+from hamgr.drivers import registry
+from hamgr.drivers.replicated.messages import Act, Configure, Status
+from hamgr.model.effects import RunService
+from hamgr.model.types import SECOND, ObservedState, ServiceAction
+from hamgr.replication.actions import Result
+from hamgr.replication.model import Policy
+from hamgr.replication.summary import ERROR, MemberSummary
+from tests.integration.postgresql.cluster import WAIT_S
+from tests.support.databases.product import PASSWORD, SYSTEM_USER, Product
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return int(probe.getsockname()[1])
+
+
+class Machine:
+    """The only member of a database."""
+
+    def __init__(self, database: Product, base: Path, **settings: Any) -> None:
+        self.database, self.data, self.port = database, base / "data", free_port()
+        self.password = PASSWORD
+        self.members: tuple[str, ...] = ("n1",)
+        self.settings = {
+            "program": str(database.program),
+            "user": SYSTEM_USER,
+            "data_directory": str(self.data),
+            "port": self.port,
+            "parameters": dict(database.parameters),
+            **settings,
+        }
+        self.statuses: list[Status] = []
+        Product.prepare(database, self.data)
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Run a worker. The server outlives it."""
+        runner, self.statuses = CommandRunner(), []
+        handler = getattr(registry.load(self.database.driver), "handler")  # noqa: B009
+        self.worker = Worker(
+            runner, "db", handler, event_type=Status, on_event=self.statuses.append
+        )
+        try:
+            yield
+        finally:
+            await self.worker.close()
+            await runner.close()
+
+    async def act(self, action: str) -> Result:
+        configure = Configure(
+            cluster="test",
+            name="db",
+            node="n1",
+            policy=Policy(members=self.members, voters=()),
+            addresses={node: (f"127.0.0.{node[1:]}",) for node in self.members},
+            port=self.port,
+            keys=(b"key",),
+            state_file="",
+            cgroup="",
+            paused=False,
+            settings=self.settings,
+            secrets={"password": self.password},
+        )
+        run = RunService(
+            run=1, group="g", service="db", action=ServiceAction(action), epoch=0, timeout=SECOND
+        )
+        return await self.worker.call(Act(configure, run), Result, WAIT_S)
+
+    @property
+    def member(self) -> MemberSummary:
+        if not self.statuses:
+            return MemberSummary(node="n1", state=None)
+        return self.statuses[-1].summary.members[0]
+
+    @property
+    def problem(self) -> str:
+        return self.member.problem + self.member.details.get(ERROR, "")
+
+    async def wait(self, condition: Callable[[], object]) -> None:
+        deadline = time.monotonic() + WAIT_S
+        while not self._holds(condition):
+            assert time.monotonic() < deadline, self.member
+            await asyncio.sleep(0.2)
+
+    def _holds(self, condition: Callable[[], object]) -> bool:
+        with suppress(*self.database.errors):
+            return bool(condition())
+        return False
+
+    async def wait_primary(self) -> None:
+        await self.wait(lambda: self.statuses and self.statuses[-1].primary_term)
+
+    async def insert(self, number: int) -> None:
+        def insert() -> bool:
+            self.database.create_schema(self.data, self.port)
+            with self.database.writing("127.0.0.1", self.port) as write:
+                write("test", number)
+            return True
+
+        await self.wait(insert)
+
+    def rows(self) -> set[int]:
+        return self.database.rows(self.data, self.port, "test", 0)
+
+    def pids(self) -> list[int]:
+        found = []
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if (process / "cwd").readlink().is_relative_to(self.data):
+                    found.append(int(process.name))
+        return found
+
+    def kill(self) -> None:
+        for pid in self.pids():
+            os.kill(pid, signal.SIGKILL)
+
+
+@contextmanager
+def temporary_machine(database: Product, **settings: Any) -> Iterator[Machine]:
+    base = Path(tempfile.mkdtemp(prefix="hamgr-db-"))
+    base.chmod(0o755)
+    machine = Machine(database, base, **settings)
+    try:
+        yield machine
+    finally:
+        machine.kill()
+        shutil.rmtree(base, ignore_errors=True)
+
+
+@pytest.mark.timeout(900)
+class SingleMember:
+    """Subclasses provide the fixture `machine`."""
+
+    def test_creates_restarts_and_stops_the_database(self, machine: Machine) -> None:
+        async def scenario() -> None:
+            async with machine.running():
+                assert (await machine.act("probe")).state is ObservedState.STOPPED
+                assert (await machine.act("start")).ok
+                await machine.wait_primary()
+                assert (await machine.act("promote")).ok
+                await machine.insert(1)
+                machine.kill()
+                await machine.wait(lambda: machine.statuses[-1].score < 0)
+                await machine.wait_primary()
+                assert machine.rows() == {1}
+            pids, machine.password = machine.pids(), "wrong"
+            async with machine.running():
+                assert (await machine.act("probe")).state is ObservedState.STARTED
+                await machine.wait(lambda: "`password`" in machine.problem)
+                machine.password = PASSWORD
+                await machine.act("monitor")
+                await machine.wait(
+                    lambda: machine.statuses[-1].primary_term and not machine.problem
+                )
+                assert (machine.pids(), machine.rows()) == (pids, {1})
+                assert (await machine.act("stop")).ok
+                assert (await machine.act("probe")).state is ObservedState.STOPPED
+
+        asyncio.run(scenario())
+
+    def test_leaves_a_foreign_directory_alone(self, machine: Machine) -> None:
+        async def scenario() -> None:
+            async with machine.running():
+                await machine.act("start")
+                await machine.wait(lambda: "PG_VERSION" in machine.problem)
+
+        (machine.data / "PG_VERSION").touch()
+        asyncio.run(scenario())
+        assert [path.name for path in machine.data.iterdir()] == ["PG_VERSION"]
+
+    def test_reports_a_missing_program(self, machine: Machine) -> None:
+        async def scenario() -> None:
+            async with machine.running():
+                result = await machine.act("start")
+                assert result.state is ObservedState.ABSENT and "/missing" in result.reason
+                assert (await machine.act("stop")).ok
+
+        machine.settings["program"] = "/missing"
+        asyncio.run(scenario())

@@ -1,0 +1,28 @@
+"""A client that inserts numbered rows, and records them as the PostgreSQL tests' writer does."""
+
+import itertools
+import sys
+import time
+from pathlib import Path
+
+from hamgr.model.types import SECOND
+from tests.support.databases.product import Product, product
+
+
+def main(database: Product, address: str, record: Path, per_second: float) -> None:
+    numbers = itertools.count(1)
+    with open(record, "a", buffering=1) as output:
+        while True:
+            try:
+                with database.writing(address, database.port) as insert:
+                    for number in numbers:
+                        sent = time.monotonic_ns()
+                        term = insert(record.name, number)
+                        output.write(f"{number} {sent} {time.monotonic_ns()} {term}\n")
+                        time.sleep(max(0, 1 / per_second - (time.monotonic_ns() - sent) / SECOND))
+            except database.errors:
+                time.sleep(0.05)
+
+
+if __name__ == "__main__":
+    main(product(sys.argv[1], sys.argv[2]), sys.argv[3], Path(sys.argv[4]), float(sys.argv[5]))

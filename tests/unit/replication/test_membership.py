@@ -1,0 +1,142 @@
+"""Tests the decisions of the members of a self-electing database, without servers."""
+
+from unittest.mock import patch
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from hamgr.model.types import SECOND
+from hamgr.replication import membership, transactions
+from hamgr.replication.membership import Action, Member, Observation, Phase, Report, choose
+from tests.simulator.following.membership import NODES, Model, Violation
+
+
+def report(node, phase=Phase.OUTSIDE, has="", **fields):
+    return Report(node=node, server=Observation(phase=phase, transactions=has, **fields))
+
+
+def choice(own, *peers):
+    return choose(NODES, own, {peer.node: peer for peer in peers})
+
+
+def member(own, *peers):
+    result = Member(own.node, NODES, "run", -60 * SECOND)
+    result.wanted = True
+    result.observe(own.server)
+    for peer in peers:
+        result.receive(peer, 0)
+    return result
+
+
+NUMBERS = st.sets(st.tuples(st.sampled_from(["a", "b", "a:tag"]), st.integers(1, 12)))
+
+
+@given(NUMBERS, NUMBERS)
+def test_transaction_sets_behave_like_sets(first, second):
+    def text(numbers):
+        return transactions.union(f"{source}:{number}" for source, number in numbers)
+
+    assert transactions.subtract(text(first), text(second)) == text(first - second)
+    assert transactions.union((text(first), text(second))) == text(first | second)
+
+
+def test_reads_the_servers_notation():
+    assert transactions.subtract("A:1-5:9:tag:1-2,\nb:3", "a:2-4,a:tag:1") == "a:1:5:9,a:tag:2,b:3"
+
+
+def test_member_with_all_transactions_is_the_founder():
+    reports = report("n1", has="g:1-5"), report("n2", has="g:1-7"), report("n3", has="g:1-7")
+    assert choice(*reports).founder == "n2"
+
+
+@pytest.mark.parametrize(
+    "third", [(), (report("n3", Phase.STOPPED),), (report("n3", has="other:1"),)]
+)
+def test_missing_or_diverged_member_needs_an_operator(third):
+    result = choice(report("n1", has="g:1-5"), report("n2", has="g:1-5"), *third)
+    assert (result.step, result.founder, result.needs_operator) == (None, "", True)
+
+
+@pytest.mark.parametrize(
+    ("has", "action"), [("", Action.CLONE), ("g:1-3", Action.JOIN), ("g:1-3,own:1", None)]
+)
+def test_member_joins_unless_it_has_errant_transactions(has, action):
+    result = choice(report("n1", has=has), report("n2", Phase.PRIMARY, "g:1-9"))
+    assert (result.step and result.step.action) == action
+    assert ("own:1" in result.problem) == (action is None)
+
+
+def test_operator_lets_the_running_members_bootstrap():
+    first, second = member(report("n1", has="g:1-5")), member(report("n2", has="g:1-6"))
+
+    def exchange():
+        first.receive(second.report, 0)
+        second.receive(first.report, 0)
+        return first.decide(0), second.decide(0)
+
+    assert {exchange() for _ in range(4)} == {(None, None)}
+    assert membership.summarize(first, {}, 0).newest == "n2"
+    assert not second.accept_loss(0)
+    steps = [exchange() for _ in range(4)]
+    assert [(a, b.action) for a, b in steps if a or b] == [(None, Action.BOOTSTRAP)]
+
+
+def test_loss_cannot_be_accepted_while_a_group_runs():
+    waiting = member(report("n1", has="own:1"), report("n2", Phase.PRIMARY, "g:1"))
+    waiting.decide(0)
+    assert waiting.accept_loss(0)
+
+
+def test_reinit_needs_another_primary_and_stops_the_server_first():
+    assert member(report("n1", has="own:1")).reinitialize(0)
+    replica = member(report("n1", has="own:1"), report("n2", Phase.PRIMARY, "g:1"))
+    assert not replica.reinitialize(0)
+    for action in (Action.STOP, Action.SET_ASIDE, Action.START):
+        assert replica.decide(0).action is action
+        replica.completed("", Observation(phase=Phase.STOPPED), 0)
+
+
+def test_maintenance_prevents_every_action():
+    paused = member(report("n1", Phase.STOPPED))
+    paused.paused = True
+    assert paused.decide(0) is None
+
+
+def test_primary_of_a_smaller_group_is_ineligible():
+    peers = (report(node, Phase.REPLICA, "g:1", system="g") for node in ("n2", "n3"))
+    assert member(report("n1", Phase.PRIMARY, "h:1", system="h"), *peers).score(0)[0] < 0
+
+
+@pytest.mark.parametrize("is_peer_full", [False, True])
+def test_primary_with_a_full_disk_stops_only_for_a_peer_with_room(is_peer_full):
+    peer = report("n2", Phase.REPLICA, is_disk_full=is_peer_full)
+    step = member(report("n1", Phase.PRIMARY, is_disk_full=True), peer).decide(0)
+    assert (step and step.action) == (None if is_peer_full else Action.STOP)
+
+
+def simulate(seed):
+    model = Model(seed)
+    model.run(200, faults=True)
+    model.run(60, faults=False)
+    assert model.working() == list(NODES)
+    return model
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_one_group_with_all_transactions_is_formed_after_any_faults(seed):
+    assert simulate(seed).bootstraps
+
+
+@pytest.mark.parametrize(
+    "mutant",
+    [
+        patch.object(membership, "most_complete", lambda reports: reports[0].node),
+        patch.object(Member, "_has_consent", lambda self, peers: True),
+    ],
+    ids=["first member bootstraps", "consent is not awaited"],
+)
+def test_mutant_is_detected(mutant):
+    with mutant, pytest.raises(Violation):
+        for seed in range(100):
+            simulate(seed)
