@@ -133,7 +133,9 @@ def configure(site: Site, node: Node) -> None:
     else:
         node.write("hamgr.bundle", site["n1"].read("hamgr.bundle"), 0o600)
         node.run("hamgr join hamgr.bundle --no-start")
-    node.run(f"systemctl stop postgresql; systemctl enable {_UNITS}")
+    node.run(f"systemctl stop postgresql@15-main; systemctl enable {_UNITS}")
+    # A clone renames the data directory, which an overlay refuses for a directory of the image.
+    node.run("cd /var/lib/postgresql/15; cp -a main copy; rm -r main; mv copy main")
 
 
 def _create_database(site: Site, node: Node) -> None:
