@@ -43,7 +43,7 @@ example() {
 install_services() {
     require postgresql
     [[ $EXAMPLE == crm ]] || return 0
-    require python3-venv
+    require haproxy python3-venv
     python3 -m venv /opt/tryton
     /opt/tryton/bin/pip install -q -r "$EXAMPLES/tryton/requirements.txt"
     install -m 0644 "$EXAMPLES/tryton/tryton.service" /etc/systemd/system/

@@ -1,4 +1,4 @@
-"""A lab that runs the shipped CRM example: PostgreSQL, and Tryton under systemd on every node.
+"""A lab that runs the shipped CRM example: PostgreSQL, Tryton under systemd, and HAProxy.
 
 with running_crm("crm") as crm:
     client = crm.write()
@@ -19,6 +19,7 @@ from typing import Any
 from hamgr.lab import netns
 from hamgr.lab.lab import Progress
 from hamgr.lab.spec import CLIENT, namespace
+from tests.integration.balancers.cluster import wait_pool
 from tests.integration.field.support import active_nodes
 from tests.integration.install.images import ROOT
 from tests.integration.postgresql import tryton, tryton_cache
@@ -28,7 +29,7 @@ from tests.integration.postgresql.tryton_cache import FILES, PREFIX, Installatio
 from tests.integration.postgresql.writer import Commit, Writer
 
 SAMPLE = (ROOT / "etc/examples/crm.toml").read_text()
-WEB_GROUP, WEB_VIP = "web", "10.77.1.101"
+WEB_GROUP, WEB_VIP, WEB_PORT = "web", "10.77.1.101", 80
 UNIT = "tryton.service"
 
 
@@ -49,7 +50,7 @@ class Crm:
         self.writers: list[Writer] = []
         self._stack, self._numbers = stack, itertools.count(1)
 
-    def api(self, address: str = WEB_VIP, port: int = tryton.PORT) -> tryton.Api:
+    def api(self, address: str = WEB_VIP, port: int = WEB_PORT) -> tryton.Api:
         """Log in from the lab's client, as soon as the server answers."""
         client = namespace(self.lab.spec.name, CLIENT)
         api = tryton.Api(
@@ -66,9 +67,7 @@ class Crm:
         self.cluster.wait(log_in, f"a login at {address}")
         return api
 
-    def write(
-        self, address: str = WEB_VIP, per_second: float = 20, port: int = tryton.PORT
-    ) -> Writer:
+    def write(self, address: str = WEB_VIP, per_second: float = 20, port: int = WEB_PORT) -> Writer:
         """Start a client that creates opportunities, and pauses 1 / `per_second` after each."""
         record = self.lab.directory / f"opportunities-{next(self._numbers)}"
         command = tryton.command(address, record, per_second, port)
@@ -81,7 +80,7 @@ class Crm:
         """Return the acknowledged opportunities of all clients."""
         return [commit for writer in self.writers for commit in writer.commits()]
 
-    def lost(self, address: str = WEB_VIP, port: int = tryton.PORT) -> list[Commit]:
+    def lost(self, address: str = WEB_VIP, port: int = WEB_PORT) -> list[Commit]:
         """Return the acknowledged opportunities that a search through the API does not find."""
         commits = self.commits()
         found = self.api(address, port).references()
@@ -134,7 +133,11 @@ def running_crm(
         cluster.primary()
         progress("waiting for the replicas and for Tryton ...")
         cluster.wait_replicating()
-        crm.api(address).create_company()
+        # The other servers would not see these changes until their caches expire.
+        crm.api(address, tryton.PORT).create_company()
+        if not groups:
+            for node in cluster.nodes:
+                wait_pool(crm.lab, node, "tryton", *cluster.nodes)
         yield crm
 
 

@@ -11,7 +11,7 @@ from hamgr.config.web import WebSettings, parse_listener
 from hamgr.lab.spec import CLIENT, LabError, namespace
 from hamgr.model.types import SECOND
 from tests.integration.postgresql import tryton
-from tests.integration.postgresql.crm import WEB_GROUP, WEB_VIP, Crm, running_crm
+from tests.integration.postgresql.crm import WEB_GROUP, WEB_PORT, WEB_VIP, Crm, running_crm
 from tests.integration.postgresql.forwarder import forwarded
 from tests.integration.postgresql.writer import Writer
 
@@ -55,7 +55,7 @@ def cut_power(crm: Crm, progress: Callable[[str], None]) -> tuple[bool, str]:
     former = cluster.primary()
     if crm.web_node() != former:
         cluster.hamgr(former, "switchover", WEB_GROUP, "--to", former, "--yes")
-    progress(f"a client creates sales opportunities through Tryton's API at {WEB_VIP}")
+    progress(f"a client creates sales opportunities through HAProxy and Tryton at {WEB_VIP}")
     client, sql_client = crm.write(), cluster.write()
     _let_work(crm, client, sql_client)
     _show(crm, former, "status")
@@ -66,7 +66,7 @@ def cut_power(crm: Crm, progress: Callable[[str], None]) -> tuple[bool, str]:
     # The power was cut shortly before `crash` returned.
     outage_s, sql_outage_s = (each.longest_gap_s(cut - SECOND) for each in (client, sql_client))
     primary = cluster.primary(other_than=former)
-    progress(f"{primary} is the primary, and Tryton on {crm.web_node()} serves the client")
+    progress(f"{primary} is the primary, and HAProxy on {crm.web_node()} serves the client")
     progress(f"outage: {outage_s:.2f} s through Tryton, {sql_outage_s:.2f} s for an SQL client")
 
     progress(f"restoring the power of {former}, which rejoins as a replica ...")
@@ -96,7 +96,7 @@ def serve(crm: Crm) -> None:
     with (
         suppress(KeyboardInterrupt),
         forwarded(running_node, str(address), port) as dashboard,
-        forwarded(lambda: namespace(lab.spec.name, CLIENT), WEB_VIP, tryton.PORT) as server,
+        forwarded(lambda: namespace(lab.spec.name, CLIENT), WEB_VIP, WEB_PORT) as server,
     ):
         _restart_processes(crm)
         crm.write(per_second=1)

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.integration.balancers.cluster import wait_pool
 from tests.integration.postgresql.crm import UNIT, Crm, running_crm
 
 log = logging.getLogger(__name__)
@@ -45,7 +46,7 @@ def test_power_cut_of_the_primary_restarts_no_other_server(crm: Crm) -> None:
     assert {node: server_pid(crm, node) for node in before} == before
 
 
-def test_broken_server_moves_the_users_address_but_not_the_database(crm: Crm) -> None:
+def test_broken_server_leaves_the_pool_and_moves_nothing(crm: Crm) -> None:
     primary = crm.cluster.primary()
     if crm.web_node() != primary:
         crm.cluster.hamgr(primary, "switchover", "web", "--to", primary, "--yes")
@@ -54,11 +55,11 @@ def test_broken_server_moves_the_users_address_but_not_the_database(crm: Crm) ->
     with checked(crm):
         settings.rename(hidden)
         crm.lab.output(primary, ["systemctl", "kill", "--signal=KILL", UNIT])
-        crm.cluster.wait(lambda: crm.web_node() != primary, "the address to move")
+        wait_pool(crm.lab, primary, "tryton", *crm.cluster.replicas())
         hidden.rename(settings)
         crm.lab.output(primary, ["systemctl", "reset-failed", UNIT])
         crm.cluster.hamgr(primary, "clear", "tryton", "--yes")
-    assert crm.cluster.primary() == primary
+    assert crm.cluster.primary() == crm.web_node() == primary
 
 
 def test_busy_server_reconnects_when_only_the_database_moves(crm: Crm) -> None:

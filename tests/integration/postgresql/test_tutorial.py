@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 pytestmark = pytest.mark.timeout(1800)
 
 PAGE = "../tutorial/crm.md"
-PACKAGES = ("postgresql", "python3-venv", "curl")
+PACKAGES = ("postgresql", "haproxy", "python3-venv", "curl")
 """The nodes reach no mirror, so they have the tutorial's packages already."""
 AS_POSTGRES = "runuser -u postgres -- env -C /"
 
