@@ -23,7 +23,8 @@ FIGURES = (
         "Failovers",
         "none",
         "{{group}}",
-        "round(max by (group) (sum by (group, node) (increase(hamgr_group_failovers_total@[$__range]))))",
+        "round(max by (group) (sum by (group, node) "
+        "(increase(hamgr_group_failovers_total@[$__range]))))",
     ),
     ("Nodes alive", "none", "nodes", "sum(max by (member) (hamgr_member_alive@))"),
     ("Further failures tolerated", "none", "voters", "max(hamgr_failure_tolerance@)"),
@@ -48,13 +49,15 @@ PLOTS = (
         "Check latency",
         "s",
         "{{check}} on {{node}}",
-        "rate(hamgr_check_duration_seconds_total@[$__rate_interval]) / rate(hamgr_check_samples_total@[$__rate_interval])",
+        "rate(hamgr_check_duration_seconds_total@[$__rate_interval]) "
+        "/ rate(hamgr_check_samples_total@[$__rate_interval])",
     ),
     (
         "Check errors",
         "percentunit",
         "{{check}} on {{node}}",
-        "rate(hamgr_check_failures_total@[$__rate_interval]) / rate(hamgr_check_samples_total@[$__rate_interval])",
+        "rate(hamgr_check_failures_total@[$__rate_interval]) "
+        "/ rate(hamgr_check_samples_total@[$__rate_interval])",
     ),
     (
         "Heartbeat round trip",

@@ -181,7 +181,7 @@ def _losses(fault: DrillFault, prediction: Prediction, status: ClusterStatus) ->
         if not result.after:
             yield f"{result.name} would not survive it: {result.reason}"
         elif not live.clone and result.before != live.holder:
-            yield f"its effect cannot be predicted, because {live.name} is elsewhere in the simulation"
+            yield f"its effect cannot be predicted, because the simulation misplaces {live.name}"
         elif fault.kind in _NODE_FAULTS and live.holder == fault.node and not live.successor:
             yield f"{live.name} would not survive it, because it has no successor"
 

@@ -112,6 +112,8 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     reason: str = ""
     failed_monitors: int = 0
     """The consecutive failed monitors that have been tolerated so far."""
+    is_unverified: bool = False
+    """The service has failed, and no monitor has succeeded since."""
     last_error: str = ""
     """The latest failure, even if the service has recovered."""
     last_error_ago: Duration | None = None
@@ -322,6 +324,7 @@ def _group(managed: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
                 reason=service.reason,
                 failures=service.failures(now),
                 failed_monitors=service.failed_monitors,
+                is_unverified=bool(service.failure_times) and not service.has_worked,
                 last_error=service.last_error,
                 last_error_ago=now - service.last_error_at if service.last_error else None,
             )

@@ -188,7 +188,12 @@ def _subtable(tree: Mapping[str, Any], name: str) -> Mapping[str, Any]:
 
 def _insert(text: str, source: str, table: str, keys: Mapping[str, object], *, exists: bool) -> str:
     if not exists:
-        return f"{text.rstrip()}\n\n{_table(table, keys)}"
+        # Settings go before the groups, so that an edit of the groups does not remove them.
+        first_group = re.search(r"^(#.*\n)*\[group\.[^]\n]*\]$", text, re.M)
+        if first_group is None or re.search("'''|\"\"\"", text[: first_group.start()]):
+            return f"{text.rstrip()}\n\n{_table(table, keys)}"
+        at = first_group.start()
+        return f"{text[:at]}{_table(table, keys)}\n{text[at:]}"
     header = re.search(rf"^[ \t]*\[[ \t]*{table}[ \t]*\].*\n(name *=.*\n)?", text + "\n", re.M)
     if header is None:
         raise ProvisionError(

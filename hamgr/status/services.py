@@ -93,6 +93,8 @@ def _failure(node: NodeName, group: GroupRow, view: GroupView, service: ServiceV
     if service.failed_monitors:
         monitors = plural(service.failed_monitors, "monitor")
         return f"{subject} failed its last {monitors} on {node}: {service.last_error}"
+    if service.is_unverified and service.state in RUNNING_STATES and not service.reason:
+        return f"{subject} has passed no monitor on {node} since it failed: {service.last_error}"
     if view.phase == "inactive" and not group.clone:
         return ""  # A broken replica makes its node ineligible, which is reported.
     if service.state in RUNNING_STATES:

@@ -251,7 +251,8 @@ class OcfDriver(Driver[OcfSettings]):
             def primaries() -> tuple[NodeName, ...]:
                 return self._topology().locate(*key).promoted
 
-            await self._markers.wait_for_primary(key, primaries, timeout_s / 4)
+            if agent.notify:
+                await self._markers.wait_for_primary(key, primaries, timeout_s / 4)
             self._markers.record_start(key, primaries())
 
         notifies = agent.promotable and agent.notify

@@ -7,7 +7,7 @@ notification and then kills it. A notification with a later epoch replaces a que
 A new primary may publish attributes that its replicas need, such as NAME_REPL_INFO of the mysql
 agent. These travel through ZooKeeper, which is slower than the heartbeat that announces the
 promotion. The notification therefore waits for them for up to READY_TIMEOUT_S. If it has to be sent
-without them, it is repeated when they arrive. The start of a replica waits for them in the same way.
+without them, it is repeated when they arrive. The start of a replica also waits for them.
 
 Otherwise each promotion is notified only once, because the mysql agent stops replication when it is
 notified of the same primary twice.
@@ -68,7 +68,9 @@ class NotificationMarkers:
         The wait ends after `wait_s` or READY_TIMEOUT_S, whichever is shorter.
         """
         deadline = _now() + min(wait_s, READY_TIMEOUT_S)
-        while _now() < deadline and {*primaries()} - {self._node, self._last_promoted(key)}:
+        while {*primaries()} - {self._node, self._last_promoted(key)}:
+            if _now() >= deadline:
+                return
             await asyncio.sleep(_POLL_S)
 
     def record_start(self, key: ServiceKey, primaries: tuple[NodeName, ...]) -> None:

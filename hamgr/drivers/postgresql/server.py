@@ -333,7 +333,7 @@ class PostgresServer:
             )
         return self._unused
 
-    # PeriodicWork
+    # Periodic work
 
     async def _forget_server(self) -> None:
         self._session.close()

@@ -111,8 +111,9 @@ class Node:
                 timeout=timeout_ns,
             )
         )
-        event = await self.events.get()
-        assert isinstance(event, ServiceAnswered)
+        # The sample's hooks are not installed here, which their driver reports as a score.
+        while not isinstance(event := await self.events.get(), ServiceAnswered):
+            assert isinstance(event, ServiceScored) and event.service != "shop"
         return event
 
     def posted(self) -> list[Event]:

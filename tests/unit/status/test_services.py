@@ -53,6 +53,12 @@ def test_problems_that_only_a_peer_knows_are_not_healthy():
     assert codes(status(silent="n3")) == [ProblemCode.NODE_STATUS_MISSING]
 
 
+def test_a_restarted_service_is_not_healthy_until_a_monitor_succeeds():
+    restarted = ServiceView(name="db", state="promoted", failures=1, is_unverified=True)
+    assert codes(status(replace(PRIMARY, services=(restarted,)))) == [ProblemCode.SERVICE_PROBLEM]
+    assert not codes(status(replace(PRIMARY, services=(replace(restarted, is_unverified=False),))))
+
+
 def test_a_shortened_reason_is_marked_and_replaced_by_the_full_one():
     reason = Code.TEXT(detail="no interface has an address in the subnet; " * 5)
     short = truncate(reason, REASON_MAX)
