@@ -272,13 +272,14 @@ def _shows(fault: DrillFault, before: ClusterStatus, now: ClusterStatus, elapsed
     if fault.kind is DrillKind.ZOOKEEPER:
         return not now.zookeeper_connected
     if fault.kind is DrillKind.KILL_SERVICE:
-        return any(
-            service.node == fault.node
-            and service.last_error_age_s is not None
-            and service.last_error_age_s <= elapsed_s
+        # A database primary that dies hands its group over without recording an error.
+        epochs = {g.epoch for s in (before, now) for g in s.groups if g.name == fault.group}
+        return len(epochs) > 1 or any(
+            service.state not in ("started", "promoted", "unknown")
+            or (service.last_error_age_s is not None and service.last_error_age_s <= elapsed_s)
             for group in now.groups
-            if group.name == fault.group
             for service in group.services
+            if (group.name, service.name, service.node) == (fault.group, fault.service, fault.node)
         )
     old, new = (
         [
