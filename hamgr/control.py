@@ -236,6 +236,8 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     heartbeat has arrived are omitted."""
     certificates: dict[str, str] = field(default_factory=dict)
     """The earliest expiry time (UTC, ISO 8601) in each of the agent's certificate files."""
+    is_zookeeper_stopped: bool = False
+    """`hamgr init` or `hamgr join` installed a ZooKeeper server here, and it is not listening."""
     fence_tests: dict[NodeName, FenceTestRecord | None] = field(default_factory=dict)
     """The last successful fence test by node: None if never tested, no entry if not read yet."""
     fence_test_interval_s: float = 0.0

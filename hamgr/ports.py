@@ -613,6 +613,7 @@ class AdapterStatus(Struct, frozen=True, kw_only=True):
     counters: dict[str, dict[str, int]]
     keys: dict[NodeName, tuple[str, ...]]
     certificates: dict[str, str] = {}
+    is_zookeeper_stopped: bool = False
 
 
 class Diagnostics(Protocol):

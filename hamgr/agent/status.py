@@ -75,6 +75,7 @@ class StatusReporter:
             layers=_protection_layers(snapshot, addresses, adapters, watchdog.held),
             keys=adapters.keys,
             certificates=adapters.certificates,
+            is_zookeeper_stopped=adapters.is_zookeeper_stopped,
             counters={**adapters.counters, "recorder": {"lost": self._recorder.lost}},
             fence_tests=dict(ports.fence_tests.last()),
             fence_test_interval_s=config.fence_test_interval / SECOND,

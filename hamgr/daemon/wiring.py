@@ -67,6 +67,7 @@ from hamgr.ports import (
     ReloadNote,
     Timer,
 )
+from hamgr.provision.zookeeper import is_server_stopped
 
 
 class Adapters:
@@ -406,6 +407,7 @@ class _Diagnostics:
             collections=tuple(adapters.garbage.collections),
             keys=transport.keys(),
             certificates=adapters.certificates.times(),
+            is_zookeeper_stopped=is_server_stopped(adapters.config, self._node),
             counters={
                 "heartbeats": dict(transport.counters()),
                 "dropped_last_minute": dict(transport.recent_drops()),

@@ -31,6 +31,7 @@ class ProblemCode(StrEnum):
     AGENT_UNAVAILABLE = auto()
     AGENT_NOT_READY = auto()
     ZOOKEEPER_UNAVAILABLE = auto()
+    ZOOKEEPER_SERVER_STOPPED = auto()
     RECORD_REJECTED = auto()
     NAME_UNRESOLVED = auto()
     RECOVERY = auto()

@@ -70,6 +70,7 @@ def find_problems(
         yield from _node_problems(agent, nodes)
     yield from check_problems(inputs)
     yield from _peer_agent_problems(inputs, nodes)
+    yield from _stopped_server_problems(inputs)
     yield from identity_problems(inputs)
     if agent is not None and snapshot is not None:
         yield from _orphan_problems(agent, snapshot)
@@ -395,6 +396,16 @@ def _recent_drops(agent: AgentStatus) -> Iterator[tuple[str, str]]:
         cause, _, peer = key.partition(".")
         datagrams = f"{plural(count, 'datagram')} from {peer or 'unknown addresses'}"
         yield cause, f"{agent.node} dropped {datagrams} in the last minute"
+
+
+def _stopped_server_problems(inputs: StatusInputs) -> Iterator[Problem]:
+    for node, agent in inputs.agents.items():
+        if agent.is_zookeeper_stopped:
+            yield degraded(
+                ProblemCode.ZOOKEEPER_SERVER_STOPPED,
+                f"the ZooKeeper server on {node} is not running, so another failure can cost the "
+                "ensemble its quorum; run `systemctl start hamgr-zookeeper` there",
+            )
 
 
 def _certificate_problems(agent: AgentStatus) -> Iterator[Problem]:

@@ -168,8 +168,15 @@ def test_the_first_node_is_replaced_while_the_group_runs(site: Site) -> None:
     assert placement(survivor) == before and complaints(old) == []
     # The ensemble now depends on the new server.
     site["n3"].run(f"systemctl stop {zookeeper.UNIT}")
-    Cluster(site).wait_healthy()
-    switch_over(site, "n1")
+    wait_for(
+        lambda: (
+            [problem["code"] for problem in status(old)["problems"]] == ["zookeeper_server_stopped"]
+        ),
+        "the stopped server is the only problem",
+    )
+    wait_for_servers(old, down=1)
+    wait_for(lambda: not old.attempt("hamgr switchover crm --to n1 --yes").returncode, "the move")
+    wait_for(lambda: vip_owners(site) == ["n1"], "the VIP on n1")
 
 
 def test_two_nodes_and_a_witness_survive_a_power_cut(site: Site) -> None:
