@@ -127,7 +127,7 @@ class OutageCause(StrEnum):
 
 
 class Outage(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A period in which a group was active on no node that this agent heard."""
+    """A period in which a group was active on no node that was reachable from this agent."""
 
     group: GroupName
     cause: OutageCause
@@ -169,7 +169,7 @@ class Timeline(Struct, frozen=True, kw_only=True):
 LINKS = "links"
 """The counters about heartbeat links. They are the only ones that peers receive."""
 ANOMALIES_MAX = 16
-LEDGER_KEYS_MAX = 256
+FIRING_MAX = 256
 _Key = Annotated[str, Meta(max_length=80)]
 
 
@@ -181,25 +181,29 @@ class Anomaly(Struct, frozen=True, kw_only=True):
     """The evidence: the current value, the usual value and the limit."""
 
 
-class AlertLedger(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the receivers of alerts have been told. The highest (term, sender, revision) counts."""
+class DeliveryRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The notices that were delivered. The highest (takeovers, sender, sequence) is current."""
 
-    term: int = 0
+    takeovers: int = 0
+    """How often the sender has changed."""
     sender: _Key = ""
     """The node that sends the notices."""
-    revision: int = 0
-    firing: Annotated[tuple[_Key, ...], Meta(max_length=LEDGER_KEYS_MAX)] = ()
+    sequence: int = 0
+    """The number of notices."""
+    firing: Annotated[tuple[_Key, ...], Meta(max_length=FIRING_MAX)] = ()
     """The conditions that have had an alert and no recovery notice."""
     epochs: Annotated[dict[_Key, int], Meta(max_length=1024)] = {}
     """The epoch of the last reported failover of each group."""
 
 
-class MonitorState(Struct, frozen=True, kw_only=True, omit_defaults=True):
+class WebState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a node's web process tells the others. It affects no decision of the cluster."""
 
     can_send: bool = False
     """The process has receivers for alerts, and its node is in contact with the cluster."""
-    ledger: AlertLedger = field(default_factory=AlertLedger)
+    is_failing: bool = False
+    """The recent attempts of the process to reach each of its receivers have failed."""
+    record: DeliveryRecord = field(default_factory=DeliveryRecord)
     anomalies: Annotated[tuple[Anomaly, ...], Meta(max_length=ANOMALIES_MAX)] = ()
 
 
@@ -250,7 +254,7 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     """The details that the drivers have reported, by group and service."""
     checks: tuple[CheckStatus, ...] = ()
     timeline: Timeline = Timeline()
-    monitor: MonitorState = field(default_factory=MonitorState)
+    web: WebState = field(default_factory=WebState)
     drills: tuple[DrillResult, ...] = ()
     """The results of the latest drills, oldest first."""
     peer_statuses: dict[NodeName, str] | None = None
@@ -300,10 +304,10 @@ class ActionCommand(_Command, frozen=True, kw_only=True, tag="action"):
     within_s: float = 60.0
 
 
-class MonitorCommand(_Command, frozen=True, tag="monitor"):
+class WebStateCommand(_Command, frozen=True, tag="web_state"):
     """Publish the state of the web process in this agent's status. Reply: {}."""
 
-    state: MonitorState
+    state: WebState
 
 
 class ExplainCommand(_Command, frozen=True, tag="explain"):
@@ -488,7 +492,7 @@ ControlCommand = (
     | WatchCommand
     | RequestCommand
     | ActionCommand
-    | MonitorCommand
+    | WebStateCommand
     | ConfigurationCommand
     | ApplyCommand
     | RebuildCommand

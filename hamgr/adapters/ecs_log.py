@@ -103,11 +103,19 @@ class EcsHandler(logging.Handler):
         )
 
 
-def add_ecs_handler(target: tuple[Address, int], cluster: str, node: str, dataset: str) -> None:
-    """Copy this process's log to a shipper. A failure is logged, because the copy is optional."""
+def add_ecs_handler(
+    target: tuple[Address, int], cluster: str, node: str, dataset: str
+) -> logging.Handler | None:
+    """Copy this process's log to a shipper, and return the handler.
+
+    A failure is logged and returns None, because the copy is optional.
+    """
+    handler = None
     try:
-        logging.getLogger().addHandler(EcsHandler(target, cluster, node, dataset))
+        handler = EcsHandler(target, cluster, node, dataset)
+        logging.getLogger().addHandler(handler)
     except ModuleNotFoundError:
         log.error("cannot send the log to log.ecs_address; install hamgr with the extra [ecs]")
     except OSError as error:
         log.error("cannot send the log to log.ecs_address: %s; correct the address", error)
+    return handler

@@ -28,7 +28,6 @@ from hamgr.agent.dispatch import Dispatcher
 from hamgr.agent.fence_test import FenceTester
 from hamgr.agent.housekeeping import Housekeeping
 from hamgr.agent.loop import EngineLoop
-from hamgr.agent.monitor import PublishedMonitorState
 from hamgr.agent.rebuild import Rebuilder
 from hamgr.agent.reconfigure import ConfigManager
 from hamgr.agent.record_source import RecordSource
@@ -38,6 +37,7 @@ from hamgr.agent.requests import RequestSubmitter
 from hamgr.agent.status import AgentInfo, StatusReporter, encode_for_peers, status_line
 from hamgr.agent.tasks import spawn
 from hamgr.agent.timeline import TIMELINE_DELAY_S, TimelineRecorder
+from hamgr.agent.web_state import PublishedWebState
 from hamgr.control import AgentStatus
 from hamgr.engine.cleanup import max_service_time, may_be_in_place
 from hamgr.engine.engine import Engine
@@ -145,9 +145,9 @@ class Agent:
             self._reader,
             self._requests.submit,
         )
-        self._monitor = PublishedMonitorState()
+        self._web_state = PublishedWebState()
         handlers = ControlHandlers(
-            monitor=self._monitor.publish,
+            web_state=self._web_state.publish,
             action=actions.submit,
             status=self._status,
             peer_statuses=self._peer_statuses,
@@ -523,7 +523,7 @@ class Agent:
             worst_lateness=self._loop.worst_lateness,
         )
         return structs.replace(
-            status, timeline=self._timeline.timeline(now), monitor=self._monitor.current()
+            status, timeline=self._timeline.timeline(now), web=self._web_state.current()
         )
 
     async def _peer_statuses(self) -> dict[NodeName, str]:

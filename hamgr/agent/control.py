@@ -1,9 +1,9 @@
 """The server for the control socket. `hamgr.control` defines the messages.
 
 The control socket is a Unix stream socket in the run directory that only root can use. A second
-socket serves the read-only commands to the members of a system group. Line length, number of
-clients and write time are limited, so that no client can block the agent or make it use unbounded
-memory.
+socket lets the members of a system group read the status, publish the state of `hamgr web`, and
+request actions with a token. Line length, number of clients and write time are limited, so that no
+client can block the agent or make it use unbounded memory.
 """
 
 import asyncio
@@ -37,8 +37,6 @@ from hamgr.control import (
     ExplainCommand,
     FenceTestCommand,
     FenceTestResult,
-    MonitorCommand,
-    MonitorState,
     RebuildCommand,
     RecorderCommand,
     RecoverCommand,
@@ -47,6 +45,8 @@ from hamgr.control import (
     StatusCommand,
     StopCommand,
     WatchCommand,
+    WebState,
+    WebStateCommand,
 )
 from hamgr.engine.inspect import Explanation
 from hamgr.model.drill import DrillReply, DrillStep
@@ -99,7 +99,7 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     peer_statuses: Callable[[], Awaitable[dict[NodeName, str]]]
     request: Callable[[Request, Progress, float], Awaitable[Request | None]]
     action: Callable[[ActionCommand, Progress, float], Awaitable[Request | None]]
-    monitor: Callable[[MonitorState], None]
+    web_state: Callable[[WebState], None]
     explain: Callable[[GroupName, NodeName], Explanation]
     attributes: AttributesHandler
     stop: Callable[[str], None]
@@ -251,8 +251,8 @@ class ControlServer:
                 await client.send({"explanation": handlers.explain(group, node)})
             case ConfigurationCommand():
                 await client.send(handlers.configuration())
-            case MonitorCommand(state=state):
-                handlers.monitor(state)
+            case WebStateCommand(state=state):
+                handlers.web_state(state)
                 await client.send({})
             case (
                 RequestCommand()
@@ -344,10 +344,10 @@ class ControlServer:
 
 
 class StatusServer(ControlServer):
-    """Serves the read-only commands to the members of STATUS_GROUP, at a limited rate."""
+    """Serves queries, `web_state` and `action` to the members of STATUS_GROUP at a limited rate."""
 
     socket_name = STATUS_SOCKET
-    line_bytes_max = 4096
+    line_bytes_max = 256 << 10  # The largest `WebState` fits.
     idle_timeout_s = 30.0
 
     def __init__(self, run_dir: Path, handlers: ControlHandlers) -> None:
@@ -386,8 +386,8 @@ class StatusServer(ControlServer):
                 reply = self._status_reply(peers)
             case ConfigurationCommand():
                 reply = self._handlers.configuration()
-            case MonitorCommand(state=state):
-                self._handlers.monitor(state)
+            case WebStateCommand(state=state):
+                self._handlers.web_state(state)
                 reply = {}
             case ExplainCommand(group=group, node=node):
                 reply = {"explanation": self._handlers.explain(group, node)}

@@ -1,6 +1,7 @@
 """The endpoints that change the cluster.
 
-The agent verifies the token, so this process holds no credential that an intruder could use.
+The agent verifies the token, so this process stores no credential. It does see each token that a
+client sends.
 """
 
 from typing import Annotated, Any

@@ -1,20 +1,15 @@
-"""Runs the listeners and the collector, and restarts them when the configuration changes."""
+"""Runs the listeners, the collector and the integrations, and follows the applied configuration."""
 
 import asyncio
-import contextlib
 import logging
 import signal
 import socket
-import ssl
 import time
-from collections.abc import Iterator
 from pathlib import Path
-
-import uvicorn
-from litestar import Litestar
 
 from hamgr.adapters.ecs_log import add_ecs_handler
 from hamgr.api.app import full_app, probe_app
+from hamgr.api.listener import Endpoint, Listener, ListenError
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.config.load import digest, load, parse
 from hamgr.config.schema import Config
@@ -22,63 +17,125 @@ from hamgr.config.web import parse_listener
 from hamgr.monitoring.alerts.delivery import receivers
 from hamgr.monitoring.alerts.notices import Notice
 from hamgr.monitoring.collector import POLL_S, Collector
-from hamgr.monitoring.integrations import integrations
+from hamgr.monitoring.integration_tasks import IntegrationTasks
 from hamgr.monitoring.source import AgentSource
-from hamgr.options.secrets import resolve_path
 
 log = logging.getLogger(__name__)
 
-_CONNECTIONS_MAX = 512
 
+class WebServer:
+    """The parts of the process that depend on the configuration.
 
-class ListenError(Exception):
-    """A listener cannot be opened. The message gives the cause and the remedy."""
+    Load balancers poll the listeners, and all nodes receive a new configuration at the same time.
+    A listener is therefore closed only if its own address or certificate changes.
+    """
 
+    def __init__(self, tasks: asyncio.TaskGroup, source: AgentSource, collector: Collector) -> None:
+        self._source, self._collector = source, collector
+        self._probe, self._main = Listener(tasks), Listener(tasks)
+        self._endpoints: dict[Listener, Endpoint | None] = {}
+        self._integrations = IntegrationTasks(tasks, source, collector)
+        self._app_settings: object = None
+        self._ecs_address = ""
+        self._ecs_handler: logging.Handler | None = None
+        self._errors: list[str] = []
 
-class _Server(uvicorn.Server):
-    @contextlib.contextmanager
-    def capture_signals(self) -> Iterator[None]:
-        """Leave the signals to `serve`, which stops several servers."""
-        yield
+    async def configure(self, config: Config) -> None:
+        """Apply a configuration. A listener that cannot be opened is logged."""
+        web = config.web
+        self._configure_log(config)
+        self._collector.retention_days = web.retention_days
+        if (settings := (web, config.cluster.name, tuple(config.node))) != self._app_settings:
+            self._app_settings = settings
+            self._probe.app = probe_app(config, self._source, self._collector)
+            self._main.app = full_app(config, self._source, self._collector)
+        self._endpoints = {
+            self._probe: Endpoint(web.probe_listen) if web.probe_listen else None,
+            self._main: Endpoint(web.listen, web.cert_file, web.key_file),
+        }
+        await self._update_listeners()
+        await self._integrations.configure(config)
+
+    @property
+    def is_listening(self) -> bool:
+        """Whether any listener is open."""
+        return any(listener.endpoint for listener in self._endpoints)
+
+    async def follow_agent(self, known_digest: str) -> None:
+        """Apply each new configuration of the agent and retry closed listeners, until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            await self._update_listeners()
+            agent = self._collector.latest.agent
+            if agent is None or agent.process.config_digest == known_digest:
+                continue
+            if (applied := await _applied_config(self._source)) is not None:
+                known_digest = agent.process.config_digest
+                await self.configure(applied)
+
+    async def close(self) -> None:
+        """Stop the integrations and the listeners."""
+        self._integrations.cancel()
+        await asyncio.gather(*(listener.move_to(None) for listener in self._endpoints))
+
+    async def _update_listeners(self) -> None:
+        errors = []
+        for listener, endpoint in self._endpoints.items():
+            if listener.endpoint == endpoint:
+                continue
+            try:
+                await listener.move_to(endpoint)
+            except ListenError as error:
+                errors.append(str(error))
+                if str(error) not in self._errors:
+                    log.error("%s", error)
+                continue
+            if listener is self._main and endpoint is not None:
+                scheme = "https" if endpoint.cert_file else "http"
+                log.info("the dashboard is at %s://%s/", scheme, endpoint.listen)
+        self._errors = errors
+
+    def _configure_log(self, config: Config) -> None:
+        if (address := config.log.ecs_address) == self._ecs_address:
+            return
+        if self._ecs_handler is not None:
+            logging.getLogger().removeHandler(self._ecs_handler)
+            self._ecs_handler.close()
+        self._ecs_address, self._ecs_handler = address, None
+        if address:
+            target = parse_listener(address)
+            self._ecs_handler = add_ecs_handler(target, config.cluster.name, "", "hamgr.web")
 
 
 async def serve(config_file: Path, run_dir: Path, state_dir: Path) -> bool:
-    """Serve until SIGTERM or SIGINT. Return True instead if the process should start again.
+    """Serve until SIGTERM or SIGINT. Return True after SIGHUP, which requests a restart.
 
     The settings come from the agent, or from `config_file` while the agent is down. Raises
-    ConfigError and ListenError.
+    ConfigError, and ListenError if no listener can be opened at the start.
     """
     source = AgentSource(run_dir)
     config = await _applied_config(source) or load(config_file)
-    web = config.web
-    if address := config.log.ecs_address:
-        add_ecs_handler(parse_listener(address), config.cluster.name, "", "hamgr.web")
-    collector = Collector(source, state_dir, web.retention_days)
-    listeners = [
-        _listener(full_app(config, source, collector), web.listen, web.cert_file, web.key_file)
-    ]
-    if web.probe_listen:
-        listeners.append(_listener(probe_app(config, source, collector), web.probe_listen))
-    log.info("the dashboard is at %s://%s/", "https" if web.cert_file else "http", web.listen)
-
+    collector = Collector(source, state_dir, config.web.retention_days)
     ended: asyncio.Queue[bool] = asyncio.Queue()
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(
             number, ended.put_nowait, number == signal.SIGHUP
         )
+    restart = None
     async with asyncio.TaskGroup() as tasks:
-        for server, sock in listeners:
-            tasks.create_task(server.serve([sock]))
-        background = [
-            tasks.create_task(collector.run()),
-            tasks.create_task(_await_change(config, source, collector, ended)),
-            *map(tasks.create_task, integrations(config, source, collector)),
-        ]
-        restart = await ended.get()
-        for task in background:
-            task.cancel()
-        for server, _ in listeners:
-            server.should_exit = True
+        server = WebServer(tasks, source, collector)
+        await server.configure(config)
+        if server.is_listening:
+            background = [
+                tasks.create_task(collector.run()),
+                tasks.create_task(server.follow_agent(digest(config))),
+            ]
+            restart = await ended.get()
+            for task in background:
+                task.cancel()
+        await server.close()
+    if restart is None:
+        raise ListenError("no listener could be opened; correct the errors above")
     return restart
 
 
@@ -100,70 +157,9 @@ async def send_test_alert(config_file: Path, run_dir: Path) -> dict[str, str]:
     return {receiver.name: await receiver.send(notice) for receiver in receivers(config.alerts)}
 
 
-def _own_settings(config: Config) -> object:
-    """Return the part of the configuration that this process reads only when it starts."""
-    return config.web, config.alerts, config.consul, config.datadog, config.log, tuple(config.node)
-
-
-async def _await_change(
-    config: Config, source: AgentSource, collector: Collector, ended: "asyncio.Queue[bool]"
-) -> None:
-    known = digest(config)
-    while True:
-        await asyncio.sleep(POLL_S)
-        agent = collector.latest.agent
-        if agent is None or agent.process.config_digest == known:
-            continue
-        if (applied := await _applied_config(source)) is not None:
-            known = agent.process.config_digest
-            if _own_settings(applied) != _own_settings(config):
-                log.info("restarting, because the applied configuration has changed")
-                ended.put_nowait(True)
-                return
-
-
 async def _applied_config(source: AgentSource) -> Config | None:
     try:
         reply = await source.call({"do": "configuration"})
     except (AgentDown, AgentRefused):
         return None
     return parse(reply["own"]["document"], placeholders=True).config
-
-
-def _listener(
-    app: Litestar, listen: str, cert_file: str = "", key_file: str = ""
-) -> tuple[uvicorn.Server, socket.socket]:
-    settings = uvicorn.Config(
-        app,
-        log_config=None,
-        log_level="warning",
-        access_log=False,
-        ws="none",
-        proxy_headers=False,
-        server_header=False,
-        limit_concurrency=_CONNECTIONS_MAX,
-        timeout_graceful_shutdown=1,
-        ssl_certfile=resolve_path(cert_file) if cert_file else None,
-        ssl_keyfile=resolve_path(key_file) if key_file else None,
-    )
-    try:
-        settings.load()
-    except (OSError, ssl.SSLError) as error:
-        raise ListenError(
-            f"cannot use the certificate {cert_file} with the key {key_file}: {error}; put both "
-            "in /etc/hamgr/web in PEM format, and restart hamgr-web"
-        ) from None
-    address, port = parse_listener(listen)
-    try:
-        sock = socket.create_server(
-            (str(address), port),
-            family=socket.AF_INET6 if address.version == 6 else socket.AF_INET,
-            dualstack_ipv6=address.version == 6 and address.is_unspecified,
-        )
-    except OSError as error:
-        raise ListenError(
-            f"cannot listen on {listen}: {error.strerror}; free the port, or change it in [web]"
-        ) from None
-    # asyncio disables Nagle's algorithm only on sockets that it has created itself.
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return _Server(settings), sock

@@ -47,7 +47,8 @@ def web(config: Path, run_dir: Path, state_dir: Path, test_alert: bool) -> None:
     from hamgr.monitoring.integration import IntegrationError
 
     try:
-        from hamgr.api.server import ListenError, send_test_alert, serve
+        from hamgr.api.listener import ListenError
+        from hamgr.api.server import send_test_alert, serve
     except ModuleNotFoundError as error:
         _missing_extra(error)
     logging.basicConfig(level=logging.INFO, handlers=[log_handler()], force=True)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from hamgr.control import AgentStatus, Anomaly
 from hamgr.monitoring.links import LinkCounts, link_counts, round_trips_s, zookeeper_latency_s
-from hamgr.monitoring.samples import Metric, Series
+from hamgr.monitoring.samples import Metric, Sample, Series
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ class Signal(NamedTuple):
     unit: str
     increase_min: float
     is_usually_zero: bool = False
-    """The signal can be judged before it has a baseline."""
+    """The signal can be evaluated before it has a baseline."""
     limit_max: float = float("inf")
     """A higher value is anomalous even if it has become usual."""
 
@@ -149,7 +149,7 @@ class SignalReader:
         self._checks: dict[str, tuple[float, int]] = {}
 
     def read(
-        self, agent: AgentStatus, peers: Mapping[str, AgentStatus], samples: Mapping[Series, float]
+        self, agent: AgentStatus, peers: Mapping[str, AgentStatus], samples: Mapping[Series, Sample]
     ) -> dict[Key, float]:
         """Return the signals that have a new value."""
         values = dict((*self._loss(agent), *self._check_latency(agent)))
@@ -157,7 +157,7 @@ class SignalReader:
             values[ROUND_TRIP, f"{peer} on ring {ring}"] = seconds * 1000
         if (latency_s := zookeeper_latency_s(agent)) is not None:
             values[ZOOKEEPER, "ZooKeeper"] = latency_s * 1000
-        for series, value in samples.items():
+        for series, (value, _) in samples.items():
             service, _, node = series.source.rpartition("@")
             if series.metric is Metric.LAG_BYTES and node == agent.node:
                 values[LAG, f"{series.group}/{service}"] = value / 2**20

@@ -1,7 +1,6 @@
 """Polls the agent, stores what it reports, and passes each observation to subscribers."""
 
 import asyncio
-import contextlib
 import logging
 import os
 import sqlite3
@@ -19,17 +18,18 @@ from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.control import (
     ANOMALIES_MAX,
     AgentStatus,
-    AlertLedger,
-    MonitorCommand,
-    MonitorState,
+    DeliveryRecord,
     Outage,
     Timeline,
+    WebState,
+    WebStateCommand,
 )
 from hamgr.model.types import SECOND, NodeName
 from hamgr.monitoring.anomalies import AnomalyDetector, SignalReader
 from hamgr.monitoring.failovers import FailoverTracker
+from hamgr.monitoring.integration import RetryLog
 from hamgr.monitoring.report import Report, build_report
-from hamgr.monitoring.samples import Sampler, Series
+from hamgr.monitoring.samples import Sample, Sampler, Series
 from hamgr.monitoring.source import TIMEOUT_S, AgentSource
 from hamgr.monitoring.store import FILE, Store
 from hamgr.ports import PEER_STATUS_TIMEOUT_S
@@ -57,7 +57,7 @@ class Observation:
     status: ClusterStatus
     agent: AgentStatus | None
     """None if the agent did not respond."""
-    samples: Mapping[Series, float]
+    samples: Mapping[Series, Sample]
     peers: Mapping[NodeName, AgentStatus] = field(default_factory=dict)
     """The other agents that responded."""
     failovers: tuple[Outage, ...] = ()
@@ -81,7 +81,7 @@ class Collector:
 
     def __init__(self, source: AgentSource, state_dir: Path, retention_days: int) -> None:
         self._source, self._state_dir = source, state_dir
-        self._retention_s = retention_days * 86400
+        self.retention_days = retention_days
         self.latest = _without_agent("the agent has not been asked yet")
         self.subscribers: list[Callable[[Observation], None]] = []
         """Called in the event loop with each observation. They must not block."""
@@ -91,7 +91,8 @@ class Collector:
         self.alert_failures = 0
         self.broken_integrations: list[str] = []
         self._signals, self._detector = SignalReader(), AnomalyDetector()
-        self._monitor = MonitorState()
+        self._web_state = WebState()
+        self._publish_errors = RetryLog("the agent")
         self._sampler = Sampler()
         self._offsets: dict[str, tuple[float, float]] = {}
         """For each agent run: its offset to Unix time, and when that was measured."""
@@ -120,17 +121,25 @@ class Collector:
                 log.exception("internal error in a monitoring integration; please report it")
         await self._publish()
 
-    def set_alert_state(self, can_send: bool, ledger: AlertLedger) -> None:
+    def set_alert_state(self, record: DeliveryRecord, *, can_send: bool, is_failing: bool) -> None:
         """Set what the other nodes learn about this node's alerts after the next poll."""
-        self._monitor = replace(self._monitor, can_send=can_send, ledger=ledger)
+        self._web_state = replace(
+            self._web_state, can_send=can_send, is_failing=is_failing, record=record
+        )
 
     async def _publish(self) -> None:
         if (local := self.latest.agent) is None:
             return
-        self._monitor = replace(self._monitor, anomalies=self._detector.anomalies[:ANOMALIES_MAX])
-        if self._monitor != MonitorState() or local.monitor.anomalies:
-            with contextlib.suppress(AgentDown, AgentRefused):
-                await self._source.call(MonitorCommand(self._monitor))
+        self._web_state = replace(
+            self._web_state, anomalies=self._detector.anomalies[:ANOMALIES_MAX]
+        )
+        if self._web_state != WebState() or local.web.anomalies:
+            try:
+                await self._source.call(WebStateCommand(self._web_state))
+            except (AgentDown, AgentRefused) as error:
+                self._publish_errors.update(f"{error}; alerts may be repeated")
+            else:
+                self._publish_errors.update("")
 
     def report(self, since: float, until: float) -> Report:
         """Return the report for a period. Blocks, and raises sqlite3.Error."""
@@ -186,7 +195,7 @@ class Collector:
             for timeline, offset in timelines:
                 store.add_timeline(timeline, offset)
             if time.monotonic() > self._pruned_at + PRUNE_S:
-                store.delete_before(observation.time - self._retention_s)
+                store.delete_before(observation.time - self.retention_days * 86400)
                 self._pruned_at = time.monotonic()
             self._store_error = ""
         except sqlite3.Error as error:

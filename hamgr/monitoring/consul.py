@@ -18,7 +18,7 @@ from hamgr.client.agent import AgentDown
 from hamgr.config.monitoring import ConsulSettings
 from hamgr.model.types import MILLISECOND, GroupName
 from hamgr.monitoring.collector import status_inputs
-from hamgr.monitoring.integration import ErrorLog, IntegrationError, read_credential
+from hamgr.monitoring.integration import IntegrationError, RetryLog, read_credential
 from hamgr.monitoring.roles import Role, local_role
 from hamgr.monitoring.source import AgentSource
 from hamgr.status.build import build_status
@@ -51,7 +51,7 @@ class ConsulRegistrar:
         self._opener = urllib.request.build_opener(*handlers)
         self._tags: dict[GroupName, str | None] = {}
         """The tag under which each group is registered; None if it must be registered again."""
-        self._errors = ErrorLog(f"Consul at {settings.url}")
+        self._errors = RetryLog(f"Consul at {settings.url}")
 
     async def run(self) -> NoReturn:
         """Update Consul until cancelled."""

@@ -13,7 +13,7 @@ from hamgr.config.web import parse_listener
 from hamgr.control import Outage, OutageCause
 from hamgr.monitoring.collector import Collector, Observation
 from hamgr.monitoring.failovers import describe
-from hamgr.monitoring.integration import ErrorLog
+from hamgr.monitoring.integration import RetryLog
 from hamgr.monitoring.metrics import Family, Value, current_values
 from hamgr.status.model import Health
 
@@ -46,12 +46,20 @@ class DatadogReporter:
         self._totals: dict[tuple[Family, tuple[str, ...]], float] = {}
         self._failovers: deque[Outage] = deque(maxlen=_EVENTS_MAX)
         self._wake = asyncio.Event()
-        self._error, self._errors = "", ErrorLog(f"Datadog at {settings.address}")
+        self._error, self._errors = "", RetryLog(f"Datadog at {settings.address}")
 
     async def run(self) -> NoReturn:
         """Report periodically and after each failover, until cancelled."""
+        client_log = logging.getLogger("datadog.dogstatsd")
         self._collector.subscribers.append(self.observe)
-        logging.getLogger("datadog.dogstatsd").addFilter(self._capture)
+        client_log.addFilter(self._capture)
+        try:
+            await self._report()
+        finally:
+            self._collector.subscribers.remove(self.observe)
+            client_log.removeFilter(self._capture)
+
+    async def _report(self) -> NoReturn:
         while True:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._wake.wait(), INTERVAL_S)
@@ -84,7 +92,7 @@ class DatadogReporter:
                 self._wake.set()
 
     def _capture(self, record: logging.LogRecord) -> bool:
-        """Keep the client's error for `ErrorLog`, because the client logs it for each datagram."""
+        """Keep the client's error for `RetryLog`, because the client logs it for each datagram."""
         self._error = record.getMessage()
         return False
 

@@ -8,7 +8,7 @@ from hamgr.status.model import ClusterStatus
 
 
 def is_in_contact(agent: AgentStatus | None, status: ClusterStatus) -> bool:
-    """Return whether the local node hears a majority of the voters, or has a valid lease."""
+    """Return whether the local node reaches a majority of the voters, or has a valid lease."""
     if agent is None or agent.snapshot is None:
         return False
     return (
@@ -41,7 +41,7 @@ class FailoverTracker:
     def update(self, agent: AgentStatus | None, status: ClusterStatus) -> tuple[Outage, ...]:
         """Return the outages that have ended since the previous call.
 
-        An isolated or frozen node takes its own fault for an outage of every group, so an outage
+        An isolated or frozen node sees its own failure as an outage of every group, so an outage
         counts only if the node was in contact throughout.
         """
         if agent is None:

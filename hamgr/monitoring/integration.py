@@ -22,7 +22,7 @@ def read_credential(path: str) -> str:
         ) from None
 
 
-class ErrorLog:
+class RetryLog:
     """Logs the error of a periodic task when it changes, instead of on every attempt."""
 
     def __init__(self, receiver: str) -> None:
@@ -31,7 +31,7 @@ class ErrorLog:
     def update(self, error: str) -> None:
         """Note the result of an attempt. An empty error means success."""
         if error and error != self._error:
-            log.warning("cannot update %s: %s; retrying", self._receiver, error)
+            log.warning("cannot send data to %s: %s; retrying", self._receiver, error)
         elif self._error and not error:
-            log.info("updating %s works again", self._receiver)
+            log.info("sending data to %s works again", self._receiver)
         self._error = error

@@ -25,7 +25,7 @@ class Family(Enum):
     """A metric, with its description and its labels. A name that ends in _TOTAL is a counter."""
 
     AGENT_UP = "1 if the local agent responds.", ()
-    IN_CONTACT = "1 if this node hears a majority of the voters or has a lease.", ()
+    IN_CONTACT = "1 if this node reaches a majority of the voters or has a lease.", ()
     HEALTH = "1 for the cluster's current health, and 0 for the other states.", ("state",)
     PROBLEMS = "The number of problems in `hamgr status`.", ("code", "severity")
     LEADER = "1 if this node is the leader.", ()
@@ -42,7 +42,7 @@ class Family(Enum):
     GROUP_ACTIVE_NODES = "The number of nodes on which the group is active.", _GROUP
     GROUP_MAINTENANCE = "1 if the group is in maintenance.", _GROUP
     GROUP_EPOCH = "The epoch of the holder's grant.", _GROUP
-    GROUP_FAILOVERS_TOTAL = "Interruptions of the group that this node saw end.", ("group", "cause")
+    GROUP_FAILOVERS_TOTAL = "Outages of the group that this node saw end.", ("group", "cause")
     SERVICE_RUNNING = "1 if the service runs on this node, in any role.", _SERVICE
     REPLICATION_LAG_BYTES = "The log that the local replica has yet to replay.", _SERVICE
     DATABASE_TRANSACTIONS_TOTAL = "Transactions that the local database finished.", _SERVICE
@@ -101,7 +101,7 @@ def current_values(collector: Collector) -> Iterator[Value]:
             if cause is not OutageCause.UNKNOWN:
                 count = collector.failovers.counts[group.name, cause]
                 yield Value(Family.GROUP_FAILOVERS_TOTAL, count, (group.name, cause.value))
-    anomalies = Counter(anomaly.signal for anomaly in agent.monitor.anomalies)
+    anomalies = Counter(anomaly.signal for anomaly in agent.web.anomalies)
     for signal in SIGNALS:
         yield Value(Family.ANOMALIES, anomalies[signal.name], (signal.name,))
 

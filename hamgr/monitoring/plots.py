@@ -11,7 +11,7 @@ from hamgr.monitoring.report import Plot, Report
 TITLES = {
     "availability_percent": "Availability (%)",
     "response_time_ms": "Response time (ms)",
-    "error_ratio": "Error rate (share of 1)",
+    "error_percent": "Error rate (%)",
     "throughput_per_s": "Throughput (per second)",
     "lag_bytes": "Replication lag (bytes)",
     "weight": "Weight of backends",

@@ -89,7 +89,8 @@ def _title(report: Report) -> str:
 def _describe(outage: ObservedOutage) -> str:
     result = "not recovered"
     if outage.ended is not None:
-        result = f"to {outage.target} in {format_duration(outage.ended - outage.began)}"
+        target = f"to {outage.target}" if outage.target else "recovered"
+        result = f"{target} in {format_duration(outage.ended - outage.began)}"
     cause = ": ".join(filter(None, (_words(outage.cause), outage.detail)))
     return f"{_local_time(outage.began)}  {outage.origin} {result} ({cause})"
 

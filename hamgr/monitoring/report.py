@@ -41,7 +41,8 @@ class Plot(Struct, frozen=True, kw_only=True):
     """One quantity over time. None marks a step without data."""
 
     metric: str
-    """availability_percent, response_time_ms, error_ratio, throughput_per_s, lag_bytes, weight."""
+    """availability_percent, response_time_ms, error_percent, throughput_per_s, lag_bytes or
+    weight."""
     lines: dict[str, list[float | None]]
     """One value for each step, by check or service."""
 
@@ -56,13 +57,13 @@ class GroupReport(Struct, frozen=True, kw_only=True):
     down_s: float
     unknown_s: float
     failovers: tuple[ObservedOutage, ...]
-    """Every interruption with a known cause, oldest first, including planned ones."""
+    """Every outage with a known cause, oldest first, including planned ones."""
     failovers_by_cause: dict[OutageCause, int]
     recovery_mean_s: float | None
-    """The mean duration of the unplanned interruptions that have ended (MTTR)."""
+    """The mean duration of the unplanned outages that have ended (MTTR)."""
     recovery_max_s: float | None
     mtbf_s: float | None
-    """The uptime divided by the number of unplanned interruptions; None without any."""
+    """The uptime divided by the number of unplanned outages; None without any."""
     response_time_mean_ms: float | None
     response_time_max_ms: float | None
     error_rate_percent: float | None
@@ -124,8 +125,8 @@ def intervals(
 ) -> Iterator[Interval]:
     """Combine the observations of all nodes into the states of one group.
 
-    The group was down if all observers say so, because a node that does not hear the holder may be
-    at fault itself. Nodes in contact with a majority are preferred, because an isolated holder
+    The group was down if all observers say so, because a node that cannot reach the holder may have
+    failed itself. Nodes in contact with a majority are preferred, because an isolated holder
     believes for a moment that it still serves.
     """
     changes: list[tuple[float, str, str, int]] = []
@@ -157,7 +158,7 @@ def _failovers(
     outages: Sequence[tuple[str, ObservedOutage]],
     known: Sequence[Interval],
 ) -> list[ObservedOutage]:
-    """Return one account of each real interruption, from the most reliable observer."""
+    """Return one account of each real outage, from the most reliable observer."""
 
     def was_online(run: str, outage: ObservedOutage) -> bool:
         end = outage.ended or outage.began
@@ -175,13 +176,27 @@ def _failovers(
             part.state == "down" and _overlap(outage, part.start, part.end) for part in known
         )
 
-    candidates = [
-        (not was_online(run, outage), (outage.ended or math.inf) - outage.began, index, outage)
-        for index, (run, outage) in enumerate(outages)
+    def with_end(outage: ObservedOutage) -> ObservedOutage:
+        # An observer that stops during an outage never reports its end.
+        if outage.ended is not None:
+            return outage
+        ups = (part.start for part in known if part.state == "up" and part.start > outage.began)
+        return replace(outage, ended=next(ups, None))
+
+    completed = [(run, with_end(outage)) for run, outage in outages]
+    accounts = [
+        (
+            not was_online(run, outage),
+            not outage.target,
+            (outage.ended or math.inf) - outage.began,
+            index,
+            outage,
+        )
+        for index, (run, outage) in enumerate(completed)
         if outage.cause is not OutageCause.UNKNOWN and is_confirmed(run, outage)
     ]
     chosen: list[ObservedOutage] = []
-    for *_, outage in sorted(candidates):
+    for *_, outage in sorted(accounts):
         if not any(_overlap(outage, other.began, other.ended or other.began) for other in chosen):
             chosen.append(outage)
     return sorted(chosen, key=lambda outage: outage.began)
@@ -208,10 +223,15 @@ def _group(
     def of(metric: Metric) -> list[Point]:
         return [point for key, line in points.items() if key.metric is metric for point in line]
 
+    def of_clients(metric: Metric) -> list[Point]:
+        """Return the balancers' points if there are any. Health checks would dilute them."""
+        lines = (line for key, line in points.items() if key.metric is metric and key.is_backend)
+        return [point for line in lines for point in line] or of(metric)
+
     throughput: dict[float, float] = {}
     for point in of(Metric.THROUGHPUT_PER_S):
         throughput[point.time] = throughput.get(point.time, 0) + point.mean
-    response_times = of(Metric.RESPONSE_TIME_MS)
+    response_times, errors = of_clients(Metric.RESPONSE_TIME_MS), of_clients(Metric.ERROR_RATIO)
     return GroupReport(
         name=name,
         uptime_percent=_uptime_percent(known, 0, math.inf),
@@ -223,9 +243,9 @@ def _group(
         recovery_mean_s=_mean(recoveries),
         recovery_max_s=max(recoveries, default=None),
         mtbf_s=up_s / len(failures) if failures else None,
-        response_time_mean_ms=_mean(point.mean for point in response_times),
+        response_time_mean_ms=_weighted_mean(response_times),
         response_time_max_ms=max((point.maximum for point in response_times), default=None),
-        error_rate_percent=_mean(100 * point.mean for point in of(Metric.ERROR_RATIO)),
+        error_rate_percent=_weighted_mean(errors, 100),
         throughput_per_s=_mean(throughput.values()),
         plots=tuple(_plots(name, known, points, steps)),
     )
@@ -237,13 +257,14 @@ def _plots(
     availability = [_uptime_percent(known, start, start + steps.step) for start in steps]
     yield Plot(metric="availability_percent", lines={name: availability})
     for metric in Metric:
+        title, scale = ("error_percent", 100) if metric is Metric.ERROR_RATIO else (metric.value, 1)
         lines = {
-            series.source: list(map({point.time: point.mean for point in line}.get, steps))
+            series.source: list(map({point.time: scale * point.mean for point in line}.get, steps))
             for series, line in points.items()
             if series.metric is metric
         }
         if lines:
-            yield Plot(metric=metric.value, lines=dict(sorted(lines.items())))
+            yield Plot(metric=title, lines=dict(sorted(lines.items())))
 
 
 def _time_in(known: Sequence[Interval], state: str, start: float, end: float) -> float:
@@ -257,6 +278,11 @@ def _time_in(known: Sequence[Interval], state: str, start: float, end: float) ->
 def _uptime_percent(known: Sequence[Interval], start: float, end: float) -> float | None:
     up_s, down_s = (_time_in(known, state, start, end) for state in ("up", "down"))
     return 100 * up_s / (up_s + down_s) if up_s + down_s else None
+
+
+def _weighted_mean(points: Sequence[Point], scale: float = 1) -> float | None:
+    means, weights = [point.mean for point in points], [point.weight for point in points]
+    return scale * fmean(means, weights) if points else None
 
 
 def _mean(values: Iterable[float]) -> float | None:

@@ -47,6 +47,12 @@ def local_role(agent: AgentStatus, status: ClusterStatus, group: GroupName, now:
     if snapshot is None or view is None:
         return role("none", "the group does not run on this node")
     row = next(row for row in status.groups if row.name == group)
+    services = [item for item in row.services if item.node == agent.node and item.role != "removed"]
+    # A group stays active while a service is blocked, or has failed in maintenance. At other times,
+    # a failed service of an active group is a new one, on which the group does not depend yet.
+    down = ("blocked", "failed") if view.maintenance else ("blocked",)
+    if view.up and (failed := [item for item in services if item.state in down]):
+        return role("none", f"service {failed[0].name} is {failed[0].state}")
     if view.up and row.clone:
         return role("clone")
     if view.up:
@@ -54,7 +60,7 @@ def local_role(agent: AgentStatus, status: ClusterStatus, group: GroupName, now:
         if view.maintenance or now < agent.timeline.now + snapshot.lease_left:
             return role("primary")
         return role("none", "the lease of this node has expired")
-    replicas = [item for item in row.services if item.node == agent.node and item.role == "replica"]
+    replicas = [item for item in services if item.role == "replica"]
     if not replicas or view.phase != "inactive":
         return role("none", "the group is not active on this node")
     if stopped := [item.name for item in replicas if item.state != "started"]:

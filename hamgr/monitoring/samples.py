@@ -9,6 +9,8 @@ from hamgr.model.types import GroupName
 from hamgr.ports import BackendStatus
 from hamgr.status.model import ClusterStatus
 
+_BACKEND_SEPARATOR = " to "
+
 
 class Metric(StrEnum):
     """The quantities that the report stores."""
@@ -29,6 +31,19 @@ class Series(NamedTuple):
     source: str
     """The check or service and its node, as "db@n1". For a backend, as "proxy@n1 to n2"."""
 
+    @property
+    def is_backend(self) -> bool:
+        """Whether the series measures the requests of clients. Names contain no spaces."""
+        return _BACKEND_SEPARATOR in self.source
+
+
+class Sample(NamedTuple):
+    """One measurement of a series."""
+
+    value: float
+    weight: float = 1.0
+    """The number of requests, checks or seconds of which the value is the mean."""
+
 
 class Sampler:
     """Turns consecutive statuses into measurements, mostly from the increases of counters."""
@@ -36,19 +51,24 @@ class Sampler:
     def __init__(self) -> None:
         self._totals: dict[Series, tuple[float, float]] = {}
 
-    def sample(self, spec: ClusterSpec, status: ClusterStatus, now_s: float) -> dict[Series, float]:
+    def sample(
+        self, spec: ClusterSpec, status: ClusterStatus, now_s: float
+    ) -> dict[Series, Sample]:
         """Return the series that have a new value. `now_s` is a monotonic time in seconds."""
-        values = dict(_details(status, "lag_bytes", Metric.LAG_BYTES))
+        values = {key: Sample(lag) for key, lag in _details(status, "lag_bytes", Metric.LAG_BYTES)}
         for key, backend in _backends(status):
             if backend.state == "up" and backend.weight is not None:
-                values[Series(Metric.WEIGHT, *key)] = backend.weight
+                values[Series(Metric.WEIGHT, *key)] = Sample(backend.weight)
             if backend.requests_per_s and backend.response_time_ms is not None:
-                values[Series(Metric.RESPONSE_TIME_MS, *key)] = backend.response_time_ms
+                values[Series(Metric.RESPONSE_TIME_MS, *key)] = Sample(
+                    backend.response_time_ms, backend.requests_per_s
+                )
         previous, self._totals = self._totals, dict(_totals(spec, status, now_s))
         for series, (amount, count) in self._totals.items():
             earlier_amount, earlier_count = previous.get(series, (amount, count))
             if count > earlier_count and amount >= earlier_amount:  # Counters restart from 0.
-                values[series] = (amount - earlier_amount) / (count - earlier_count)
+                increase = count - earlier_count
+                values[series] = Sample((amount - earlier_amount) / increase, increase)
         return values
 
 
@@ -88,7 +108,8 @@ def _backends(status: ClusterStatus) -> Iterator[tuple[tuple[GroupName, str], Ba
         for service in group.services:
             if any(backend.requests for backend in service.backends):
                 for backend in service.backends:
-                    yield (group.name, f"{service.name}@{service.node} to {backend.name}"), backend
+                    source = f"{service.name}@{service.node}{_BACKEND_SEPARATOR}{backend.name}"
+                    yield (group.name, source), backend
 
 
 def _details(status: ClusterStatus, key: str, metric: Metric) -> Iterator[tuple[Series, float]]:

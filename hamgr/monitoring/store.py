@@ -14,12 +14,12 @@ from msgspec import Struct
 from hamgr.control import Outage, OutageCause, Timeline
 from hamgr.model.drill import DrillResult
 from hamgr.model.types import SECOND, GroupName, Instant, NodeName
-from hamgr.monitoring.samples import Metric, Series
+from hamgr.monitoring.samples import Metric, Sample, Series
 
 FILE = "monitoring.db"
 STATE_DIR = Path("/var/lib/hamgr-web")
 BUCKET_S = 60
-"""Measurements are stored as one average for each period of this length."""
+"""Measurements are stored as one weighted mean for each period of this length."""
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS outage (
     run TEXT, "group" TEXT, id INTEGER, began REAL, ended REAL, data TEXT,
@@ -29,7 +29,7 @@ CREATE TABLE IF NOT EXISTS period (
 CREATE TABLE IF NOT EXISTS "group" (name TEXT PRIMARY KEY, first_seen REAL, last_seen REAL);
 CREATE TABLE IF NOT EXISTS drill (id TEXT PRIMARY KEY, "group" TEXT, at REAL, data TEXT);
 CREATE TABLE IF NOT EXISTS sample (
-    bucket INTEGER, metric TEXT, "group" TEXT, source TEXT, count INTEGER, total REAL, maximum REAL,
+    bucket INTEGER, metric TEXT, "group" TEXT, source TEXT, count REAL, total REAL, maximum REAL,
     PRIMARY KEY (bucket, metric, "group", source)) WITHOUT ROWID;
 """
 
@@ -43,7 +43,7 @@ class ObservedOutage(Struct, frozen=True, kw_only=True):
     origin: NodeName
     """The node on which the group ran before; empty if unknown."""
     target: NodeName
-    """The node on which it became active; empty while the outage lasts."""
+    """The node on which it became active; empty while the outage lasts, or if unknown."""
     began: float
     released: float | None
     """When the origin had stopped the group, or was found to have failed."""
@@ -67,6 +67,8 @@ class Point(NamedTuple):
     time: float
     mean: float
     maximum: float
+    weight: float
+    """The sum of the weights of the samples."""
 
 
 class Store:
@@ -111,7 +113,7 @@ class Store:
             )
 
     def add_samples(
-        self, now: float, groups: Iterable[GroupName], values: Mapping[Series, float]
+        self, now: float, groups: Iterable[GroupName], values: Mapping[Series, Sample]
     ) -> None:
         """Add one measurement of each series, and note which groups exist."""
         bucket = int(now) // BUCKET_S * BUCKET_S
@@ -121,9 +123,10 @@ class Store:
                 ((name, now) for name in groups),
             )
             self._db.executemany(
-                "INSERT INTO sample VALUES (?1, ?2, ?3, ?4, 1, ?5, ?5) ON CONFLICT DO UPDATE SET "
-                "count = count + 1, total = total + ?5, maximum = max(maximum, ?5)",
-                ((bucket, *series, value) for series, value in values.items()),
+                "INSERT INTO sample VALUES (?1, ?2, ?3, ?4, ?6, ?5 * ?6, ?5) "
+                "ON CONFLICT DO UPDATE SET "
+                "count = count + ?6, total = total + ?5 * ?6, maximum = max(maximum, ?5)",
+                ((bucket, *series, *sample) for series, sample in values.items()),
             )
 
     def add_drills(self, results: Iterable[DrillResult]) -> None:
@@ -191,7 +194,7 @@ class Store:
         """Return the measurements in a period, combined into steps of `step_s` seconds."""
         rows = self._db.execute(
             'SELECT metric, "group", source, bucket / ?1 * ?1 AS step, sum(total) / sum(count), '
-            "max(maximum) FROM sample WHERE bucket > ?2 AND bucket < ?3 "
+            "max(maximum), sum(count) FROM sample WHERE bucket > ?2 AND bucket < ?3 "
             "GROUP BY 1, 2, 3, 4 ORDER BY step",
             (step_s, since - BUCKET_S, until),
         )

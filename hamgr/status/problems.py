@@ -103,7 +103,7 @@ def find_notes(
         yield from check_notes(inputs)
         yield from _drop_notes(agent)
         for name, each in inputs.agents.items():
-            yield from (f"anomaly on {name}: {anomaly.text}" for anomaly in each.monitor.anomalies)
+            yield from (f"anomaly on {name}: {anomaly.text}" for anomaly in each.web.anomalies)
         yield from identity_notes(agent.snapshot)
     yield from _overdue_fence_tests(inputs, nodes, required=False)
 

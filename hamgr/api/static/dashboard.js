@@ -199,7 +199,7 @@ function failoverRow(outage) {
     ["wait", starting - released],
     ["start", end - starting],
   ];
-  const move = outage.ended ? `${outage.origin} → ${outage.target}` : `${outage.origin}, not recovered`;
+  const move = outage.ended ? `${outage.origin} → ${outage.target || "unknown node"}` : `${outage.origin}, not recovered`;
   return h("li", { class: "failover" },
     h("div", {},
       h("strong", {}, `${move} in ${duration(end - outage.began)}`),

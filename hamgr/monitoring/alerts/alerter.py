@@ -5,7 +5,7 @@ import time
 from functools import partial
 
 from hamgr.config.monitoring import AlertSettings
-from hamgr.control import AlertLedger
+from hamgr.control import DeliveryRecord
 from hamgr.model.types import SECOND
 from hamgr.monitoring.alerts.delivery import Outbox, receivers
 from hamgr.monitoring.alerts.policy import AlertPolicy
@@ -23,21 +23,36 @@ class Alerter:
 
     async def run(self) -> None:
         """Send notices until cancelled."""
-        if self._outboxes:
-            self._collector.subscribers.append(self._observe)
+        if not self._outboxes:
+            return
+        self._collector.subscribers.append(self._observe)
+        try:
             await asyncio.gather(*(outbox.run() for outbox in self._outboxes))
+        finally:
+            self._collector.subscribers.remove(self._observe)
+            self._policy.can_send = False
+            self._publish()
 
     def _observe(self, observation: Observation) -> None:
-        for notice, ledger in self._policy.update(observation, time.monotonic()):
+        policy, now_s = self._policy, time.monotonic()
+        policy.is_failing = all(outbox.is_failing(now_s) for outbox in self._outboxes)
+        if all(outbox.is_idle for outbox in self._outboxes):
+            policy.repeat_undelivered()
+        for notice, record in policy.update(observation, now_s):
             for outbox in self._outboxes:
-                outbox.put(notice, partial(self._delivered, ledger))
+                outbox.put(
+                    notice, partial(self._delivered, record), partial(policy.is_current, record)
+                )
         self._collector.alert_failures = sum(outbox.failures for outbox in self._outboxes)
         self._publish()
 
-    def _delivered(self, ledger: AlertLedger | None) -> None:
-        if ledger is not None:
-            self._policy.delivered(ledger)
+    def _delivered(self, record: DeliveryRecord | None) -> None:
+        if record is not None:
+            self._policy.delivered(record)
             self._publish()
 
     def _publish(self) -> None:
-        self._collector.set_alert_state(self._policy.can_send, self._policy.published)
+        policy = self._policy
+        self._collector.set_alert_state(
+            policy.published, can_send=policy.can_send, is_failing=policy.is_failing
+        )

@@ -7,6 +7,7 @@ out of the web process's memory.
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import signal
 import sys
@@ -29,7 +30,11 @@ ATTEMPT_TIMEOUT_S = 60.0
 RETRY_FIRST_S = 2.0
 RETRY_MAX_S = 120.0
 GIVE_UP_S = 3600.0
-QUEUE_MAX = 200
+QUEUE_MAX = 1000
+FAILING_AFTER_S = 30.0
+"""How long all attempts must fail before a receiver counts as unreachable from this node."""
+FAILURE_MEMORY_S = 600.0
+"""How long a receiver counts as unreachable after the last attempt."""
 _APPRISE = (sys.executable, "-P", "-c", "from apprise.cli import main; main()")
 _APPRISE_TYPES = {"info": "info", "warning": "warning", "critical": "failure"}
 
@@ -61,48 +66,79 @@ def receivers(settings: AlertSettings) -> list[Receiver]:
     return found
 
 
+class _Queued(NamedTuple):
+    notice: Notice
+    on_delivery: Callable[[], None]
+    is_current: Callable[[], bool]
+    deadline: float
+
+
 class Outbox:
     """The notices that wait for one receiver. A failing receiver delays no other."""
 
     def __init__(self, receiver: Receiver) -> None:
         self._receiver = receiver
-        self._queue: deque[tuple[Notice, Callable[[], None], float]] = deque()
+        self._queue: deque[_Queued] = deque()
         self._has_work = asyncio.Event()
+        self._failing_since = self._failed_at = -math.inf
         self.failures = 0
         """The number of failed attempts."""
 
-    def put(self, notice: Notice, on_delivery: Callable[[], None]) -> None:
-        """Queue a notice. If the queue is full, its oldest notice is dropped."""
+    @property
+    def is_idle(self) -> bool:
+        """Whether no notice is queued or being delivered."""
+        return not self._has_work.is_set()
+
+    def is_failing(self, now_s: float) -> bool:
+        """Return whether the receiver counts as unreachable at the monotonic time `now_s`."""
+        is_recent = now_s - self._failed_at < FAILURE_MEMORY_S
+        return is_recent and self._failed_at - self._failing_since >= FAILING_AFTER_S
+
+    def put(
+        self,
+        notice: Notice,
+        on_delivery: Callable[[], None],
+        is_current: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Queue a notice, which is discarded once `is_current` returns False.
+
+        If the queue is full, its oldest notice is dropped.
+        """
         if len(self._queue) >= QUEUE_MAX:
-            self._log_dropped(self._queue.popleft()[0])
-        self._queue.append((notice, on_delivery, time.monotonic() + GIVE_UP_S))
+            self._log_dropped(self._queue.popleft().notice)
+        self._queue.append(_Queued(notice, on_delivery, is_current, time.monotonic() + GIVE_UP_S))
         self._has_work.set()
 
     async def run(self) -> NoReturn:
         """Deliver until cancelled."""
         while True:
             await self._has_work.wait()
-            notice, on_delivery, deadline = self._queue.popleft()
-            if not self._queue:
-                self._has_work.clear()
-            if await self._deliver(notice, deadline):
-                on_delivery()
-            else:
-                self._log_dropped(notice)
+            while self._queue:
+                await self._deliver(self._queue.popleft())
+            self._has_work.clear()
 
-    async def _deliver(self, notice: Notice, deadline: float) -> bool:
-        pause_s, name = RETRY_FIRST_S, self._receiver.name
-        while error := await self._receiver.send(notice):
+    async def _deliver(self, queued: _Queued) -> None:
+        notice, pause_s, name = queued.notice, RETRY_FIRST_S, self._receiver.name
+        while queued.is_current():
+            started = time.monotonic()
+            if not (error := await self._receiver.send(notice)):
+                log.info("sent %s (%s) to %s", notice.key, notice.state, name)
+                self._failed_at = -math.inf
+                queued.on_delivery()
+                return
+            if started - self._failed_at >= FAILURE_MEMORY_S:
+                self._failing_since = started
+            self._failed_at = time.monotonic()
             self.failures += 1
-            if time.monotonic() >= deadline:
-                return False
+            if self._failed_at >= queued.deadline:
+                self._log_dropped(notice)
+                return
             log.warning(
                 "cannot send %s to %s: %s; retrying in %g s", notice.key, name, error, pause_s
             )
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, RETRY_MAX_S)
-        log.info("sent %s (%s) to %s", notice.key, notice.state, name)
-        return True
+        log.info("not sending %s to %s, because the sender has changed", notice.key, name)
 
     def _log_dropped(self, notice: Notice) -> None:
         log.error(

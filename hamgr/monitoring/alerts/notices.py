@@ -58,6 +58,17 @@ def conditions(observation: Observation) -> dict[str, Condition]:
     return found
 
 
+def recovery_text(key: str) -> str:
+    """Return the text of the notice that the condition with this key has ended."""
+    kind, _, subject = key.partition("/")
+    texts: dict[str, str] = {
+        ProblemCode.NODE_OFFLINE: f"{subject} is online again",
+        ProblemCode.GROUP_NOT_RUNNING: f"{subject} is running again, in maintenance, or removed",
+        "anomaly": f"{subject} is within its usual range again",
+    }
+    return texts.get(kind, f"`hamgr status` no longer shows the problem {key}")
+
+
 def _conditions(observation: Observation) -> Iterator[tuple[str, Condition]]:
     status = observation.status
     for node in status.nodes:
@@ -76,5 +87,5 @@ def _conditions(observation: Observation) -> Iterator[tuple[str, Condition]]:
                 Condition("critical" if is_critical else "warning", problem.text),
             )
     for name, agent in observation.agents.items():
-        for anomaly in agent.monitor.anomalies:
+        for anomaly in agent.web.anomalies:
             yield f"anomaly/{anomaly.signal}", Condition("warning", f"{name}: {anomaly.text}")

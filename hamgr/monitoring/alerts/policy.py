@@ -1,8 +1,8 @@
 """Decides which node sends the notices, and which notices are due. It performs no I/O.
 
-The web processes share a ledger through the agents' status. It names the sender and records what
-the receivers have been told. The sender compares the ledger with the cluster and sends the
-difference. If it fails, another node continues from the same ledger, so nothing is repeated.
+The web processes share a delivery record through the agents' status. It names the sender and lists
+the delivered notices. The sender compares the record with the cluster and sends the difference. If
+it fails or reaches no receiver, another node continues from the same record.
 
 A node that has lost contact with the cluster sends only a notice about that.
 """
@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from hamgr.control import LEDGER_KEYS_MAX, AlertLedger, Outage, OutageCause
+from hamgr.control import FIRING_MAX, DeliveryRecord, Outage, OutageCause
 from hamgr.model.types import GroupName, NodeName
-from hamgr.monitoring.alerts.notices import Condition, Notice, conditions
+from hamgr.monitoring.alerts.notices import Condition, Notice, conditions, recovery_text
 from hamgr.monitoring.collector import Observation
 from hamgr.monitoring.failovers import describe, is_in_contact
 
 TAKEOVER_S = 3.0
-"""How long the sender must be absent, and how long a new sender waits for a rival's claim."""
+"""How long the sender must be absent, and how long a new sender waits for a concurrent takeover."""
 PEER_MEMORY_S = 10.0
 """How long a live node still counts as able to send although its status does not arrive."""
 CONTACT_GRACE_S = 20.0
@@ -31,12 +31,12 @@ class Due(NamedTuple):
     """A notice to send."""
 
     notice: Notice
-    ledger: AlertLedger | None = None
-    """The ledger that is true once the notice has been delivered."""
+    record: DeliveryRecord | None = None
+    """The record that is true once the notice has been delivered."""
 
 
-def _rank(ledger: AlertLedger) -> tuple[int, NodeName, int]:
-    return ledger.term, ledger.sender, ledger.revision
+def _rank(record: DeliveryRecord) -> tuple[int, NodeName, int]:
+    return record.takeovers, record.sender, record.sequence
 
 
 class AlertPolicy:
@@ -44,14 +44,16 @@ class AlertPolicy:
 
     def __init__(self, cluster: str, delay_s: float) -> None:
         self._cluster, self._delay_s = cluster, delay_s
-        self.published = AlertLedger()
-        """The ledger for the other nodes. It omits notices that no receiver has accepted yet."""
+        self.published = DeliveryRecord()
+        """The record for the other nodes. It omits notices that no receiver has accepted yet."""
         self.can_send = False
-        self._ledger = self.published
+        self.is_failing = False
+        """Set by the caller while this node reaches no receiver."""
+        self._record = self.published
         self._node = ""
-        self._candidates: dict[NodeName, float] = {}
-        """When each peer last reported that it can send."""
-        self._vacant_since: float | None = None
+        self._able_at: dict[NodeName, tuple[float, bool]] = {}
+        """When each peer last reported that it can send, and whether its attempts were failing."""
+        self._no_sender_since: float | None = None
         self._send_from = 0.0
         self._contact_changed_at: float | None = None
         self._has_reported_no_contact = False
@@ -59,9 +61,17 @@ class AlertPolicy:
         self._absent_since: dict[str, float] = {}
         self._failovers: list[Outage] = []
 
-    def delivered(self, ledger: AlertLedger) -> None:
-        """Note that a receiver has accepted the notice that came with this ledger."""
-        self.published = max(self.published, ledger, key=_rank)
+    def delivered(self, record: DeliveryRecord) -> None:
+        """Note that a receiver has accepted the notice that came with this record."""
+        self.published = max(self.published, record, key=_rank)
+
+    def is_current(self, record: DeliveryRecord | None) -> bool:
+        """Return whether a queued notice is still this node's to send."""
+        return record is None or _rank(record)[:2] == _rank(self._record)[:2]
+
+    def repeat_undelivered(self) -> None:
+        """Make the notices that no receiver has accepted due again. None may be queued."""
+        self._record = self.published
 
     def update(self, observation: Observation, now_s: float) -> list[Due]:
         """Return the notices that have become due at the monotonic time `now_s`."""
@@ -69,63 +79,67 @@ class AlertPolicy:
         in_contact = is_in_contact(observation.agent, observation.status)
         if in_contact != self.can_send or self._contact_changed_at is None:
             self._contact_changed_at = now_s
-            # The ledger may have advanced while this node was away.
+            # The record may have advanced while this node was away.
             self._send_from = now_s + TAKEOVER_S
         self.can_send = in_contact
         due = list(self._contact_notices(observation, now_s - self._contact_changed_at))
-        self._adopt_ledger(observation)
+        self._adopt_record(observation)
         if not in_contact:
-            self._present_since, self._absent_since, self._vacant_since = {}, {}, None
+            self._present_since, self._absent_since, self._no_sender_since = {}, {}, None
             return due
         self._elect(observation, now_s)
         current = conditions(observation)
         self._present_since = {key: self._present_since.get(key, now_s) for key in current}
         self._absent_since = {
             key: self._absent_since.get(key, now_s)
-            for key in self._ledger.firing
+            for key in self._record.firing
             if key not in current
         }
         self._failovers = [
             outage
             for outage in (*self._failovers, *observation.failovers)
             if outage.origin != outage.target
-            and outage.epoch > self._ledger.epochs.get(outage.group, 0)
+            and outage.epoch > self.published.epochs.get(outage.group, 0)
         ][-_FAILOVERS_MAX:]
-        if self._ledger.sender == self._node and now_s >= self._send_from:
+        if self._record.sender == self._node and now_s >= self._send_from:
             due += self._failover_notices(observation)
             due += self._condition_notices(observation, current, now_s)
         return due
 
-    def _adopt_ledger(self, observation: Observation) -> None:
+    def _adopt_record(self, observation: Observation) -> None:
         for agent in observation.agents.values():
-            self.delivered(agent.monitor.ledger)
-        self._ledger = max(self._ledger, self.published, key=_rank)
+            self.delivered(agent.web.record)
+        self._record = max(self._record, self.published, key=_rank)
 
     def _elect(self, observation: Observation, now_s: float) -> None:
         for name, agent in observation.peers.items():
-            if agent.monitor.can_send:
-                self._candidates[name] = now_s
+            if agent.web.can_send:
+                self._able_at[name] = now_s, agent.web.is_failing
             else:
-                self._candidates.pop(name, None)
-        candidates = [
-            node.name
-            for node in observation.status.nodes
-            if node.name == self._node
-            or (node.alive and now_s - self._candidates.get(node.name, -1e9) <= PEER_MEMORY_S)
-        ]
-        if self._ledger.sender in candidates or min(candidates) != self._node:
-            self._vacant_since = None
-        elif self._vacant_since is None:
-            self._vacant_since = now_s
-        elif now_s - self._vacant_since >= TAKEOVER_S:
-            claim = replace(self._ledger, term=self._ledger.term + 1, sender=self._node)
-            self._ledger = self.published = claim
+                self._able_at.pop(name, None)
+        alive = {node.name for node in observation.status.nodes if node.alive}
+        able = {
+            name: is_failing
+            for name, (at, is_failing) in self._able_at.items()
+            if name in alive and now_s - at <= PEER_MEMORY_S
+        } | {self._node: self.is_failing}
+        # If all nodes fail to deliver, the sender keeps its role and its queues.
+        senders = [name for name, is_failing in able.items() if not is_failing] or list(able)
+        if self._record.sender in senders or min(senders) != self._node:
+            self._no_sender_since = None
+        elif self._no_sender_since is None:
+            self._no_sender_since = now_s
+        elif now_s - self._no_sender_since >= TAKEOVER_S:
+            taken = replace(self.published, takeovers=self._record.takeovers + 1, sender=self._node)
+            self._record = self.published = taken
             self._send_from = now_s + TAKEOVER_S
 
     def _failover_notices(self, observation: Observation) -> Iterator[Due]:
         groups = {group.name for group in observation.status.groups}
         for outage in self._failovers:
-            epochs: dict[GroupName, int] = {**self._ledger.epochs, outage.group: outage.epoch}
+            if outage.epoch <= self._record.epochs.get(outage.group, 0):
+                continue
+            epochs: dict[GroupName, int] = {**self._record.epochs, outage.group: outage.epoch}
             is_planned = outage.cause is OutageCause.PLANNED
             notice = self._notice(
                 observation,
@@ -134,28 +148,28 @@ class AlertPolicy:
                 severity="info" if is_planned else "warning",
                 text=describe(outage),
             )
-            yield self._record(notice, epochs={n: e for n, e in epochs.items() if n in groups})
+            yield self._due(notice, epochs={n: e for n, e in epochs.items() if n in groups})
 
     def _condition_notices(
         self, observation: Observation, current: dict[str, Condition], now_s: float
     ) -> Iterator[Due]:
         for key, since in self._present_since.items():
-            firing = self._ledger.firing
+            firing = self._record.firing
             if key not in firing and now_s - since >= self._delay_s:
-                if len(firing) >= LEDGER_KEYS_MAX:
+                if len(firing) >= FIRING_MAX:
                     break
                 notice = self._notice(
                     observation, state="firing", key=key, **current[key]._asdict()
                 )
-                yield self._record(notice, firing=(*firing, key))
+                yield self._due(notice, firing=(*firing, key))
         for key, since in self._absent_since.items():
             if now_s - since >= self._delay_s:
-                text = f"the condition {key} has ended"
+                text = recovery_text(key)
                 notice = self._notice(
                     observation, state="resolved", key=key, severity="info", text=text
                 )
-                remaining = tuple(other for other in self._ledger.firing if other != key)
-                yield self._record(notice, firing=remaining)
+                remaining = tuple(other for other in self._record.firing if other != key)
+                yield self._due(notice, firing=remaining)
 
     def _contact_notices(self, observation: Observation, unchanged_s: float) -> Iterator[Due]:
         node = self._node or observation.host
@@ -180,6 +194,6 @@ class AlertPolicy:
         sender = self._node or observation.host
         return Notice(cluster=self._cluster, sender=sender, time=observation.time, **fields)
 
-    def _record(self, notice: Notice, **changes: Any) -> Due:
-        self._ledger = replace(self._ledger, revision=self._ledger.revision + 1, **changes)
-        return Due(notice, self._ledger)
+    def _due(self, notice: Notice, **changes: Any) -> Due:
+        self._record = replace(self._record, sequence=self._record.sequence + 1, **changes)
+        return Due(notice, self._record)

@@ -96,15 +96,15 @@ class WebLab:
 
     def alert_sender(self) -> str:
         """Return the node that all nodes name as the sender of alerts, or ""."""
-        senders = {self._monitor(node).get("ledger", {}).get("sender", "") for node in NODES}
+        senders = {self._web_state(node).get("record", {}).get("sender", "") for node in NODES}
         return str(senders.pop()) if len(senders) == 1 else ""
 
     def anomalies(self, node: str) -> list[str]:
         """Return the signals about which a node warns."""
-        return [anomaly["signal"] for anomaly in self._monitor(node).get("anomalies", ())]
+        return [anomaly["signal"] for anomaly in self._web_state(node).get("anomalies", ())]
 
-    def _monitor(self, node: str) -> dict[str, Any]:
-        return dict((self.lab.nodes[node].status() or {}).get("monitor", {}))
+    def _web_state(self, node: str) -> dict[str, Any]:
+        return dict((self.lab.nodes[node].status() or {}).get("web", {}))
 
     def heal(self) -> None:
         """Undo all faults, and wait until every server reports a healthy cluster."""

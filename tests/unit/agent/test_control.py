@@ -98,7 +98,7 @@ def handlers(**overrides: Any) -> ControlHandlers:
             "peer_statuses": None,
             "request": fake_request,
             "action": fake_request,
-            "monitor": lambda state: None,
+            "web_state": lambda state: None,
             "stop": lambda reason: None,
             "reload": fake_reload,
             "recorder": lambda count: [{"at": 1}] * count,

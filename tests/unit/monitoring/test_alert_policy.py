@@ -1,10 +1,10 @@
-"""Three alert policies that exchange their ledgers once per simulated second."""
+"""Three alert policies that exchange their records once per simulated second."""
 
 from collections import Counter
 
 import pytest
 
-from hamgr.control import MonitorState, Outage, OutageCause
+from hamgr.control import DeliveryRecord, Outage, OutageCause, WebState
 from hamgr.monitoring.alerts.policy import AlertPolicy
 from hamgr.monitoring.collector import Observation
 from hamgr.status.model import ClusterStatus, GroupRow, Health, NodeRow
@@ -17,10 +17,12 @@ FAILOVER = ("event", "failover/crm/8")
 class Cluster:
     def __init__(self) -> None:
         self.policies = {node: AlertPolicy("crm", 10) for node in NODES}
-        self.states = dict.fromkeys(NODES, MonitorState())
+        self.states = dict.fromkeys(NODES, WebState())
         self.isolated: set[str] = set()
         self.is_delivering = self.is_running = True
         self.sent: Counter[tuple[str, str]] = Counter()
+        self.without_receivers: set[str] = set()
+        self.queued: list[tuple[str, DeliveryRecord | None]] = []
         self._now = 0
         self.run(20)
 
@@ -30,37 +32,43 @@ class Cluster:
             states = dict(self.states)
             for node, policy in self.policies.items():
                 seen = self._observe(node, states, () if second else failovers)
-                for notice, ledger in policy.update(seen, self._now):
-                    if self.is_delivering:
+                for notice, record in policy.update(seen, self._now):
+                    if policy.is_failing or node in self.without_receivers:
+                        self.queued.append((node, record))
+                    elif self.is_delivering:
                         self.sent[notice.state, notice.key] += 1
-                        policy.delivered(ledger or policy.published)
-                self.states[node] = MonitorState(can_send=policy.can_send, ledger=policy.published)
+                        policy.delivered(record or policy.published)
+                self.states[node] = WebState(
+                    can_send=policy.can_send, is_failing=policy.is_failing, record=policy.published
+                )
 
     def crash(self, node: str) -> None:
         del self.policies[node], self.states[node]
 
     def boot(self, node: str) -> None:
-        self.policies[node], self.states[node] = AlertPolicy("crm", 10), MonitorState()
+        self.policies[node], self.states[node] = AlertPolicy("crm", 10), WebState()
 
     def _observe(
-        self, node: str, states: dict[str, MonitorState], failovers: tuple[Outage, ...]
+        self, node: str, states: dict[str, WebState], failovers: tuple[Outage, ...]
     ) -> Observation:
-        heard = {node} if node in self.isolated else states.keys() - self.isolated
+        reachable = {node} if node in self.isolated else states.keys() - self.isolated
         view = snapshot(lease_left=0)
-        agents = {name: status(view, node=name, monitor=states[name]) for name in heard}
+        agents = {name: status(view, node=name, web=states[name]) for name in reachable}
         cluster = ClusterStatus(
             source="agent",
             source_detail="",
             cluster="crm",
             node=node,
             voters=3,
-            voters_reachable=len(heard),
+            voters_reachable=len(reachable),
             health=Health.HEALTHY,
             nodes=tuple(
-                NodeRow(name=n, state="", alive=n in heard, voter=True, witness=False)
+                NodeRow(name=n, state="", alive=n in reachable, voter=True, witness=False)
                 for n in NODES
             ),
-            groups=(GroupRow(name="crm", active=("n3",) * (self.is_running and len(heard) > 1)),),
+            groups=(
+                GroupRow(name="crm", active=("n3",) * (self.is_running and len(reachable) > 1)),
+            ),
         )
         local = agents.pop(node)
         return Observation(
@@ -131,3 +139,29 @@ def test_brief_problem_and_restart_of_all_web_processes_send_nothing_more() -> N
     cluster.is_running = True
     cluster.run(60)
     assert cluster.sent == {("firing", "node_offline/n3"): 1}
+
+
+def test_role_passes_on_until_a_node_reaches_the_receivers() -> None:
+    cluster = Cluster()
+    cluster.without_receivers, cluster.is_running = {"n1", "n2"}, False
+    cluster.run(30, failover("n1"))
+    for node in ("n1", "n2"):
+        assert not cluster.sent
+        cluster.policies[node].is_failing = True
+        cluster.run(30)
+    assert cluster.sent == {FAILOVER: 1, ("firing", "group_not_running/crm"): 1}
+    assert len(cluster.queued) == 4
+    assert not any(cluster.policies[node].is_current(record) for node, record in cluster.queued)
+
+
+def test_sender_keeps_its_queue_if_all_nodes_fail_and_repeats_what_it_gave_up() -> None:
+    cluster = Cluster()
+    for policy in cluster.policies.values():
+        policy.is_failing = True
+    cluster.run(60, failover("n1"))
+    ((node, record),) = cluster.queued
+    assert cluster.policies[node].is_current(record)
+    cluster.policies[node].is_failing = False
+    cluster.policies[node].repeat_undelivered()
+    cluster.run(30)
+    assert cluster.sent == {FAILOVER: 1}

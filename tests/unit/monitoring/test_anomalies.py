@@ -18,7 +18,7 @@ from hamgr.monitoring.anomalies import (
     Signal,
     SignalReader,
 )
-from hamgr.monitoring.samples import Metric, Series
+from hamgr.monitoring.samples import Metric, Sample, Series
 from hamgr.ports import CheckStatus
 from tests.unit.status.cluster import status
 
@@ -90,7 +90,7 @@ def test_signals_are_read_from_the_counters_of_both_nodes() -> None:
             name="c", kind="tcp", state="passing", samples=2 * step, latency_sum_ms=8 * step
         )
         peer = status(node="n1", counters={LINKS: {"transit_us.n2.0": 200 - offset_us}})
-        lags = {Series(Metric.LAG_BYTES, "crm", f"db@n{n}"): n * 2.0**20 for n in (2, 3)}
+        lags = {Series(Metric.LAG_BYTES, "crm", f"db@n{n}"): Sample(n * 2.0**20) for n in (2, 3)}
         values = reader.read(status(counters=counters, checks=(check,)), {"n1": peer}, lags)
         return {signal: value for (signal, _), value in values.items()}
 

@@ -59,9 +59,10 @@ def test_report_samples_the_increases_of_the_counters():
     sampler, spec = Sampler(), ClusterSpec(name="c", nodes=())
     sampler.sample(spec, status(100, 4), 0.0)
     samples = sampler.sample(spec, status(300, 14), 10.0)
+    assert all(series.is_backend for series in samples)
     assert {series.metric: value for series, value in samples.items()} == {
-        Metric.THROUGHPUT_PER_S: 20,
-        Metric.ERROR_RATIO: 0.05,
-        Metric.RESPONSE_TIME_MS: 250,
-        Metric.WEIGHT: 37,
+        Metric.THROUGHPUT_PER_S: (20, 10),
+        Metric.ERROR_RATIO: (0.05, 200),
+        Metric.RESPONSE_TIME_MS: (250, 12.5),
+        Metric.WEIGHT: (37, 1),
     }

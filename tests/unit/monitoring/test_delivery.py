@@ -3,6 +3,7 @@
 import asyncio
 import json
 import socket
+import time
 from pathlib import Path
 
 import pytest
@@ -77,3 +78,39 @@ def test_error_does_not_reveal_the_password(tmp_path: Path) -> None:
     error = asyncio.run(receiver.send(NOTICE))
     assert error
     assert "hunter2" not in error + receiver.name
+
+
+def test_unreachable_receiver_is_reported_and_an_obsolete_notice_is_discarded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(delivery, "RETRY_FIRST_S", 0.01)
+    monkeypatch.setattr(delivery, "FAILING_AFTER_S", 0.02)
+    error, delivered = "no route to host", []
+
+    async def send(_: Notice) -> str:
+        return error
+
+    async def run() -> None:
+        nonlocal error
+        outbox = delivery.Outbox(delivery.Receiver("hook", send))
+        task = asyncio.create_task(outbox.run())
+
+        def is_working() -> bool:
+            return not outbox.is_failing(time.monotonic())
+
+        async def drain() -> None:
+            while not outbox.is_idle:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+
+        outbox.put(NOTICE, lambda: delivered.append("obsolete"), is_working)
+        await drain()
+        assert not is_working()
+        assert not outbox.is_failing(time.monotonic() + delivery.FAILURE_MEMORY_S)
+        error = ""
+        outbox.put(NOTICE, lambda: delivered.append("current"))
+        await drain()
+        assert is_working()
+        task.cancel()
+
+    asyncio.run(run())
+    assert delivered == ["current"]

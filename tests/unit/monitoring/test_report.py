@@ -9,7 +9,7 @@ from hamgr.control import Outage, OutageCause, Period, Timeline
 from hamgr.model.types import SECOND
 from hamgr.monitoring import presentation
 from hamgr.monitoring.report import GroupReport, build_report, parse_time
-from hamgr.monitoring.samples import Metric, Series
+from hamgr.monitoring.samples import Metric, Sample, Series
 from hamgr.monitoring.store import Store
 
 START = 1_800_000_000
@@ -77,7 +77,7 @@ def test_time_without_observers_is_unknown_and_not_uptime(store: Store) -> None:
     assert None in group.plots[0].lines["crm"]
 
 
-def test_node_that_does_not_hear_the_holder_causes_no_downtime(store: Store) -> None:
+def test_node_that_cannot_reach_the_holder_causes_no_downtime(store: Store) -> None:
     observe(store, "n2", [(0, 1000)])
     observe(store, "n3", [(0, 1000)], outage(100, 300, to="n1"))
     assert (times(report(store)), report(store).failovers) == ((1000, 0, 0), ())
@@ -114,9 +114,9 @@ def test_switchover_is_downtime_but_no_failure(store: Store) -> None:
 def test_measurements_are_averaged_and_throughput_is_summed(store: Store) -> None:
     for at, latency in ((10, 2.0), (20, 6.0)):
         values = {
-            Series(Metric.RESPONSE_TIME_MS, "crm", "web@n1"): latency,
-            Series(Metric.THROUGHPUT_PER_S, "crm", "db@n1"): 30.0,
-            Series(Metric.THROUGHPUT_PER_S, "crm", "db@n2"): 12.0,
+            Series(Metric.RESPONSE_TIME_MS, "crm", "web@n1"): Sample(latency),
+            Series(Metric.THROUGHPUT_PER_S, "crm", "db@n1"): Sample(30.0),
+            Series(Metric.THROUGHPUT_PER_S, "crm", "db@n2"): Sample(12.0),
         }
         store.add_samples(START + at, ["crm"], values)
     store.add_samples(START + 1000, ["crm"], {})
@@ -127,7 +127,7 @@ def test_measurements_are_averaged_and_throughput_is_summed(store: Store) -> Non
 
 def test_retention_deletes_old_data(store: Store) -> None:
     observe(store, "n2", [(0, 1000)], outage(100, 101), outage(700, 702))
-    store.add_samples(START + 10, ["crm"], {Series(Metric.LAG_BYTES, "crm", "db@n2"): 1.0})
+    store.add_samples(START + 10, ["crm"], {Series(Metric.LAG_BYTES, "crm", "db@n2"): Sample(1.0)})
     store.add_samples(START + 1000, ["crm"], {})
     store.delete_before(START + 500)
     assert times(report(store)) == (498, 2, 500)
@@ -149,3 +149,30 @@ def test_invalid_time_is_rejected(text: str) -> None:
 def test_ages_and_dates_are_accepted() -> None:
     assert parse_time("90m", START) == START - 5400
     assert parse_time("1970-01-02T00:00Z", START) == 86400
+
+
+def test_error_rate_and_response_time_are_weighted_by_requests(store: Store) -> None:
+    for at, source, requests, errors, latency in (
+        (5, "proxy@n1 to n1", 499, 0, 1),
+        (6, "proxy@n1 to n2", 500, 0, 1),
+        (7, "proxy@n1 to n2", 1, 1, 1001),
+        (8, "check@n1", 1000, 0, 50),
+    ):
+        values = {
+            Series(Metric.ERROR_RATIO, "crm", source): Sample(errors / requests, requests),
+            Series(Metric.RESPONSE_TIME_MS, "crm", source): Sample(latency, requests),
+        }
+        store.add_samples(START + at, ["crm"], values)
+    group = report(store)
+    assert (group.error_rate_percent, group.response_time_mean_ms) == pytest.approx((0.1, 2))
+    assert presentation.as_html(build_report(store, START, START + 1000))
+
+
+def test_outage_that_outlasts_its_observers_ends_when_the_group_is_up_again(store: Store) -> None:
+    observe(store, "old", [(0, 100)], outage(100, None), running=[(0, 200)])
+    observe(store, "new", [(210, 1000)], outage(210, 220, "unknown"), outage(500, 501))
+    group = report(store)
+    spans = [(each.began - START, each.ended - START) for each in group.failovers]
+    assert (spans, group.recovery_max_s) == ([(100, 220), (500, 501)], 120)
+    (later,) = build_report(store, START + 300, START + 1000).groups
+    assert len(later.failovers) == 1

@@ -4,26 +4,26 @@ import time
 
 from msgspec.structs import replace
 
-from hamgr.control import MonitorState
+from hamgr.control import WebState
 from hamgr.model.types import SECOND, Duration
 
 FRESH_FOR: Duration = 8 * SECOND
 """A web process that publishes nothing for this long counts as stopped."""
 
 
-class PublishedMonitorState:
-    """The latest `MonitorState`. It never reaches the engine."""
+class PublishedWebState:
+    """The latest `WebState`. It never reaches the engine."""
 
     def __init__(self) -> None:
-        self._state = MonitorState()
+        self._state = WebState()
         self._fresh_until = 0
 
-    def publish(self, state: MonitorState) -> None:
+    def publish(self, state: WebState) -> None:
         """Replace the state."""
         self._state, self._fresh_until = state, time.monotonic_ns() + FRESH_FOR
 
-    def current(self) -> MonitorState:
-        """Return the state. Only the ledger outlasts the web process, for its next run."""
+    def current(self) -> WebState:
+        """Return the state. Only the record outlasts the web process, for its next run."""
         if time.monotonic_ns() < self._fresh_until:
             return self._state
         return replace(self._state, can_send=False, anomalies=())

@@ -1,0 +1,156 @@
+"""The listeners of `hamgr web` and its exchange with the agent, in one process."""
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.agent.control import StatusServer
+from hamgr.api import listener
+from hamgr.api.server import WebServer
+from hamgr.config.load import parse
+from hamgr.config.schema import Config
+from hamgr.control import (
+    ANOMALIES_MAX,
+    FIRING_MAX,
+    Anomaly,
+    DeliveryRecord,
+    WebState,
+    WebStateCommand,
+)
+from hamgr.monitoring.collector import Collector
+from hamgr.monitoring.source import AgentSource
+from hamgr.options.values import Command
+from tests.unit.agent.test_control import handlers
+
+SAMPLE = Path(__file__).parents[3] / "etc/examples/postgresql.toml"
+Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+@pytest.fixture
+def config(monkeypatch: pytest.MonkeyPatch) -> Config:
+    monkeypatch.setattr(listener, "IDLE_TIMEOUT_S", 600)
+    sample = parse(SAMPLE.read_text(), placeholders=True).config
+    with socket.create_server(("127.0.0.1", 0)) as a, socket.create_server(("127.0.0.1", 0)) as b:
+        main, probe = (f"127.0.0.1:{sock.getsockname()[1]}" for sock in (a, b))
+    return replace(sample, web=replace(sample.web, listen=main, probe_listen=probe))
+
+
+@contextlib.asynccontextmanager
+async def running(config: Config, directory: Path) -> AsyncIterator[tuple[WebServer, Collector]]:
+    source = AgentSource(directory)
+    collector = Collector(source, directory, 1)
+    async with asyncio.timeout(120), asyncio.TaskGroup() as tasks:
+        server = WebServer(tasks, source, collector)
+        await server.configure(config)
+        yield server, collector
+        await server.close()
+
+
+async def connect(listen: str) -> Connection:
+    return await asyncio.open_connection(*listen.split(":"))
+
+
+async def get(connection: Connection, path: str = "/metrics", host: str = "localhost") -> int:
+    reader, writer = connection
+    writer.write(f"GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+    head = await reader.readuntil(b"\r\n\r\n")
+    await reader.readexactly(int(head.partition(b"content-length:")[2].split()[0]))
+    return int(head.split()[1])
+
+
+def test_new_configuration_takes_effect_without_closing_a_connection(
+    config: Config, tmp_path: Path
+) -> None:
+    async def run() -> None:
+        async with running(config, tmp_path) as (server, collector):
+            main, probe = await connect(config.web.listen), await connect(config.web.probe_listen)
+            assert await get(main, host="crm.example") == 403
+            web = replace(config.web, host_names=("crm.example",))
+            for command in ("/bin/true", "/bin/false"):
+                alerts = replace(config.alerts, command=Command([command]))
+                await server.configure(replace(config, web=web, alerts=alerts))
+                assert (await get(main, host="crm.example"), await get(probe)) == (200, 200)
+                assert len(collector.subscribers) == 1
+            await server.configure(config)
+            assert not collector.subscribers
+            for _, writer in (main, probe):
+                writer.close()
+
+    asyncio.run(run())
+
+
+def test_missing_certificate_leaves_the_probe_listener_open(config: Config, tmp_path: Path) -> None:
+    missing = str(tmp_path / "missing.pem")
+    broken = replace(config, web=replace(config.web, cert_file=missing, key_file=missing))
+
+    async def run() -> None:
+        async with running(broken, tmp_path) as (server, _):
+            probe = await connect(config.web.probe_listen)
+            assert await get(probe) == 200
+            await server.configure(config)
+            main = await connect(config.web.listen)
+            assert await get(main) == 200
+            await server.configure(broken)
+            assert await get(probe) == 200
+            with pytest.raises(ConnectionRefusedError):
+                await connect(config.web.listen)
+            for _, writer in (main, probe):
+                writer.close()
+
+    asyncio.run(run())
+
+
+def test_idle_connections_make_room_for_a_request(
+    config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listener, "CONNECTIONS_MAX", 4)
+
+    async def run() -> None:
+        async with running(config, tmp_path):
+            connections = [await connect(config.web.probe_listen) for _ in range(8)]
+            assert await get(connections[-1]) == 200
+            assert [await reader.read() for reader, _ in connections[:4]] == [b""] * 4
+            for _, writer in connections:
+                writer.close()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("sent", [b"", b"GET /metr"])
+def test_connection_without_a_complete_request_is_closed(
+    config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sent: bytes
+) -> None:
+    monkeypatch.setattr(listener, "IDLE_TIMEOUT_S", 0.2)
+
+    async def run() -> None:
+        async with running(config, tmp_path):
+            reader, writer = await connect(config.web.probe_listen)
+            writer.write(sent)
+            with contextlib.suppress(ConnectionResetError):
+                assert await reader.read() == b""
+            writer.close()
+
+    asyncio.run(run())
+
+
+def test_agent_accepts_the_largest_web_state(tmp_path: Path) -> None:
+    keys = [f"{number:080}" for number in range(1024)]
+    state = WebState(
+        record=DeliveryRecord(firing=tuple(keys[:FIRING_MAX]), epochs=dict.fromkeys(keys, 2**62)),
+        anomalies=(Anomaly(signal=keys[0], text='"' * 300),) * ANOMALIES_MAX,
+    )
+    published: list[WebState] = []
+
+    async def run() -> None:
+        agent = StatusServer(tmp_path, handlers(web_state=published.append))
+        await agent.start()
+        await AgentSource(tmp_path).call(WebStateCommand(state), 60)
+        await agent.close()
+
+    asyncio.run(run())
+    assert published == [state]
