@@ -208,7 +208,7 @@ class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def self_electing_groups(self) -> tuple[GroupSpec, ...]:
-        """The groups that follow the primary of a self-electing service (rule 30)."""
+        """The groups that follow the primary of a self-electing service."""
         return tuple(
             group
             for group in self.groups

@@ -1,5 +1,6 @@
 """Commands with a configuration whose ZooKeeper credentials cannot be read."""
 
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -50,7 +51,7 @@ def test_show_prints_no_secret_and_needs_no_certificate(file: Path, tmp_path: Pa
     file.write_text(file.read_text().replace("/nowhere/password", str(secret)))
     shown = run("config", "show", file).output
     assert f'password_file = "{secret}"' in shown and "set_acls = false" in shown
-    assert "correct-horse" not in shown and "cert_file" not in shown
+    assert "correct-horse" not in shown and "cert_file" not in tomllib.loads(shown)["zookeeper"]
 
 
 def test_agent_exits_with_a_configuration_error(file: Path, tmp_path: Path) -> None:

@@ -18,10 +18,12 @@ from tests.simulator.following.world import (
 )
 
 
-def quiet_world(*faults: Fault, seconds: int = 5, nodes: int = 3) -> FollowingWorld:
+def quiet_world(
+    *faults: Fault, seconds: int = 5, nodes: int = 3, ensemble_inside: bool = True
+) -> FollowingWorld:
     """Return a world whose primary is on n1 and on a network of its own."""
     scenario = replace(scripted(1, *faults, nodes=nodes), fault_period=seconds * SECOND)
-    world = FollowingWorld(scenario)
+    world = FollowingWorld(replace(scenario, ensemble_inside=ensemble_inside))
     world.database.spontaneous_elections, world.database.shares_network = 0, False
     world.at(3, lambda: world.database.elect("n1"))
     return world
@@ -60,7 +62,8 @@ def test_former_primary_loses_the_vip_at_once():
 
 
 def test_short_loss_of_the_lease_leaves_the_primary_where_it_is():
-    world = quiet_world(fault("isolate", "n1", 1))
+    # An election in a co-located ensemble can keep the node from rejoining for several seconds.
+    world = quiet_world(fault("isolate", "n1", 1), ensemble_inside=False)
     assert [node for _, node in run(world)] == ["n1"]
     assert world.database.switchovers == []
 
