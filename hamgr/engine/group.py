@@ -766,11 +766,15 @@ class LocalGroup:
             return [self._log(reason), *self._advance(now)]
         log = self._log(Code.START_FAILED(resource=service.spec.name, detail=event.reason))
         if self.state is Lifecycle.ACTIVE or service.is_optional:
-            self._retry_at = now + RESTART_PAUSE
-            service.delay_retry(self._retry_at)
-            service.update_requirement(RequirementEvent.FAILED_IN_RUNNING_GROUP)
-            return [log, *self._advance(now)]
+            return [log, *self._retry_later(service, now)]
         return [log, *self._handle_failure(service, event, now)]
+
+    def _retry_later(self, service: LocalService, now: Instant) -> list[fx.Effect]:
+        """Restart a failed service after a pause, and leave the rest of the group running."""
+        self._retry_at = now + RESTART_PAUSE
+        service.delay_retry(self._retry_at)
+        service.update_requirement(RequirementEvent.FAILED_IN_RUNNING_GROUP)
+        return self._advance(now)
 
     def _stop_failed(self, service: LocalService, detail: str, now: Instant) -> list[fx.Effect]:
         """Schedule a retry of a failed stop, or a failed demotion if no stop action exists."""
@@ -826,7 +830,7 @@ class LocalGroup:
         service.mark_failed(detail, event.found)
         if service.is_optional and self.state is Lifecycle.ACTIVE:
             service.suspend(now)  # A new service that has never worked must not restart the group.
-            return [log]
+            return [log, *self._retry_later(service, now)]
         # Blocking preserves a working group. If the group never came up, it moves instead.
         if service.is_over_limit and (self.active_since or not self.is_active):
             service.apply_failure_policy(self.is_active)

@@ -97,6 +97,24 @@ class LocalState:
         else:
             self.final = self.detached and seen.settled and not seen.primary
         self.seen = seen
+        if self._may_have_foreign_writes:
+            self.store(history=())
+
+    @property
+    def _may_have_foreign_writes(self) -> bool:
+        """Whether the log may contain writes that belong to no branch of the history (rule R3).
+
+        A replica that is opened without a promotion stays on the primary's timeline. The last
+        primary only extends its own branch.
+        """
+        record = self.stored.sync_set
+        return (
+            self.seen.may_have_been_opened
+            and self.stored.data is Data.VALID
+            and record is not None
+            and record.system == self.seen.system
+            and record.primary != self.node
+        )
 
     def observe_stopped(self) -> None:
         """Record that the server has been stopped."""

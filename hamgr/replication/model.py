@@ -154,6 +154,8 @@ class Observation(Struct, frozen=True, kw_only=True):
     """The primary can be the source of a rewind or a copy."""
     problem: str = ""
     """A local fault that makes the node ineligible as primary, such as a full disk."""
+    may_have_been_opened: bool = False
+    """The data is not marked as a replica's, so a server started by hand can have written to it."""
     adoption_problem: str = ""
     """Why existing data would be damaged, or unusable, if it were started as a replica."""
 

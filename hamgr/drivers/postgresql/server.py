@@ -178,6 +178,7 @@ class PostgresServer:
             offset = programs.wal_file_offset(file, control.segment_bytes) if file else 0
         # Before it replays WAL, a server may spend minutes syncing its files. That is no stall.
         is_replaying = process is not None and (process.status == "ready" or offset > 0)
+        is_foreign = not ((process is not None and process.is_managed) or is_adopted(self._layout))
         return replace(
             seen,
             system=system,
@@ -185,14 +186,13 @@ class PostgresServer:
             offset=offset,
             source_reachable=self._periodic.source_reachable and is_replaying,
             problem=self._find_problem(process),
-            adoption_problem=await self._find_adoption_problem(process),
+            may_have_been_opened=is_foreign,
+            adoption_problem=await self._find_adoption_problem() if is_foreign else "",
         )
 
-    async def _find_adoption_problem(self, process: Process | None) -> str:
+    async def _find_adoption_problem(self) -> str:
         """Return why data that has never been a replica's must not be started as one, or ""."""
         layout = self._layout
-        if (process is not None and process.is_managed) or is_adopted(layout):
-            return ""
         if self._seen.adoption_problem and time.monotonic() < self._adoption_check_at:
             return self._seen.adoption_problem
         self._adoption_check_at = time.monotonic() + ADOPTION_CHECK_S

@@ -319,6 +319,26 @@ def test_replica_whose_source_refuses_it_is_never_streaming(machine: Machine) ->
     asyncio.run(scenario())
 
 
+@pytest.mark.parametrize("is_opened", [True, False])
+def test_replica_that_was_opened_by_hand_is_not_promoted(machine: Machine, is_opened: bool) -> None:
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            machine.sql("CREATE TABLE a ()")
+            assert (await machine.act("stop")).ok
+        with closing(StateFile(machine.state_file)) as file:
+            assert file.stored.sync_set is not None
+            file.write(replace(file.stored, sync_set=replace(file.stored.sync_set, primary="n2")))
+        if is_opened:
+            (machine.data / "standby.signal").unlink()
+        machine.start_by_hand()
+        async with machine.running():
+            assert (await machine.act("start")).ok
+            assert (await machine.act("promote", 2)).ok is not is_opened
+
+    asyncio.run(scenario())
+
+
 def test_replica_whose_source_accepts_it_is_streaming(machine: Machine) -> None:
     machine.parameters["listen_addresses"] = "127.0.0.1"
     create_slot = (  # hamgr drops the slot again unless the WAL receiver takes it first.

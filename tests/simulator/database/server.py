@@ -35,6 +35,8 @@ class Data:
     is_damaged: bool = False
     opens_at: int = 0
     """A replica answers no query before it has replayed this far, but it can be promoted."""
+    is_unmarked: bool = False
+    """An operator has removed the mark of a replica. The next start restores it."""
 
     def copy(self) -> "Data":
         return Data(self.system, list(self.log), self.timeline, len(self.log))
@@ -124,6 +126,7 @@ class Server:
             flushed=dict(self._flushed),
             serves_copies=self.primary,
             problem=self.problem,
+            may_have_been_opened=data.is_unmarked,
             adoption_problem=self.adoption_problem,
         )
 
@@ -213,6 +216,7 @@ class Server:
         assert self.data is not None and not self.running
         if self.data.is_damaged:
             raise Violation("damaged data", f"{self.node} starts after an interrupted rewind")
+        self.data.is_unmarked = False
         self.running, self._replayed = True, max(1, len(self.data.log) - 100)
         self.data.consistent_at = max(self.data.consistent_at, self._replayed + 1) - 1
         if sync_replicas is not None:

@@ -423,13 +423,15 @@ def test_cold_start_succeeds_although_no_replica_opens() -> None:
     assert run.recover() == ""
 
 
-def test_data_of_a_promotion_by_hand_is_kept() -> None:
+@pytest.mark.parametrize("is_promoted", [True, False], ids=["promoted", "same-timeline"])
+def test_data_of_a_replica_that_was_opened_by_hand_is_kept(is_promoted: bool) -> None:
     run = started()
     run.switch_off("n1")
     run.switch_off("n2")
     data = run.site.servers["n2"].data
     assert data is not None
-    data.timeline += 1
+    data.timeline += is_promoted
+    data.is_unmarked = not is_promoted
     data.log += [run.site.ledger.new_record(data.timeline) for _ in range(50)]
     run.heal()
     run.wait(4)
