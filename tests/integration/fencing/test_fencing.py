@@ -87,7 +87,9 @@ def test_two_successors_share_one_fence_of_a_crashed_holder(cluster: FencedClust
     since = cluster.lab.crash("n1")
     assert (cluster.wait_elsewhere("app", "n1"), cluster.wait_elsewhere("db", "n1")) == ("n2", "n3")
     assert_fenced_before_start(cluster, "n1", since, "app", "db")
-    assert len(cluster.logged(since, Code.FENCING)) == 1
+    # The fencing node repeats an attempt that times out on a slow machine.
+    assert len({event.node for event in cluster.logged(since, Code.FENCING)}) == 1
+    assert len(cluster.logged(since, Code.FENCED)) == 1
     assert {event.node for event in cluster.logged(since, Code.WAITING_FOR_FENCING)} == {"n2", "n3"}
     assert cluster.power.power_offs(since) == [], "the BMC reported that the node was already off"
     wait_for_output(cluster.lab, "n2", "n1 was fenced", "history")
