@@ -73,7 +73,7 @@ def figures(group: GroupReport) -> Iterator[tuple[str, str]]:
     mean, longest = map(format_duration, (group.recovery_mean_s, group.recovery_max_s))
     yield "recovery time", "-" if group.recovery_mean_s is None else f"mean {mean}, max {longest}"
     yield "MTBF", format_duration(group.mtbf_s)
-    causes = (f"{count} {_words(cause)}" for cause, count in group.failovers_by_cause.items())
+    causes = (f"{count} {_label(cause)}" for cause, count in group.failovers_by_cause.items())
     yield "failovers", ", ".join(causes) or "none"
 
 
@@ -91,11 +91,11 @@ def _describe(outage: ObservedOutage) -> str:
     if outage.ended is not None:
         target = f"to {outage.target}" if outage.target else "recovered"
         result = f"{target} in {format_duration(outage.ended - outage.began)}"
-    cause = ": ".join(filter(None, (_words(outage.cause), outage.detail)))
+    cause = ": ".join(filter(None, (_label(outage.cause), outage.detail)))
     return f"{_local_time(outage.began)}  {outage.origin} {result} ({cause})"
 
 
-def _words(cause: str) -> str:
+def _label(cause: str) -> str:
     return cause.replace("_", " ")
 
 

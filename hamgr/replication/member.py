@@ -243,7 +243,7 @@ class Member:
         if epoch < promised.epoch:
             self.failure = (
                 f"epoch {epoch} has been superseded by epoch {promised.epoch}; if the cluster was "
-                "created anew, add the service again under a new name"
+                "recreated, add the service again under a new name"
             )
             return
         if self.local.node in self.local.policy.never_promote and now >= self._forced_until:

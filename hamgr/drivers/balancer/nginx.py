@@ -309,5 +309,7 @@ def _connections(uid: int) -> Counter[str]:
 def _kernel_form(backend: Backend) -> str:
     """Return a backend's address and port as /proc/net/tcp shows them."""
     packed = ip_address(backend.host).packed
-    words = (int.from_bytes(packed[at : at + 4], sys.byteorder) for at in range(0, len(packed), 4))
-    return "".join(f"{word:08X}" for word in words) + f":{backend.port:04X}"
+    numbers = (
+        int.from_bytes(packed[at : at + 4], sys.byteorder) for at in range(0, len(packed), 4)
+    )
+    return "".join(f"{number:08X}" for number in numbers) + f":{backend.port:04X}"

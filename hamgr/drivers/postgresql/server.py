@@ -94,7 +94,7 @@ class PostgresServer:
         """Use a new configuration. The next round of periodic work reloads the server."""
         self._files.update(configure)
 
-    def hear(self, report: Report, key: bytes) -> None:
+    def receive(self, report: Report, key: bytes) -> None:
         """Note how far a member has come, and from which key a primary derives the password."""
         if report.position is not None:
             self._periodic.offsets[report.node] = report.offset

@@ -88,7 +88,7 @@ class Transport(Generic[ReportT]):
 
     def send(self, envelope: Envelope[ReportT]) -> None:
         """Send an envelope to every peer. Errors count as lost datagrams."""
-        datagram = seal(envelope, self._keys[0])
+        datagram = sign(envelope, self._keys[0])
         for addresses in self._peers.values():
             for address in addresses:
                 with contextlib.suppress(OSError, KeyError):
@@ -96,7 +96,7 @@ class Transport(Generic[ReportT]):
 
     def _receive(self, endpoint: socket.socket) -> None:
         try:
-            opened = unseal(endpoint.recv(_DATAGRAM_MAX), self._keys, self._report_type)
+            opened = verify(endpoint.recv(_DATAGRAM_MAX), self._keys, self._report_type)
         except OSError:
             return
         if opened is None or opened[0].report.node not in self._peers:
@@ -108,13 +108,13 @@ class Transport(Generic[ReportT]):
             self._deliver(envelope, key)
 
 
-def seal(envelope: Envelope[Any], key: bytes) -> bytes:
+def sign(envelope: Envelope[Any], key: bytes) -> bytes:
     """Return the datagram for an envelope."""
     body = msgpack.encode(envelope)
     return hmac.digest(key, body, "sha256") + body
 
 
-def unseal(
+def verify(
     datagram: bytes, keys: Sequence[bytes], report_type: type[ReportT]
 ) -> tuple[Envelope[ReportT], bytes] | None:
     """Return the envelope in a datagram and the key that signed it, or None if it is invalid."""

@@ -42,7 +42,7 @@ class Server(Protocol):
     def configure(self, configure: Configure) -> None:
         """Use a new configuration."""
 
-    def hear(self, report: Report, key: bytes) -> None:
+    def receive(self, report: Report, key: bytes) -> None:
         """Take note of a peer's report, and of the key with which the peer signs."""
 
     async def observe(self) -> Observation:
@@ -220,7 +220,7 @@ class Runtime(BaseRuntime[Report]):
     def _on_report(self, report: Report, before: Report | None, key: bytes) -> None:
         self._member.receive(report, time.monotonic_ns())
         if self._server is not None:
-            self._server.hear(report, key)
+            self._server.receive(report, key)
         if before is None or essentials(before) != essentials(report):
             self._hurry()
         self._publish()

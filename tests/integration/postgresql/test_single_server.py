@@ -25,7 +25,7 @@ from hamgr.drivers.postgresql.programs import parse_lsn
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Status
 from hamgr.drivers.replicated.store import StateFile
-from hamgr.drivers.replicated.transport import Envelope, seal
+from hamgr.drivers.replicated.transport import Envelope, sign
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
@@ -131,7 +131,7 @@ class Machine:
             with socket.socket(type=socket.SOCK_DGRAM) as endpoint:
                 for sequence in itertools.count(1):
                     envelope = Envelope("run", sequence, report, {}, "", (), ("", ""))
-                    endpoint.sendto(seal(envelope, KEY), ("127.0.0.1", self.port))
+                    endpoint.sendto(sign(envelope, KEY), ("127.0.0.1", self.port))
                     await asyncio.sleep(0.1)
 
         self.members = ("n1", "n2")

@@ -241,7 +241,7 @@ class FollowingWorld(World):
             if node in terms:
                 self.claimed_at[node] = self.now
             is_outranked = any(
-                term > terms.get(node, 0) and self._hears(host, self.hosts[peer])
+                term > terms.get(node, 0) and self._receives_from(host, self.hosts[peer])
                 for peer, term in terms.items()
             )
             if (
@@ -254,7 +254,7 @@ class FollowingWorld(World):
                 self.checker.violate("vip on replica", f"{node} keeps the VIP, but is not elected")
         self.scheduler.after(TICK, self._check)
 
-    def _hears(self, host: Host, peer: Host) -> bool:
+    def _receives_from(self, host: Host, peer: Host) -> bool:
         both_ways = self.can_reach(peer.name, host.name) and self.can_reach(host.name, peer.name)
         return _works(peer) and both_ways
 

@@ -46,9 +46,9 @@ def test_missing_status_keeps_the_pool(role):
     assert desired(role, [], ["n2"], quorate=False) == "drain active drain"
 
 
-@pytest.mark.parametrize("doubt", [{"quorate": False}, {"in_maintenance": True}])
-def test_unreachable_node_stays_if_it_may_be_alive(doubt):
-    assert desired("instances", [UP["n1"]], ["n2"], **doubt) == "active active drain"
+@pytest.mark.parametrize("evidence", [{"quorate": False}, {"in_maintenance": True}])
+def test_unreachable_node_stays_if_it_may_be_alive(evidence):
+    assert desired("instances", [UP["n1"]], ["n2"], **evidence) == "active active drain"
 
 
 @pytest.mark.parametrize("previous", [NODES, None])
