@@ -123,14 +123,12 @@ def wait_for_successor(harness: Harness, lasting: bool = False) -> str:
     With `lasting`, wait until the successor is the best candidate and so will not be replaced.
     """
     holder, successor = harness.client.served_by, [""]
+    best = next(node for node in harness.lab.nodes if node != holder)
 
     def has_successor() -> bool:
         successor[0] = (harness.plan["successor"] or {"node": ""})["node"]
-        return successor[0] != "" and (
-            not lasting
-            or f"failover order: {successor[0]}"
-            in cli_output(harness.lab, holder, "explain", "app")
-        )
+        # A node that has just rejoined replaces a worse successor only after some seconds.
+        return successor[0] == best if lasting else successor[0] != ""
 
     wait(has_successor, lambda: cli_output(harness.lab, holder, "explain", "app"))
     return successor[0]
