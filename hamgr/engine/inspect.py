@@ -324,7 +324,8 @@ def _group(managed: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
                 reason=service.reason,
                 failures=service.failures(now),
                 failed_monitors=service.failed_monitors,
-                is_unverified=bool(service.failure_times) and not service.has_worked,
+                is_unverified=bool(service.last_error and service.spec.monitor_interval)
+                and not service.has_worked,
                 last_error=service.last_error,
                 last_error_ago=now - service.last_error_at if service.last_error else None,
             )

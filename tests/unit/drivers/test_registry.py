@@ -85,6 +85,11 @@ def load_config(tmp_path: Path, extra: str = "") -> Config:
     return result.config
 
 
+def is_hook_score(event: Event) -> bool:
+    """The sample's hooks are not installed here, which their driver reports at any time."""
+    return isinstance(event, ServiceScored) and event.service != "shop"
+
+
 class Node:
     """The driver manager of node n1, and the events that it posts."""
 
@@ -111,13 +116,13 @@ class Node:
                 timeout=timeout_ns,
             )
         )
-        # The sample's hooks are not installed here, which their driver reports as a score.
         while not isinstance(event := await self.events.get(), ServiceAnswered):
-            assert isinstance(event, ServiceScored) and event.service != "shop"
+            assert is_hook_score(event)
         return event
 
     def posted(self) -> list[Event]:
-        return [self.events.get_nowait() for _ in range(self.events.qsize())]
+        events = (self.events.get_nowait() for _ in range(self.events.qsize()))
+        return [event for event in events if not is_hook_score(event)]
 
 
 @asynccontextmanager
