@@ -185,7 +185,7 @@ class DeliveryRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The notices that were delivered. The highest (takeovers, sender, sequence) is current."""
 
     takeovers: int = 0
-    """How often the sender has changed."""
+    """How many times another node has taken over the sending of alerts."""
     sender: _Key = ""
     """The node that sends the notices."""
     sequence: int = 0
@@ -202,7 +202,7 @@ class WebState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     can_send: bool = False
     """The process has receivers for alerts, and its node is in contact with the cluster."""
     is_failing: bool = False
-    """The recent attempts of the process to reach each of its receivers have failed."""
+    """The web process currently cannot deliver alerts to any receiver."""
     record: DeliveryRecord = field(default_factory=DeliveryRecord)
     anomalies: Annotated[tuple[Anomaly, ...], Meta(max_length=ANOMALIES_MAX)] = ()
 

@@ -38,7 +38,7 @@ def publish(
 
 
 class Draining:
-    """Waits for the balancers of the local node's groups."""
+    """Waits until the load balancers have drained connections from this node."""
 
     def __init__(
         self, node: NodeName, attributes: Attributes, topology: Callable[[], ClusterTopology]

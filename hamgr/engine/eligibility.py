@@ -80,7 +80,7 @@ class Backoff:
         self.reason = local.failure_reason or reason
 
     def record_network_failure(self, reason: Reason, now: Instant) -> None:
-        """Record that a group that would fail back stops here during a network failure.
+        """Record that a network failure stopped a group with `failback` on this node.
 
         The first failure delays nothing, because only a failback can show that it was repaired.
         Each further one starts the doubling backoff (protocol rule 12.19).

@@ -48,7 +48,7 @@ class Provider(ABC, Generic[SettingsT]):
     is_shared: ClassVar[bool] = False
     """Whether the balancer is outside the node. A node without a lease must not change it."""
     has_health_checks: ClassVar[bool] = True
-    """Whether the balancer checks its backends. Otherwise the worker does."""
+    """Whether the balancer runs its own health checks. If not, hamgr probes the backends."""
     interval_s: ClassVar[float] = 1.0
     """The time between two calls of `apply` while nothing changes."""
     transition_interval_s: ClassVar[float] = 0.1
