@@ -43,7 +43,7 @@ def poll(member: Member, run: RunService, now: Instant) -> Result | None:
         case ServiceAction.PROMOTE if member.goal is not Goal.PRIMARY:
             return Result(False, reason=member.failure)
         case ServiceAction.PROMOTE:
-            return Result(True) if member.is_serving(now) else None
+            return Result(True) if member.is_serving else None
         case ServiceAction.STOP:
             return Result(True) if member.is_stopped else None
         case _:

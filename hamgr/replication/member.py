@@ -43,8 +43,6 @@ from hamgr.replication.sync_set import SyncSetManager
 RETRY: Duration = SECOND
 """The pause after a failed action. It grows with each further failure, up to RETRY_MAX."""
 RETRY_MAX: Duration = 10 * SECOND
-REPLICA_WAIT: Duration = 2 * SECOND
-"""How long a new primary waits for a replica before it admits clients, whose commits then wait."""
 FORCE_LIFETIME: Duration = 120 * SECOND
 """How long an operator's acceptance of data loss remains valid."""
 START_FAILURES_MAX = 3
@@ -99,7 +97,6 @@ class Member:
         self._may_be_primary = False
         self._stop_cleanly = False
         self._restart = False
-        self._promoted_at: Instant = 0
         self._forced_until: Instant = 0
         self._retry_at: Instant = 0
         self._failures = 0
@@ -138,18 +135,10 @@ class Member:
         """Whether the server is certain not to run."""
         return self.is_demoted and not self.local.seen.running and self.action is None
 
-    def is_serving(self, now: Instant) -> bool:
-        """Return whether the promotion is complete, so that clients may be admitted."""
-        seen = self.local.seen
-        if self._manager is None or not (seen.ready and seen.primary):
-            return False
-        sync_replicas, start = self._manager.sync_replicas, self.stored.history[-1].start
-        return (
-            sync_replicas is None
-            or not sync_replicas.names
-            or any(seen.flushed.get(name, 0) > start for name in sync_replicas.names)
-            or now - self._promoted_at > REPLICA_WAIT
-        )
+    @property
+    def is_serving(self) -> bool:
+        """Whether clients may be admitted. Their commits wait until a replica has connected."""
+        return self._manager is not None and self.local.seen.ready and self.local.seen.primary
 
     def is_obsolete(self, action: Action, now: Instant) -> bool:
         """Return whether the action in progress should be aborted."""
@@ -367,7 +356,7 @@ class Member:
                 local.source, local.detached = None, True
             case Promote() if self._promotion is not None and self._promotion.is_complete:
                 self._promotion, self._manager = None, SyncSetManager(action.sync_replicas)
-                self._promoted_at, self._forced_until = now, 0
+                self._forced_until = 0
                 self._follower = Follower(local)  # A primary's data must not be replaced later.
                 # Replicas store the history of the first report, so it must have the new branch.
                 local.seen = replace(local.seen, timeline=self.stored.history[-1].timeline)

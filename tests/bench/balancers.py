@@ -26,7 +26,7 @@ from tests.integration.balancers.support import (
 from tests.integration.field.support import active_nodes, field_lab, wait_until
 
 PROXIES = ("haproxy", "nginx")
-SETTLE_S, MEASURE_S, THROUGHPUT_S = 22, 10, 4
+SETTLE_S, MEASURE_S, THROUGHPUT_S = 22, 10, 1
 SLOW_S = 0.5
 """A request that takes longer was affected by a power cut."""
 AFTER_CUT_S = 16
@@ -42,6 +42,7 @@ defaults
     timeout server 50s
 frontend front
     bind {listen}
+    http-request set-header X-Forwarded-Proto http
     default_backend app
 backend app
     balance roundrobin
@@ -154,7 +155,8 @@ def throughput(proxy: str, runs: int) -> Iterator[Row]:
             balancer.start(_keys(generated, port, "round-robin"))
             with hand_written(proxy, manual, backends):
                 wait_until(lambda: not client.request(manual).error, "the proxy answers")
-                rates = [(_wrk(generated), _wrk(manual)) for _ in range(2 * runs)]
+                # The machine's speed drifts within seconds, so the runs are many and short.
+                rates = [(_wrk(generated), _wrk(manual)) for _ in range(8 * runs)]
     ours, theirs = map(median, zip(*rates, strict=True))
     yield f"{proxy}: requests/s (hand-written)", ours, theirs, lambda ratio: ratio >= 0.95
 

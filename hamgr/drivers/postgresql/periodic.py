@@ -76,10 +76,12 @@ class PeriodicWork:
         elif not self.serves_copies:
             await self._checkpoint_new_timeline()
 
-    async def checkpoint(self) -> None:
-        """Run CHECKPOINT in a separate session. Raises ServerError."""
+    async def checkpoint(self, *, switch_wal: bool = False) -> None:
+        """Run CHECKPOINT, in a new WAL file if `switch_wal` is true. Raises ServerError."""
         session = Session(self._conninfo)
         try:
+            if switch_wal:
+                await session.query("SELECT pg_switch_wal() WHERE NOT pg_is_in_recovery()")
             await session.query("CHECKPOINT", timeout_s=None)
         finally:
             session.close()

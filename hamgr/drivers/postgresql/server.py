@@ -121,8 +121,9 @@ class PostgresServer:
         return {name: value for name, value in details.items() if value}
 
     async def checkpoint(self) -> None:
-        """Run CHECKPOINT. Raises ServerError."""
-        await self._periodic.checkpoint()
+        """Prepare for a switchover or restart with a checkpoint. Raises ServerError."""
+        # After a promotion, commits wait while a replica fetches the current WAL file twice.
+        await self._periodic.checkpoint(switch_wal=True)
 
     # Observation
 
@@ -178,7 +179,8 @@ class PostgresServer:
             offset = programs.wal_file_offset(file, control.segment_bytes) if file else 0
         # Before it replays WAL, a server may spend minutes syncing its files. That is no stall.
         is_replaying = process is not None and (process.status == "ready" or offset > 0)
-        is_foreign = not ((process is not None and process.is_managed) or is_adopted(self._layout))
+        is_unmarked = not is_adopted(self._layout)
+        is_foreign = is_unmarked and not (process is not None and process.is_managed)
         return replace(
             seen,
             system=system,
@@ -186,7 +188,8 @@ class PostgresServer:
             offset=offset,
             source_reachable=self._periodic.source_reachable and is_replaying,
             problem=self._find_problem(process),
-            may_have_been_opened=is_foreign,
+            # `pg_ctl restart` repeats hamgr's options, so that such a server looks managed.
+            may_have_been_opened=is_unmarked,
             adoption_problem=await self._find_adoption_problem() if is_foreign else "",
         )
 

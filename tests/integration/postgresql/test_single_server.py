@@ -319,8 +319,12 @@ def test_replica_whose_source_refuses_it_is_never_streaming(machine: Machine) ->
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("is_opened", [True, False])
-def test_replica_that_was_opened_by_hand_is_not_promoted(machine: Machine, is_opened: bool) -> None:
+@pytest.mark.parametrize(
+    ("is_opened", "how"), [(True, "start"), (True, "restart"), (False, "start")]
+)
+def test_replica_that_was_opened_by_hand_is_not_promoted(
+    machine: Machine, is_opened: bool, how: str
+) -> None:
     async def scenario() -> None:
         async with machine.running():
             await machine.promote(1)
@@ -331,7 +335,10 @@ def test_replica_that_was_opened_by_hand_is_not_promoted(machine: Machine, is_op
             file.write(replace(file.stored, sync_set=replace(file.stored.sync_set, primary="n2")))
         if is_opened:
             (machine.data / "standby.signal").unlink()
-        machine.start_by_hand()
+        if how == "restart":  # pg_ctl repeats the options with which hamgr started the server.
+            machine.program("pg_ctl", "-D", machine.data, "-l", machine.base / "log", "restart")
+        else:
+            machine.start_by_hand()
         async with machine.running():
             assert (await machine.act("start")).ok
             assert (await machine.act("promote", 2)).ok is not is_opened
