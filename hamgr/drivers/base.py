@@ -132,6 +132,10 @@ class Driver(ABC, Generic[SettingsT]):
     """Struct whose fields are the driver's keys in the service table."""
     immutable_keys: ClassVar[tuple[str, ...]] = ()
     """Settings that `hamgr config apply` refuses to change for an existing service."""
+    change_notice: ClassVar[str] = (
+        "the new settings apply from the next action; the service is not restarted"
+    )
+    """The sentence by which `hamgr config diff` says when changed settings take effect."""
     default_monitor: ClassVar[Monitor | None] = None
     """Monitor for services that configure none. With None, they are not polled."""
     supports_promotion: ClassVar[bool] = False
@@ -195,7 +199,7 @@ class Driver(ABC, Generic[SettingsT]):
     def describe_change(cls, old: SettingsT, new: SettingsT) -> Iterable[str]:
         """Return sentences for `hamgr config diff` on when changed settings take effect."""
         if old != new:
-            yield "the new settings apply from the next action; the service is not restarted"
+            yield cls.change_notice
 
     @classmethod
     def missing_prerequisites(

@@ -55,6 +55,7 @@ class HookDriver(Driver[HookSettings]):
     supports_promotion = True
     accepts_monitor_command = True
     has_status = False
+    change_notice = "the changed command is used from the next action; the service is not restarted"
 
     @classmethod
     def actions(cls, settings: HookSettings, promotable: bool) -> tuple[str, ...]:
@@ -72,12 +73,6 @@ class HookDriver(Driver[HookSettings]):
     def identity(cls, settings: HookSettings) -> Hashable | None:
         """Identify a service by the command that starts or promotes it."""
         return settings.start or settings.promote
-
-    @classmethod
-    def describe_change(cls, old: HookSettings, new: HookSettings) -> Iterator[str]:
-        """Explain when changed commands take effect."""
-        if old != new:
-            yield "the changed command is used from the next action; the service is not restarted"
 
     @classmethod
     def missing_prerequisites(cls, services: Sequence[HookService]) -> Iterator[Diagnosis]:

@@ -6,7 +6,7 @@ import logging
 import os
 import shutil
 import time
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from typing import Any, ClassVar, TypeVar
@@ -70,6 +70,7 @@ class BalancerDriver(AsyncDriver[SettingsT]):
     """Keeps a worker for each balancer of this node, and tells it the state of the backends."""
 
     accepts_secrets = False
+    change_notice = "the balancer gets the new settings without a restart; see `hamgr status`"
     default_monitor = Monitor(interval=TimeSpan(SECOND), timeout=TimeSpan(20 * SECOND))
     provider: ClassVar[str]
     """The subclass of `provider.Provider`, as "module:class"."""
@@ -89,12 +90,6 @@ class BalancerDriver(AsyncDriver[SettingsT]):
     def stop_time(cls, settings: SettingsT) -> Duration:
         """Return 0, because a balancer has no data that a second instance could damage."""
         return 0
-
-    @classmethod
-    def describe_change(cls, old: SettingsT, new: SettingsT) -> Iterable[str]:
-        """Say when changed settings take effect."""
-        if old != new:
-            yield "the balancer gets the new settings without a restart; see `hamgr status`"
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)

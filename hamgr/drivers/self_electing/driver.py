@@ -22,6 +22,9 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
     self_electing = True
     reports_lag = False  # The databases do not measure it in bytes.
     accepts_secrets = True
+    change_notice = (
+        "the servers are not restarted; run `hamgr database restart` to apply the change"
+    )
     library: ClassVar[str]
     """The module of the client library, which only the worker imports."""
     unit: ClassVar[str]
@@ -36,12 +39,6 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
     def stop_time(cls, settings: SettingsT) -> Duration:
         """Return 0, because the database itself keeps a former primary from committing."""
         return 0
-
-    @classmethod
-    def describe_change(cls, old: SettingsT, new: SettingsT) -> Iterable[str]:
-        """Say when changed settings take effect."""
-        if old != new:
-            yield "the servers are not restarted; run `hamgr database restart` to apply the change"
 
     @classmethod
     def missing_prerequisites(cls, services: Sequence[ServiceConfig[Any]]) -> Iterable[Diagnosis]:
