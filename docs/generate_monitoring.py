@@ -11,6 +11,7 @@ from hamgr.monitoring.metrics import Family
 DASHBOARD = Path(__file__).parents[1] / "etc/monitoring/grafana-dashboard.json"
 PAGE = Path(__file__).parent / "reference/metrics.md"
 SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
+BACKEND = "{{group}}/{{service}} on {{node}} to {{backend}}"
 
 FIGURES = (
     (
@@ -45,6 +46,17 @@ PLOTS = (
         "{{group}}/{{service}} on {{node}}",
         "rate(hamgr_database_transactions_total@[$__rate_interval])",
     ),
+    (
+        "Backends in use",
+        "none",
+        "{{group}}/{{service}} on {{node}}",
+        "sum by (group, service, node) (hamgr_backend_up@)",
+    ),
+    ("Backend weight", "none", BACKEND, "hamgr_backend_weight@"),
+    ("Backend requests", "reqps", BACKEND, "rate(hamgr_backend_requests_total@[$__rate_interval])"),
+    ("Backend errors", "reqps", BACKEND, "rate(hamgr_backend_errors_total@[$__rate_interval])"),
+    ("Backend response time", "s", BACKEND, "hamgr_backend_response_time_seconds@"),
+    ("Backend connections", "none", BACKEND, "hamgr_backend_connections@"),
     (
         "Check latency",
         "s",

@@ -234,6 +234,13 @@ def kill(mount: int, path: str) -> str:
     return path
 
 
+def _describe_delay(deadline: int, done: int) -> str:
+    """Say how long after the deadline a removal ended. A single node's lease never ends."""
+    if done < deadline:
+        return "lease still valid"
+    return f"{(done - deadline) / 1e6:.2f} ms after the deadline" if deadline else "no valid lease"
+
+
 class Deadman:
     """Watches the deadline, and removes the VIPs of all armed groups when it passes."""
 
@@ -357,9 +364,7 @@ class Deadman:
                 ",".join(self._groups[slot].name for slot in slots[:100])
                 + ",..." * (len(slots) > 100),
                 reason,
-                f"{(done - deadline) / 1e6:+.2f} ms from deadline"
-                if deadline
-                else "no valid lease",
+                _describe_delay(deadline, done),
                 remaining or "removal verified",
             )
         return remaining, to_kill_s

@@ -104,7 +104,7 @@ class ActionSteps:
     async def _stop(
         self, service: ServiceConfig[Any], effect: RunService, deadline: float
     ) -> ServiceAnswered:
-        """Wait for the load balancers, and then let the driver stop the service."""
+        """Stop or demote a service once the load balancers have drained this node's connections."""
         await self._draining.wait(effect, self._cancelled[effect.run].is_set)
         return await self._drive(effect, deadline)
 

@@ -350,9 +350,11 @@ class LocalGroup:
         return [replace(self._begin_action(service, ServiceAction.PROMOTE), switchover=switchover)]
 
     def withdraw(self, service: LocalService, now: Instant) -> list[fx.Effect]:
-        """Remove the VIPs, stop the later services and demote a member that is no longer elected.
+        """Take the group out of use, because its database has stopped being the primary here.
 
-        The group keeps its grant and waits for the next election (rule 30.4).
+        `service` is a database that elects its own primary. The VIPs are removed, the services that
+        start after it are stopped, and it is demoted. This node keeps its permission to run the
+        group, and waits for the database's next election (protocol rule 30.4).
         """
         if self.state in _DOWNWARD and service in self._services_to_stop():
             return []

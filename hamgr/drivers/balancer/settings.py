@@ -131,7 +131,8 @@ class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
     socket: Annotated[str, Meta(examples=['"/run/haproxy/admin.sock"'])] = ""
     """Instead of `listen`: the runtime API socket of your own HAProxy, with `level admin`."""
     backend: str = ""
-    """With `socket`: the backend whose servers hamgr manages. The default is the service's name."""
+    """Name of the `backend` or `listen` section in your own HAProxy configuration (see `socket`).
+    hamgr enables and disables the servers of that section. The default is the service's name."""
 
 
 class NginxSettings(ProxySettings, frozen=True, kw_only=True):
@@ -141,9 +142,10 @@ class NginxSettings(ProxySettings, frozen=True, kw_only=True):
     """Instead of `listen`: a file that your own NGINX includes. hamgr writes an `upstream` block
     with the service's name to it."""
     config_file: str = "/etc/nginx/nginx.conf"
-    """With `upstream_file`: the main configuration, which hamgr tests before each reload."""
+    """Main configuration file of your own NGINX (see `upstream_file`). hamgr tests it with
+    `nginx -t` before each reload."""
     pid_file: str = "/run/nginx.pid"
-    """With `upstream_file`: the PID file of your NGINX."""
+    """PID file of your own NGINX (see `upstream_file`). hamgr signals that process to reload."""
 
 
 class AwsSettings(BalancerSettings, frozen=True, kw_only=True):

@@ -213,7 +213,8 @@ def test_deadman_exits_with_agent_when_no_group_is_armed(node, agents):
 def test_close_removes_armed_vips_immediately(node, armed):
     armed.call("deadline", 600_000, False)
     armed.call("close")
-    assert "removal verified" in armed.wait("closed")["closed"]
+    report = armed.wait("closed")["closed"]
+    assert "removal verified" in report and not re.search(r"-\d", report)
     assert not node.holds(V4)
 
 

@@ -100,7 +100,10 @@ def test_grafana_queries_return_data(failover: Failover) -> None:
     queries = servers.grafana_queries(failover.web.lab.spec.name)
     del queries["Replication lag"], queries["Transactions"]  # See test_postgresql.py.
     for title, expression in queries.items():
-        wait_until(lambda: servers.query(expression), title, 20)  # noqa: B023
+        if "hamgr_backend_" in expression:  # This cluster has no load balancer.
+            assert servers.query(f"absent({expression})")
+        else:
+            wait_until(lambda: servers.query(expression), title, 20)  # noqa: B023
     # A round trip that still contained the difference of two clocks would fail this.
     assert servers.query("max(hamgr_heartbeat_round_trip_seconds) < 5")
 

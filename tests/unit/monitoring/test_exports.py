@@ -3,6 +3,7 @@
 import asyncio
 import json
 import logging
+import re
 import runpy
 import socket
 from collections.abc import Iterator
@@ -20,7 +21,7 @@ from hamgr.config.monitoring import DatadogSettings
 from hamgr.control import AgentStatus, Outage, OutageCause, Period, Timeline
 from hamgr.monitoring.collector import Collector
 from hamgr.monitoring.datadog import DatadogReporter
-from hamgr.monitoring.metrics import current_values
+from hamgr.monitoring.metrics import Family, current_values
 from tests.unit.status.cluster import on_holder, peer, snapshot, status
 
 ROOT = Path(__file__).parents[3]
@@ -148,3 +149,9 @@ def test_generated_files_are_current() -> None:
     generator = runpy.run_path(str(ROOT / "docs/generate_monitoring.py"))
     assert generator["DASHBOARD"].read_text() == generator["render_dashboard"]()
     assert generator["PAGE"].read_text() == generator["render_page"]()
+
+
+def test_grafana_panels_use_existing_metrics_and_show_the_backends() -> None:
+    text = (ROOT / "etc/monitoring/grafana-dashboard.json").read_text()
+    used = {Family[name.upper()] for name in re.findall(r"hamgr_(\w+)", text)}
+    assert used >= {family for family in Family if "backend" in family.labels}
