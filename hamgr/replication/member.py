@@ -347,6 +347,8 @@ class Member:
             return
         match action:
             case Start():
+                # A stop that was requested meanwhile must not rely on the previous observation.
+                local.seen = replace(local.seen, running=True)
                 local.detached = action.sync_replicas is None
                 self._restart = self._restart and self.is_primary
             case Stop():

@@ -234,7 +234,8 @@ def test_running_database_is_adopted_and_overrides_are_removed(machine: Machine)
             await machine.wait(lambda own: "fast" in own.details.get(ERROR, ""))
             assert (await machine.act("demote", 1)).ok
             assert (await machine.act("stop")).ok
-            assert not (machine.data / "postmaster.pid").exists()
+            with pytest.raises(AssertionError):
+                machine.program("pg_ctl", "-D", machine.data, "status")
 
             machine.data.rename(machine.base / "unmounted")
             machine.data.mkdir()

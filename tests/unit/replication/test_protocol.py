@@ -12,9 +12,12 @@ from hamgr.replication.model import (
     Install,
     Loss,
     Mode,
+    Observation,
     Policy,
     SetSyncReplicas,
+    Start,
     State,
+    Stop,
     Stored,
 )
 from hamgr.replication.summary import Summary, summarize
@@ -494,3 +497,15 @@ def test_promotion_cancels_a_requested_clone() -> None:
     run.promote("n2")
     assert commits_during(run, 5)
     assert not member(run, "n2").is_reinitializing
+
+
+def test_stop_during_a_start_waits_for_the_server() -> None:
+    replica = Member("n1", THREE, Stored())
+    replica.run_as_replica()
+    assert replica.decide(Observation(system="1"), 0) == Start()
+    replica.stop()
+    replica.completed("", 0)
+    assert not replica.is_stopped
+    assert isinstance(replica.decide(Observation(system="1", running=True), 0), Stop)
+    replica.completed("", 0)
+    assert replica.is_stopped
