@@ -141,7 +141,8 @@ def reinit(group: str, node: str, **options: Any) -> None:
 def restart(group: str, node: str, pending: bool, **options: Any) -> None:
     """Restart the replicas one at a time, and then the primary.
 
-    The primary keeps its role. Clients lose their connections while it restarts.
+    A PostgreSQL primary keeps its role; MySQL and MongoDB elect another. Clients lose their
+    connections.
     """
     if node and pending:
         raise click.UsageError("--node cannot be combined with --pending")

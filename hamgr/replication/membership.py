@@ -27,7 +27,7 @@ FORCE_TTL: Duration = 120 * SECOND
 """How long an operator's permission to bootstrap without some members lasts."""
 RETRY_MIN: Duration = SECOND
 RETRY_MAX: Duration = 8 * SECOND
-"""Bounds of the pause after a failed action, which doubles with each failure."""
+"""Bounds of the pause before an action is repeated. It doubles until the member works (M8)."""
 _SHOWN_MAX = 300
 
 
@@ -63,6 +63,9 @@ class Action(StrEnum):
     """Keep the stopped server's data under another name, so that the member is cloned again."""
 
 
+_INTERRUPTIBLE = (Action.START, Action.BOOTSTRAP, Action.CLONE, Action.JOIN, Action.LEAVE)
+
+
 class Observation(Struct, frozen=True, kw_only=True, array_like=True):
     """The state of a server."""
 
@@ -70,7 +73,7 @@ class Observation(Struct, frozen=True, kw_only=True, array_like=True):
     transactions: str = ""
     """All that the server has received (see `transactions`). It is "" only without any data."""
     system: str = ""
-    """The identifier of the group to which the server belongs."""
+    """The identifier of the group to which the server belongs, or "" if it is unknown."""
     term: int = 0
     """A number that is not lower after a later election. It is positive on a primary."""
     problem: str = ""
@@ -176,7 +179,7 @@ class Member:
         self.paused = False
         """The group is in maintenance, so the server is only observed."""
         self.operation: Action | None = None
-        """STOP or SET_ASIDE while an operator's restart or reinitialization is pending."""
+        """STOP or SET_ASIDE while a restart or reinitialization is pending."""
         self.report = Report(node=node)
         self.choice = Choice()
         self._run, self._proposals = run, 0
@@ -185,7 +188,15 @@ class Member:
         self._forced_until: Instant = 0
         # An earlier process of this member may have given a consent.
         self._bound_to, self._bound_until = "", now + CONSENT_TTL
-        self._error, self._retry_at, self._pause = "", now, RETRY_MIN
+        self._error = ""
+        self._retries: dict[Action | None, tuple[Instant, Duration]] = {}
+        """When each action may be repeated, and the pause that ends then."""
+
+    @property
+    def must_interrupt(self) -> bool:
+        """Whether the action in progress must be abandoned, so that the server can be stopped."""
+        is_stop_due = self.wanted is False or self.operation is not None
+        return is_stop_due and not self.paused and self.report.action in _INTERRUPTIBLE
 
     def receive(self, report: Report, now: Instant) -> None:
         """Take note of a peer's report."""
@@ -203,14 +214,14 @@ class Member:
         """Record the state of the server."""
         self.report = replace(self.report, server=server)
         if server.phase in WORKING:
-            self._error, self._forced_until, self._pause = "", 0, RETRY_MIN
-        if self.wanted is None and server.phase is not Phase.STOPPED:
-            self.wanted = True
+            self._error, self._forced_until, self._retries = "", 0, {}
 
     def decide(self, now: Instant) -> Step | None:
         """Update `report`, and return the step to begin. Call `completed` when it has ended."""
         own = self.report = replace(self.report, forced=now < self._forced_until)
         peers = self.peers(now)
+        if own.action is Action.JOIN and _awaits_bootstrap(peers) and not self.paused:
+            self.operation = self.operation or Action.STOP
         is_seeking = self.wanted and not (self.paused or self.operation) and own.is_idle_outside
         self.choice = choose(self.members, own, peers) if is_seeking else Choice()
         self._negotiate(peers, now)
@@ -228,14 +239,18 @@ class Member:
         self._error = error
         if action is self.operation and (action is Action.SET_ASIDE or not error):
             self.operation = None
-        if error:
-            self._retry_at, self._pause = now + self._pause, min(2 * self._pause, RETRY_MAX)
+        # Success proves nothing, because a server may exit or be expelled right afterwards.
+        _, pause = self._retries.get(action, (now, 0))
+        pause = min(2 * pause or RETRY_MIN, RETRY_MAX)
+        self._retries[action] = now + pause, pause
 
     def score(self, now: Instant) -> tuple[int, str]:
         """Return the promotion score and its reason. Only a working member can be the primary."""
-        phase = self.report.server.phase
-        if phase in WORKING and not self._foreign(self.peers(now)):
-            return int(phase is Phase.PRIMARY), ""
+        server = self.report.server
+        is_primary = server.phase is Phase.PRIMARY
+        is_usable = is_primary or (server.phase is Phase.REPLICA and not server.is_disk_full)
+        if is_usable and not self._foreign(self.peers(now)):
+            return int(is_primary), ""
         return -1, self.report.problem or f"the database is {display_state(self.report)}"
 
     def accept_loss(self, now: Instant) -> str:
@@ -247,10 +262,8 @@ class Member:
 
     def reinitialize(self, now: Instant) -> str:
         """Have the data set aside and cloned again. Return the refusal, or ""."""
-        if self.report.server.phase is Phase.PRIMARY or not any(
-            peer.server.phase is Phase.PRIMARY for peer in self.peers(now).values()
-        ):
-            return "this member must be a replica, and another member must be the primary"
+        if not any(peer.server.phase is Phase.PRIMARY for peer in self.peers(now).values()):
+            return "no other member is a primary, so there is no data to copy"
         self.operation = Action.SET_ASIDE
         return ""
 
@@ -273,15 +286,30 @@ class Member:
             return Step(Action.STOP)
         if self.operation:
             return Step(self.operation)
-        if not self.wanted or now < self._retry_at:
+        step = self._repair_step(peers, now) if self.wanted else None
+        if step is None or now < self._retries.get(step.action, (now, 0))[0]:
             return None
+        return step
+
+    def _repair_step(self, peers: Mapping[NodeName, Report], now: Instant) -> Step | None:
+        phase = self.report.server.phase
         if self.report.server.is_disk_full:
-            return Step(Action.STOP) if phase is Phase.PRIMARY and _has_room(peers) else None
+            return Step(Action.STOP) if self._is_replaceable(peers) else None
         if phase in (Phase.STOPPED, Phase.FAILED):
             return Step(Action.START if phase is Phase.STOPPED else Action.LEAVE)
         if self.report.proposal:
             return Step(Action.BOOTSTRAP) if self._has_consent(peers) else None
         return None if self._is_bound(peers, now) else self.choice.step
+
+    def _is_replaceable(self, peers: Mapping[NodeName, Report]) -> bool:
+        """Return whether the group is better off without this member and its full disk (M7)."""
+        phase = self.report.server.phase
+        others = sum(
+            p.server.phase in WORKING and not p.server.is_disk_full for p in peers.values()
+        )
+        if phase is Phase.PRIMARY:
+            return others > 0
+        return phase is Phase.REPLICA and 2 * others > len(self.members)
 
     def _has_consent(self, peers: Mapping[NodeName, Report]) -> bool:
         """Return whether all other members consent; after `accept-loss`, all running ones (M3)."""
@@ -302,19 +330,20 @@ class Member:
         """Return a problem if the server works in another group than most members do (M6)."""
         own = self.report.server
         groups = Counter(p.server.system for p in peers.values() if p.server.phase in WORKING)
-        if own.phase in WORKING and any(
-            system != own.system and count > groups[own.system] for system, count in groups.items()
-        ):
+        del groups[""]
+        is_outnumbered = max(groups.values(), default=0) > groups[own.system]
+        if own.phase in WORKING and own.system and is_outnumbered:
             return (
-                f"the server belongs to another group ({own.system}) than its peers; stop the "
-                "servers of the wrong group, or run `hamgr database reinit` for them"
+                f"the server belongs to another group ({own.system}) than its peers; run "
+                "`hamgr database reinit` for the members of the wrong group"
             )
         return ""
 
 
-def _has_room(peers: Mapping[NodeName, Report]) -> bool:
-    """Return whether a peer could replace a primary that cannot commit on its full disk (M7)."""
-    return any(p.server.phase in WORKING and not p.server.is_disk_full for p in peers.values())
+def _awaits_bootstrap(peers: Mapping[NodeName, Report]) -> bool:
+    """Return whether the peers have left the group, so that a join can only time out (M9)."""
+    in_group = any(peer.server.phase in (*WORKING, Phase.RECOVERING) for peer in peers.values())
+    return not in_group and any(peer.is_idle_outside for peer in peers.values())
 
 
 def display_state(report: Report) -> State:

@@ -10,15 +10,18 @@ private socket, until its data is known to be safe or the member is chosen to in
 import base64
 import hmac
 import os
+import socket
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 import pymongo
 from msgspec import convert
 from pymongo.errors import OperationFailure, PyMongoError
+from pymongo.uri_parser import parse_host
 
 from hamgr.drivers.mongodb.settings import MongodbSettings
 from hamgr.drivers.replicated.messages import Configure
@@ -312,7 +315,8 @@ class MongodbServer(Server):
         with self._remote(primary) as client:
             members = command(client, "replSetGetConfig")["config"]["members"]
             own = self._member(max(member["_id"] for member in members) + 1)
-            if all(member["host"] != own["host"] for member in members):
+            addresses, port = self.config.addresses[self.config.node], self.settings.port
+            if not any(is_local(member["host"], addresses, port) for member in members):
                 _change_members(client, add=own)
         deadline = time.monotonic() + SWITCHOVER_S
         while "setName" not in command(self._local(), "hello"):
@@ -329,6 +333,8 @@ class MongodbServer(Server):
         hello = command(local, "hello")
         if "primary" not in hello:
             raise ServerError("the replica set has no primary; it is electing one")
+        if hello.get("passive"):
+            raise ServerError("this member has priority 0; raise it with rs.reconfig()")
         status = command(local, "replSetGetStatus")
         others = [m["name"] for m in status["members"] if m["health"] and not m.get("self")]
         with ExitStack() as stack:
@@ -349,12 +355,14 @@ class MongodbServer(Server):
             _step_up(local)
 
     def maintain(self) -> None:
-        """Create hamgr's account, remove former members, and report the lag and rollbacks."""
-        client, details = self._local(self.password), {}
+        """Create hamgr's account, and remove former members."""
+        if not command(self._local(), "hello")["isWritablePrimary"]:
+            return
+        client = self._local(self.password)
         try:
-            status = command(client, "replSetGetStatus")
+            members = command(client, "replSetGetConfig")["config"]["members"]
         except AuthenticationError as error:
-            # The server allows this only on a primary that has no account yet.
+            # The server allows this only if it has no account yet.
             try:
                 command(
                     self._local(), "createUser", DATABASE_USER, pwd=self.password, roles=["root"]
@@ -362,6 +370,16 @@ class MongodbServer(Server):
             except ServerError:
                 raise error from None
             return
+        for member in members:
+            node = member.get("tags", {}).get(NODE_TAG)
+            if node not in (None, self.config.node, *self.config.policy.members):
+                _change_members(client, remove=member)
+                break
+
+    def measure(self) -> dict[str, str]:
+        """Return the lag, the number of operations and the rollbacks."""
+        client, details = self._local(self.password), {}
+        status = command(client, "replSetGetStatus")
         configuration = command(client, "replSetGetConfig")["config"]
         self._system = str(configuration["settings"].get("replicaSetId", ""))
         own: Document = next((member for member in status["members"] if member.get("self")), {})
@@ -379,12 +397,26 @@ class MongodbServer(Server):
                 f"writes were rolled back; recover what you need from {self.data}/rollback, and "
                 "then remove that directory"
             )
-        self.details = details
-        for member in configuration["members"] if own is primary else ():
-            node = member.get("tags", {}).get(NODE_TAG)
-            if node not in (None, self.config.node, *self.config.policy.members):
-                _change_members(client, remove=member)
-                break
+        return details
+
+
+def is_local(host: str, addresses: Collection[str], port: int) -> bool:
+    """Return whether a member's "name:port" denotes the server with these addresses and this port.
+
+    An adopted replica set may use names. Raises ServerError if one cannot be resolved, because a
+    server that is listed twice leaves the set.
+    """
+    name, its_port = parse_host(host)
+    if its_port != port:
+        return False
+    try:
+        found = {ip_address(entry[4][0]) for entry in socket.getaddrinfo(name, port)}
+    except OSError as error:
+        raise ServerError(
+            f"cannot resolve the member {host}: {error}; correct the name, or remove the member"
+        ) from None
+    # Debian maps a machine's own name to 127.0.1.1.
+    return any(each.is_loopback or each in map(ip_address, addresses) for each in found)
 
 
 def _change_members(

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
+from uuid import uuid4
 
 import pymysql
 from msgspec import convert
@@ -31,6 +32,8 @@ from hamgr.replication.summary import TRANSACTIONS
 
 JOIN_S = 180.0
 """The timeout of statements that wait for the group. The server gives up a join after a minute."""
+LEAVE_S = 15.0
+"""The time after which a server that has not left its group is restarted."""
 ER_CLONE_RESTART = 3707
 """The clone is complete, and the server exits because nothing supervises it."""
 CR_SERVER_LOST = 2013
@@ -167,15 +170,18 @@ class MysqlServer(Server):
 
     def observe(self) -> Observation:
         """Return the state of the running server."""
-        try:
-            if self._observer is None:
-                self._observer = Session(self.settings.socket_path, self.password, QUERY_S)
-            return self._observe(self._observer)
-        except StatementError:
-            if self._observer is not None:
+        if self._observer is not None:
+            began = time.monotonic()
+            try:
+                return self._observe(self._observer)
+            except StatementError:
                 self._observer.close()
-            self._observer = None
-            raise
+                self._observer = None
+                # A connection that fails at once may only have been killed.
+                if time.monotonic() - began >= QUERY_S:
+                    raise
+        self._observer = Session(self.settings.socket_path, self.password, QUERY_S)
+        return self._observe(self._observer)
 
     def _observe(self, session: Session) -> Observation:
         # A join that ends between the queries must not make the member look idle.
@@ -223,7 +229,6 @@ class MysqlServer(Server):
             "gtid_mode": True,
             "enforce_gtid_consistency": True,
             "super_read_only": True,
-            "group_replication_group_name": keys.group_name(config.cluster, config.name),
             "group_replication_local_address": self.endpoint(config.node, settings.group_port),
             "group_replication_bootstrap_group": False,
             "group_replication_single_primary_mode": not settings.multi_primary,
@@ -248,6 +253,16 @@ class MysqlServer(Server):
             "group_replication_group_seeds": ",".join(self.endpoint(n, port) for n in members),
             "group_replication_ip_allowlist": ",".join(addresses),
         }
+
+    def is_initialized(self) -> bool:
+        """Return whether the directory has a database. Raises ServerError if it has other files."""
+        has_database = super().is_initialized()
+        if has_database and not (self.data / "mysql.ibd").exists():
+            raise ServerError(
+                f"{self.data} lacks mysql.ibd, so it belongs to MariaDB or to MySQL before 8.0; "
+                "correct data_directory, or empty the directory and load a dump"
+            )
+        return has_database
 
     async def _initialize(self) -> None:
         """Create the database in a subdirectory first, so that a power failure does no harm."""
@@ -302,24 +317,32 @@ class MysqlServer(Server):
             session.close()
 
     def bootstrap(self) -> None:
-        """Form a group, unless another member's group communication answers."""
+        """Form a group, unless another member's group communication answers.
+
+        The name is new, because it is the source of the group's GTIDs. With the former name, the
+        group could reuse the GTIDs of transactions that only an absent member has.
+        """
         for node in self.config.policy.members:
             address = self.config.addresses[node][0]
             if node != self.config.node and _accepts(address, self.settings.group_port):
                 raise ServerError(f"not bootstrapping, because {node} is in a group")
         with self._session(JOIN_S) as session:
+            [(executed, _, _, received, _, _)] = session.query(_STATE)
+            if not transactions.subtract(received or "", executed):
+                _discard_relay_log(session)
             try:
-                self._start_replication(session, bootstrap=True)
+                self._start_replication(session, str(uuid4()), bootstrap=True)
             finally:
                 session.query("SET GLOBAL group_replication_bootstrap_group = OFF")
 
     def join(self, source: Report) -> None:
-        """Join the group of `source`, whose name differs from the default if it was adopted."""
+        """Join the group of `source`."""
         with self._session(JOIN_S) as session:
-            session.query("SET GLOBAL group_replication_group_name = %s", source.server.system)
-            self._start_replication(session, bootstrap=False)
+            _discard_relay_log(session)  # The group has its transactions (M5).
+            self._start_replication(session, source.server.system, bootstrap=False)
 
-    def _start_replication(self, session: Session, *, bootstrap: bool) -> None:
+    def _start_replication(self, session: Session, group: str, *, bootstrap: bool) -> None:
+        session.query("SET GLOBAL group_replication_group_name = %s", group)
         self._set_peer_options(session)
         session.query("SET GLOBAL group_replication_bootstrap_group = %s", int(bootstrap))
         session.query(
@@ -351,14 +374,18 @@ class MysqlServer(Server):
             time.sleep(0.05)
 
     async def leave(self) -> None:
-        """Stop group replication, or the whole server if it lacks hamgr's options."""
+        """Stop group replication, or the server if that fails or it lacks hamgr's options."""
 
         def stop_replication() -> None:
-            with self._session(JOIN_S) as session:
+            with self._session(LEAVE_S) as session:
                 session.query("STOP GROUP_REPLICATION")
                 session.query("SET GLOBAL super_read_only = ON")
 
-        await (run_blocking(stop_replication) if self.has_argument(_MARKER) else self.stop())
+        if self.has_argument(_MARKER):
+            with suppress(StatementError):
+                await run_blocking(stop_replication)
+                return
+        await self.stop()
 
     def switch_over(self) -> None:
         """Have the group make this member the primary."""
@@ -373,14 +400,25 @@ class MysqlServer(Server):
             session.query("SELECT group_replication_set_as_primary(%s, %s)", uuid, int(QUERY_S))
 
     def maintain(self) -> None:
-        """Admit new members, report the lag, and give a new group its first transaction."""
+        """Admit new members, and give a new group its first transaction."""
         with self._session(QUERY_S) as session:
             self._set_peer_options(session)
-            for lag, proposed in session.query(_QUEUE):
-                self.details = {"lag_transactions": str(lag), TRANSACTIONS: str(proposed)}
             if session.value("SELECT @@gtid_executed = '' AND NOT @@super_read_only"):
                 # This changes nothing, but distinguishes a clone of the group from an empty server.
                 session.query(f"ALTER USER {DATABASE_USER}@localhost ACCOUNT UNLOCK")
+
+    def measure(self) -> dict[str, str]:
+        """Return the lag and the number of transactions."""
+        with self._session(QUERY_S) as session:
+            for lag, proposed in session.query(_QUEUE):
+                return {"lag_transactions": str(lag), TRANSACTIONS: str(proposed)}
+        return {}
+
+
+def _discard_relay_log(session: Session) -> None:
+    """Delete the group's relay log, which a power failure or a full disk may have damaged."""
+    with suppress(StatementError):  # The channel does not exist before the first join.
+        session.query("RESET REPLICA FOR CHANNEL 'group_replication_applier'")
 
 
 def _phase_in_group(

@@ -1,6 +1,5 @@
 """The configuration keys of the `mysql` driver, and the server options that follow from them."""
 
-import uuid
 import zlib
 from typing import Annotated
 
@@ -37,6 +36,7 @@ DEFAULT_OPTIONS: dict[str, Scalar] = {
     "log_bin": "binlog",
     "relay_log": "relay-bin",
     "group_replication_recovery_get_public_key": True,
+    "group_replication_recovery_reconnect_interval": 2,
     "group_replication_member_expel_timeout": 0,
     "group_replication_unreachable_majority_timeout": 10,
     "group_replication_autorejoin_tries": 0,
@@ -91,11 +91,6 @@ class MysqlSettings(Struct, frozen=True, kw_only=True):
         names = Tls.__struct_fields__ if self.tls else ()
         files = {f"tls.{name}": getattr(self.tls, name) for name in names}
         return files | ({"config_file": self.config_file} if self.config_file else {})
-
-
-def group_name(cluster: str, service: str) -> str:
-    """Return the UUID of a group that hamgr bootstraps. It is the same on every member."""
-    return str(uuid.uuid5(uuid.NAMESPACE_URL, f"hamgr:{cluster}/{service}"))
 
 
 def server_id(node: str) -> int:

@@ -34,6 +34,8 @@ class Configure(Struct, frozen=True, kw_only=True, tag=True):
     """The driver's own settings."""
     secrets: dict[str, str] = {}
     """The values of the service's `secrets`."""
+    should_run: bool = False
+    """The agent has started or monitored the self-electing service, and not stopped it since."""
 
 
 class Act(Struct, frozen=True, tag=True):

@@ -14,20 +14,28 @@ from typing import Any, Generic, TypeVar
 from msgspec import Struct
 
 from hamgr.adapters.process.worker_server import Handler
-from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Request
+from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Request, Status
+from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.replicated.transport import Envelope, Order, ReportT, Transport
 from hamgr.model.effects import RunService
 from hamgr.model.types import NodeName
 from hamgr.replication.actions import Result
 
 T = TypeVar("T")
+ServerT = TypeVar("ServerT")
 
 
-class BaseRuntime(ABC, Generic[ReportT]):
+class BaseRuntime(ABC, Generic[ReportT, ServerT]):
     """Runs one member of a database."""
 
-    def __init__(self, configure: Configure, report_type: type[ReportT]) -> None:
-        self._config = configure
+    def __init__(
+        self, configure: Configure, report_type: type[ReportT], handler: "RuntimeHandler[ServerT]"
+    ) -> None:
+        self._config, self._handler = configure, handler
+        self._server: ServerT | None = None
+        self._unavailable = "this node is not in the group"
+        """Why there is no `_server`."""
+        self._status: Status | None = None
         self._transport = Transport(configure.port, report_type, self._receive)
         self._run, self._sequence = secrets.token_hex(8), 0
         self._ticket, self._answer = secrets.token_hex(8), ("", "")
@@ -78,6 +86,19 @@ class BaseRuntime(ABC, Generic[ReportT]):
     def _send(self) -> None:
         """Call `_send_report` with the current report."""
 
+    def _open_server(self) -> ServerT | None:
+        """Set and return `_server`, or return None and leave the reason in `_unavailable`."""
+        try:
+            self._server = self._handler.open_server(self._config)
+        except (ServerError, OSError) as error:
+            self._unavailable = str(error)
+        return self._server
+
+    def _push_status(self, status: Status) -> None:
+        if status != self._status:
+            self._status = status
+            self._handler.push(status)
+
     def _send_report(self, report: ReportT, details: dict[str, str]) -> None:
         self._sequence += 1
         orders = tuple(self._orders.values())
@@ -114,17 +135,21 @@ class BaseRuntime(ABC, Generic[ReportT]):
         published.set()
 
 
-class RuntimeHandler(Handler):
+class RuntimeHandler(Handler, Generic[ServerT]):
     """Serves the requests of one database service."""
 
     request_type = Request
 
     def __init__(self, push: Callable[[Struct], None]) -> None:
         super().__init__(push)
-        self._runtime: BaseRuntime[Any] | None = None
+        self._runtime: BaseRuntime[Any, ServerT] | None = None
 
     @abstractmethod
-    def open_runtime(self, configure: Configure) -> BaseRuntime[Any]:
+    def open_server(self, configure: Configure) -> ServerT:
+        """Return the local server. Raises ServerError or OSError if it cannot run here."""
+
+    @abstractmethod
+    def open_runtime(self, configure: Configure) -> BaseRuntime[Any, ServerT]:
         """Return the runtime. Raises BlockingIOError while the previous worker has not exited."""
 
     async def handle(self, request: Request) -> object:

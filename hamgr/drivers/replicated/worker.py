@@ -4,12 +4,9 @@ import asyncio
 import contextlib
 import logging
 import time
-from abc import abstractmethod
-from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from hamgr.drivers.replicated.messages import Configure, Operation, Status
@@ -58,27 +55,18 @@ class Server(Protocol):
         """Return further values for `hamgr status`."""
 
 
-class ReplicatedHandler(RuntimeHandler):
+class ReplicatedHandler(RuntimeHandler[Server]):
     """Serves the requests of one replicated service."""
-
-    @abstractmethod
-    def open_server(self, configure: Configure) -> Server:
-        """Return the local server. Raises ServerError if the database is not installed."""
 
     def open_runtime(self, configure: Configure) -> "Runtime":
         """Return the runtime of the replication protocol."""
-        return Runtime(configure, self.push, self.open_server)
+        return Runtime(configure, self)
 
 
-class Runtime(BaseRuntime[Report]):
+class Runtime(BaseRuntime[Report, Server]):
     """Runs one member. Every change goes through `_publish`, which first writes it to disk."""
 
-    def __init__(
-        self,
-        configure: Configure,
-        push: Callable[[Struct], None],
-        open_server: Callable[[Configure], Server],
-    ) -> None:
+    def __init__(self, configure: Configure, handler: ReplicatedHandler) -> None:
         self._file: StateFile | None = None
         stored, disk_error = Stored(data=Data.VALID), ""
         try:
@@ -89,14 +77,10 @@ class Runtime(BaseRuntime[Report]):
         except OSError as error:  # A stop must work without the state disk.
             disk_error = f"cannot use {configure.state_file}: {error}"
             asyncio.get_running_loop().call_later(REOPEN_S, exit_worker, disk_error)
-        super().__init__(configure, Report)
-        self._push, self._open_server = push, open_server
+        super().__init__(configure, Report, handler)
         self._member = Member(configure.node, configure.policy, stored)
         self._member.disk_error = disk_error
-        self._server: Server | None = None
-        self._unavailable = "this node is not in the group"
         self._essentials: object = None
-        self._status: Status | None = None
         self._logged: tuple[object, ...] = (None, "", None)
         self._changed_at = time.monotonic()
         self._wake = asyncio.Event()
@@ -111,13 +95,11 @@ class Runtime(BaseRuntime[Report]):
         if self._server is not None:
             self._server.configure(configure)
         elif configure.node in configure.policy.members or member.stored.history:
-            try:
-                self._server = self._open_server(configure)
-            except (ServerError, OSError) as error:
-                self._unavailable = member.error = str(error)
+            if (server := self._open_server()) is None:
+                member.error = self._unavailable
             else:
                 member.error = ""
-                self._spawn(self._control(self._server))
+                self._spawn(self._control(server))
 
     async def act(self, run: RunService) -> Result:
         """Perform a service action."""
@@ -256,9 +238,7 @@ class Runtime(BaseRuntime[Report]):
             details = {node: envelope.details for node, envelope in self._envelopes.items()}
             details[report.node] = self._details()
             status = replace(status, summary=summarize(member.local.policy, reports, details))
-        if status != self._status:
-            self._status = status
-            self._push(status)
+        self._push_status(status)
         self._wake_waiters()
 
     def _details(self) -> dict[str, str]:

@@ -7,11 +7,13 @@ from typing import Any, ClassVar
 from msgspec import to_builtins
 from msgspec.structs import replace
 
+from hamgr.drivers.base import ActionResult, DriverContext
 from hamgr.drivers.replicated.driver import ReplicatedDriver, member_details
 from hamgr.drivers.replicated.messages import Configure, Status
 from hamgr.drivers.self_electing import settings as shared
 from hamgr.drivers.settings import Diagnosis, ServiceConfig, ServiceKey, SettingsT
-from hamgr.model.types import Duration, GroupName
+from hamgr.model.effects import RunService
+from hamgr.model.types import Duration, GroupName, ServiceAction
 from hamgr.ports import ServiceDetails
 from hamgr.replication.model import Policy
 
@@ -73,6 +75,19 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
         values: dict[str, Any] = to_builtins(settings, enc_hook=int)
         return values
 
+    def __init__(self, context: DriverContext) -> None:
+        super().__init__(context)
+        self._running: set[ServiceKey] = set()
+        """The services that should run. A worker that replaces a lost one must learn that."""
+
+    async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
+        """Pass an action to the worker."""
+        if effect.action is ServiceAction.STOP:
+            self._running.discard(service.key)
+        elif effect.action not in (ServiceAction.PROBE, ServiceAction.DEMOTE):
+            self._running.add(service.key)
+        return await super().execute(service, effect)
+
     def control_groups(self, group: GroupName) -> list[str]:
         """Return nothing, because the loss of the lease must not kill the server (rule 30.8)."""
         return []
@@ -80,7 +95,8 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
     def _configuration(self, service: ServiceConfig[SettingsT], *, may_pause: bool) -> Configure:
         configure = super()._configuration(service, may_pause=may_pause)
         # The deadman kills the group's own control group for the sake of its other services.
-        return replace(configure, cgroup=configure.cgroup and f"{configure.cgroup}@{service.name}")
+        cgroup = configure.cgroup and f"{configure.cgroup}@{service.name}"
+        return replace(configure, cgroup=cgroup, should_run=service.key in self._running)
 
     def _on_status(self, key: ServiceKey, status: Status) -> None:
         if key not in self.services:

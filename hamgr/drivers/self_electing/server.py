@@ -46,8 +46,6 @@ class Server(ABC):
     def __init__(self, configure: Configure, cgroup: int | None) -> None:
         self._cgroup = cgroup
         self._child: subprocess.Popen[bytes] | None = None
-        self.details: dict[str, str] = {}
-        """Further values for `hamgr status`."""
         self.configure(configure)
 
     def configure(self, configure: Configure) -> None:
@@ -84,7 +82,11 @@ class Server(ABC):
 
     @abstractmethod
     def maintain(self) -> None:
-        """Keep the settings and `details` of a working member current. Called each second."""
+        """Keep a working member's settings current. Called each second, except in maintenance."""
+
+    @abstractmethod
+    def measure(self) -> dict[str, str]:
+        """Return further values of a working member for `hamgr status`. This changes nothing."""
 
     @property
     def data(self) -> Path:

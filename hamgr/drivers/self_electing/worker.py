@@ -10,7 +10,6 @@ from abc import abstractmethod
 from collections.abc import Callable
 from functools import partial
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
@@ -42,13 +41,15 @@ POLL_S = 0.1
 REPORT_S = 0.5
 MAINTAIN_S = 1.0
 FREE_BYTES_MIN = 1 << 20
+FREE_BYTES_TO_START = 32 << 20
+"""It exceeds the temporary files that a server removes when it stops for lack of space."""
 HANDOVER_S = 4.0
 """How long the stop of a primary waits for the next holder to take the role over."""
 PROMOTION_S = 5.0
 """How long a member may take to become writable after the database has switched over."""
 
 
-class SelfElectingHandler(RuntimeHandler):
+class SelfElectingHandler(RuntimeHandler[Server]):
     """Runs as root until it opens the server, and as the database's user from then on."""
 
     @abstractmethod
@@ -57,9 +58,10 @@ class SelfElectingHandler(RuntimeHandler):
 
     def open_runtime(self, configure: Configure) -> "Runtime":
         """Return the runtime of the member."""
-        return Runtime(configure, self.push, self._open_server)
+        return Runtime(configure, self)
 
-    def _open_server(self, configure: Configure) -> Server:
+    def open_server(self, configure: Configure) -> Server:
+        """Change to the database's user and return the server. Raises ServerError or OSError."""
         try:
             settings, server_type = self.load(configure)
         except ImportError as error:
@@ -73,55 +75,46 @@ class SelfElectingHandler(RuntimeHandler):
         return server_type(configure, cgroup)
 
 
-class Runtime(BaseRuntime[Report]):
+class Runtime(BaseRuntime[Report, Server]):
     """Runs one member."""
 
-    def __init__(
-        self,
-        configure: Configure,
-        push: Callable[[Struct], None],
-        open_server: Callable[[Configure], Server],
-    ) -> None:
-        super().__init__(configure, Report)
-        self._push, self._open_server = push, open_server
+    def __init__(self, configure: Configure, handler: SelfElectingHandler) -> None:
+        super().__init__(configure, Report, handler)
         members = configure.policy.members
         self._member = Member(configure.node, members, self._run, time.monotonic_ns())
-        self._server: Server | None = None
-        self._unavailable = "this node is not in the group"
         self._observing = asyncio.Lock()
         """Keeps an earlier observation from replacing a later one."""
         self._is_observed = False
         self._action: asyncio.Task[str] | None = None
-        self._maintenance_error = ""
+        self._measured: dict[str, str] = {}
+        """The latest result of `Server.measure`, and the error of the background work."""
         self._sent: Report | None = None
-        self._status: Status | None = None
         self._logged: tuple[object, str] = (None, "")
         self._spawn(self._report_periodically())
 
     def configure(self, configure: Configure) -> None:
         """Apply a configuration, and open the server if that is possible. Raises OSError."""
         self._member.members, self._member.paused = configure.policy.members, configure.paused
+        if configure.should_run and self._member.wanted is None:
+            self._member.wanted = True
         super().configure(configure)
+        is_member = configure.node in configure.policy.members
         if self._server is not None:
             self._server.configure(configure)
-        elif configure.node in configure.policy.members:
-            try:
-                self._server = self._open_server(configure)
-            except (ServerError, OSError) as error:
-                self._unavailable, self._is_observed = str(error), True
-                self._member.observe(Observation(phase=Phase.STOPPED, problem=str(error)))
-            else:
-                self._is_observed = False
-                self._spawn(self._watch(self._server))
-                self._spawn(self._maintain(self._server))
+        elif is_member and (server := self._open_server()) is not None:
+            self._is_observed = False
+            self._spawn(self._watch(server))
+            self._spawn(self._maintain(server))
         else:
-            self._is_observed = True
-            self._member.observe(Observation(phase=Phase.STOPPED))
+            self._is_observed, problem = True, self._unavailable if is_member else ""
+            self._member.observe(Observation(phase=Phase.STOPPED, problem=problem))
 
     async def act(self, run: RunService) -> Result:
         """Perform a service action. The member repairs its server, so a monitor does not fail."""
         member, server = self._member, self._server
         if server is None:
+            if run.action is ServiceAction.STOP:
+                member.wanted = False  # The server may be installed later.
             if run.action in (ServiceAction.PROBE, ServiceAction.DEMOTE, ServiceAction.STOP):
                 return Result(True, ObservedState.STOPPED)
             return Result(False, ObservedState.ABSENT, self._unavailable)
@@ -179,8 +172,7 @@ class Runtime(BaseRuntime[Report]):
         if any(peer.server.phase is Phase.REPLICA for peer in peers):
             await self._wait(lambda: not self._is_primary(), HANDOVER_S)
         member.wanted = False
-        if self._action is not None and member.report.action is not Action.STOP:
-            self._action.cancel()
+        self._publish()
         try:
             await server.stop()
         except OSError as error:
@@ -229,15 +221,15 @@ class Runtime(BaseRuntime[Report]):
     async def _maintain(self, server: Server) -> None:
         while True:
             await asyncio.sleep(MAINTAIN_S)
-            error = ""
-            if self._member.report.server.phase not in WORKING:
-                server.details = {}
-            elif not self._member.paused:
+            details = {}
+            if self._member.report.server.phase in WORKING:
                 try:
-                    await run_blocking(server.maintain)
-                except (ServerError, OSError) as failure:
-                    error = str(failure)
-            self._maintenance_error = error
+                    if not self._member.paused:
+                        await run_blocking(server.maintain)
+                    details = await run_blocking(server.measure)
+                except (ServerError, OSError) as error:
+                    details = {ERROR: str(error)}
+            self._measured = details
 
     async def _run_step(self, server: Server, step: Step) -> None:
         began = time.monotonic()
@@ -267,6 +259,8 @@ class Runtime(BaseRuntime[Report]):
         member, now = self._member, time.monotonic_ns()
         if (step := member.decide(now)) and self._server is not None:
             self._spawn(self._run_step(self._server, step))
+        if member.must_interrupt and self._action is not None and not self._action.cancelling():
+            self._action.cancel()
         # The transactions of a working member change constantly, and can wait for the next report.
         essentials = replace(member.report, server=replace(member.report.server, transactions=""))
         is_changed, self._sent = essentials != self._sent, essentials
@@ -274,15 +268,15 @@ class Runtime(BaseRuntime[Report]):
             self._log_changes()
         if is_changed or periodic:
             self._send()
-            self._push_status(now)
+            self._push_status(self._current_status(now))
         self._wake_waiters()
 
-    def _push_status(self, now: int) -> None:
+    def _current_status(self, now: int) -> Status:
         member = self._member
         details = {node: envelope.details for node, envelope in self._envelopes.items()}
         details[self._config.node] = self._details()
         score, reason = member.score(now)
-        status = Status(
+        return Status(
             score=score,
             score_reason=reason,
             is_primary=score > 0,
@@ -290,14 +284,9 @@ class Runtime(BaseRuntime[Report]):
             summary=summarize(member, details, now),
             primary_term=member.report.server.term if score > 0 else 0,
         )
-        if status != self._status:
-            self._status = status
-            self._push(status)
 
     def _details(self) -> dict[str, str]:
-        details = dict(self._server.details) if self._server is not None else {}
-        if self._maintenance_error:
-            details[ERROR] = self._maintenance_error
+        details = dict(self._measured)
         if self._member.operation:
             details[OPERATION] = "restart" if self._member.operation is Action.STOP else "reinit"
         return details
@@ -317,11 +306,12 @@ class Runtime(BaseRuntime[Report]):
 
 def _observe(server: Server) -> Observation:
     try:
-        if server.pid():
+        if is_running := bool(server.pid()):
             observation = server.observe()
         else:
             observation = Observation(phase=Phase.STOPPED, problem=server.exit_error())
-        if shutil.disk_usage(server.data).free < FREE_BYTES_MIN:
+        required = FREE_BYTES_MIN if is_running else FREE_BYTES_TO_START
+        if shutil.disk_usage(server.data).free < required:
             problem = f"the disk of {server.data} is full; free some space"
             return replace(observation, is_disk_full=True, problem=problem)
     except (ServerError, OSError) as error:

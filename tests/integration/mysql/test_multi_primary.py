@@ -1,4 +1,4 @@
-"""Tests a group in which every member accepts writes."""
+"""Tests a group in which every member accepts writes, with TLS."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.support.databases.mysql import as_root
 
 @pytest.mark.timeout(900)
 def test_all_members_write_and_one_with_an_errant_transaction_stays_outside():
-    with running_cluster("mysql", multi_primary=True) as cluster:
+    with running_cluster("mysql", multi_primary=True, tls=True) as cluster:
         writers = [cluster.write(node, per_second=3) for node in cluster.nodes]
         for writer in writers:
             cluster.wait_writing(writer)
@@ -26,3 +26,4 @@ def test_all_members_write_and_one_with_an_errant_transaction_stays_outside():
         assert cluster.member("n3")["state"] == "waiting"
         assert as_root(cluster.path("n3"), "SELECT @@super_read_only") == [(1,)]
         assert as_root(cluster.path("n3"), "SHOW DATABASES LIKE 'own'")
+        assert cluster.status("n1")["health"] != "healthy"

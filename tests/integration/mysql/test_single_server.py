@@ -11,6 +11,8 @@ from tests.support.databases.mysql import Mysql, as_root
 from tests.support.databases.product import SYSTEM_USER
 from tests.support.databases.single import Machine, SingleMember, free_port, temporary_machine
 
+CONNECTIONS = "SELECT id FROM performance_schema.processlist WHERE user = 'hamgr'"
+
 
 @pytest.fixture
 def machine():
@@ -21,6 +23,17 @@ def machine():
 
 class TestSingleMember(SingleMember):
     pass
+
+
+def test_leaves_a_directory_of_mariadb_alone(machine: Machine):
+    async def scenario():
+        async with machine.running():
+            await machine.act("start")
+            await machine.wait(lambda: "MariaDB" in machine.problem)
+
+    (machine.data / "ibdata1").touch()
+    asyncio.run(scenario())
+    assert [path.name for path in machine.data.iterdir()] == ["ibdata1"]
 
 
 @pytest.mark.timeout(900)
@@ -35,6 +48,13 @@ def test_adopts_a_running_standalone_server_once_the_missing_member_is_given_up(
             await machine.wait_primary()
             await machine.wait(lambda: as_root(machine.data, "SELECT @@gtid_executed") != [("",)])
             assert as_root(machine.data, "SHOW DATABASES LIKE 'old'")
+
+            seen = len(machine.statuses)
+            [(observer,)] = as_root(machine.data, f"{CONNECTIONS} ORDER BY id LIMIT 1")
+            as_root(machine.data, f"KILL {observer}")
+            await machine.wait(lambda: as_root(machine.data, f"{CONNECTIONS} AND id > {observer}"))
+            await asyncio.sleep(1)  # A lost term would be reported by now.
+            assert all(status.primary_term for status in machine.statuses[seen:])
 
     machine.members = ("n1", "n2")
     machine.data.rmdir()

@@ -5,6 +5,7 @@ Run it as a program inside a lab. `Writer` starts it and reads its record.
 
 import itertools
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -78,6 +79,12 @@ class Writer:
         times = [commit.acknowledged for commit in self.commits()]
         gaps = [end - start for start, end in itertools.pairwise(times) if end > since]
         return max(gaps, default=0) / SECOND
+
+    def pause(self) -> None:
+        self._process.send_signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        self._process.send_signal(signal.SIGCONT)
 
     def stop(self) -> None:
         self._process.kill()

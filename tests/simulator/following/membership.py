@@ -118,6 +118,8 @@ class Model:
         server, working = self.servers[node], self.working()
         if step.action is Action.START:
             server.is_running = True
+        elif step.action is Action.STOP:
+            server.is_running, server.group = False, 0
         elif step.action is Action.BOOTSTRAP:
             if working:
                 raise Violation(f"{node} bootstraps while {working} are in a group")

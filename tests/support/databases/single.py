@@ -22,7 +22,7 @@ from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
 from hamgr.replication.model import Policy
-from hamgr.replication.summary import ERROR, MemberSummary
+from hamgr.replication.summary import ERROR, TRANSACTIONS, MemberSummary
 from tests.integration.postgresql.cluster import WAIT_S
 from tests.support.databases.product import PASSWORD, SYSTEM_USER, Product
 
@@ -38,6 +38,7 @@ class Machine:
     def __init__(self, database: Product, base: Path, **settings: Any) -> None:
         self.database, self.data, self.port = database, base / "data", free_port()
         self.password = PASSWORD
+        self.paused = False
         self.members: tuple[str, ...] = ("n1",)
         self.settings = {
             "program": str(database.program),
@@ -75,7 +76,7 @@ class Machine:
             keys=(b"key",),
             state_file="",
             cgroup="",
-            paused=False,
+            paused=self.paused,
             settings=self.settings,
             secrets={"password": self.password},
         )
@@ -156,6 +157,7 @@ class SingleMember:
                 assert (await machine.act("start")).ok
                 await machine.wait_primary()
                 assert (await machine.act("promote")).ok
+                await machine.wait(lambda: TRANSACTIONS in machine.member.details)
                 await machine.insert(1)
                 machine.kill()
                 await machine.wait(lambda: machine.statuses[-1].score < 0)
@@ -171,6 +173,10 @@ class SingleMember:
                     lambda: machine.statuses[-1].primary_term and not machine.problem
                 )
                 assert (machine.pids(), machine.rows()) == (pids, {1})
+            machine.paused = True
+            async with machine.running():
+                await machine.act("probe")
+                await machine.wait(lambda: TRANSACTIONS in machine.member.details)
                 assert (await machine.act("stop")).ok
                 assert (await machine.act("probe")).state is ObservedState.STOPPED
 

@@ -1,6 +1,5 @@
 """The tests that every self-electing database passes on three nodes, in one shared lab."""
 
-import logging
 import os
 import signal
 from collections.abc import Iterator
@@ -10,12 +9,10 @@ import pytest
 from tests.integration.postgresql.cluster import GROUP
 from tests.support.databases.cluster import Cluster, running_cluster
 
-log = logging.getLogger(__name__)
 
-
-def replicating_cluster(driver: str) -> Iterator[Cluster]:
-    """Yield a cluster with a writer on the VIP. Members use TLS if HAMGR_TEST_TLS is 1."""
-    with running_cluster(driver, tls=os.environ.get("HAMGR_TEST_TLS") == "1") as cluster:
+def replicating_cluster(driver: str, *, tls: bool = False) -> Iterator[Cluster]:
+    """Yield a cluster with a writer on the VIP."""
+    with running_cluster(driver, tls=tls) as cluster:
         cluster.write()
         cluster.wait_replicating()
         yield cluster

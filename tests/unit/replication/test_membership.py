@@ -115,6 +115,58 @@ def test_primary_with_a_full_disk_stops_only_for_a_peer_with_room(is_peer_full):
     assert (step and step.action) == (None if is_peer_full else Action.STOP)
 
 
+@pytest.mark.parametrize("third", [Phase.REPLICA, Phase.STOPPED])
+def test_replica_with_a_full_disk_is_ineligible_and_stops_unless_the_majority_needs_it(third):
+    peers = report("n2", Phase.PRIMARY), report("n3", third)
+    replica = member(report("n1", Phase.REPLICA, is_disk_full=True), *peers)
+    assert replica.score(0)[0] < 0
+    assert (replica.decide(0) is not None) == (third is Phase.REPLICA)
+
+
+@pytest.mark.parametrize(("own", "others"), [("", "g"), ("g", "")])
+def test_unknown_group_is_not_another_group(own, others):
+    peers = (report(node, Phase.REPLICA, "g:1", system=others) for node in ("n2", "n3"))
+    assert member(report("n1", Phase.PRIMARY, "g:1", system=own), *peers).score(0) == (1, "")
+
+
+def test_primary_of_the_wrong_group_can_be_reinitialized():
+    other = report("n2", Phase.PRIMARY, "g:1", system="g")
+    assert not member(report("n1", Phase.PRIMARY, "h:1", system="h"), other).reinitialize(0)
+
+
+def test_server_that_exits_after_each_start_is_restarted_ever_more_slowly():
+    failing, starts = member(report("n1", Phase.STOPPED)), []
+    for second in range(30):
+        if failing.decide(second * SECOND):
+            starts.append(second)
+            failing.completed("", Observation(), second * SECOND)
+            failing.observe(Observation(phase=Phase.STOPPED))
+    assert starts == [0, 1, 3, 7, 15, 23]
+
+
+def test_running_server_is_left_alone_until_the_agent_wants_it():
+    new = Member("n1", NODES, "run", 0)
+    new.observe(Observation(phase=Phase.FAILED))
+    assert new.decide(60 * SECOND) is None
+
+
+def test_restart_interrupts_a_clone():
+    empty = member(report("n1"), report("n2", Phase.PRIMARY, "g:1"))
+    assert empty.decide(0).action is Action.CLONE and not empty.must_interrupt
+    empty.operation = Action.STOP
+    assert empty.must_interrupt
+
+
+def test_join_is_abandoned_when_the_group_has_dissolved():
+    joining = member(report("n1", has="g:1"), report("n2", Phase.PRIMARY, "g:1"), report("n3"))
+    assert joining.decide(0).action is Action.JOIN
+    assert not (joining.decide(0) or joining.must_interrupt)
+    joining.receive(report("n2", has="g:1"), 0)
+    assert joining.decide(0) is None and joining.must_interrupt
+    joining.completed("interrupted", Observation(), 0)
+    assert joining.decide(0).action is Action.STOP
+
+
 def simulate(seed):
     model = Model(seed)
     model.run(200, faults=True)
