@@ -6,13 +6,14 @@ ErrorCode}. Programs should test the codes, because the texts may change.
 """
 
 from enum import StrEnum
+from hashlib import blake2b
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct, field
 
-from hamgr.engine.inspect import Snapshot
 from hamgr.model.drill import DrillResult, DrillStep
 from hamgr.model.records import ConfigRecord, Request
+from hamgr.model.snapshot import Snapshot
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import DeviceName, GroupName, Instant, NodeName, RequestKind
 from hamgr.ports import (
@@ -75,6 +76,11 @@ class CommandError(Exception):
         self.code = code
 
 
+def text_hash(document: str) -> str:
+    """Return a hash by which a command recognizes a configuration without parsing it."""
+    return blake2b(document.encode(errors="replace"), digest_size=8).hexdigest()
+
+
 class ProcessStatus(Struct, frozen=True, kw_only=True):
     """The state of the agent process."""
 
@@ -104,6 +110,8 @@ class ProcessStatus(Struct, frozen=True, kw_only=True):
     """Path of the configuration file."""
     config_digest: str = ""
     """Digest of the configuration in use."""
+    config_text_hash: str = ""
+    """The `text_hash` of the configuration in use."""
     config_revision: int = 0
     """Revision of the configuration in use; 0 while the agent uses the local file."""
     config_refused: str = ""

@@ -12,8 +12,16 @@ from msgspec.structs import replace
 from hamgr.agent.fence_test import wall_clock
 from hamgr.agent.reconfigure import ConfigManager
 from hamgr.agent.recorder import Recorder
-from hamgr.control import DEADMAN, DEADMAN_CHILD, LINKS, WATCHDOG, AgentStatus, ProcessStatus
-from hamgr.engine.inspect import GroupView, Snapshot
+from hamgr.control import (
+    DEADMAN,
+    DEADMAN_CHILD,
+    LINKS,
+    WATCHDOG,
+    AgentStatus,
+    ProcessStatus,
+    text_hash,
+)
+from hamgr.model.snapshot import GroupView, Snapshot
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, NodeName
 from hamgr.ports import AdapterStatus, KernelAddress, Ports
 
@@ -108,6 +116,7 @@ class StatusReporter:
             config=str(self._info.config_file),
             state_dir=str(self._info.state_dir),
             config_digest=record.digest,
+            config_text_hash=text_hash(record.document),
             config_revision=record.revision,
             config_refused=refusal.reason if refusal is not None else "",
             config_refusal_code=refusal.code if refusal is not None else None,

@@ -5,6 +5,7 @@ import signal
 import sys
 import time
 from collections.abc import Iterable
+from importlib import import_module
 from pathlib import Path
 
 import click
@@ -33,7 +34,7 @@ def status(watch: bool, as_json: bool, config: Path, run_dir: Path) -> None:
     misplaced); 3 unknown.
     """
     if not watch:
-        current = read_status(run_dir, config)
+        current = read_status(run_dir, config, lambda: None if as_json else _load_renderer())
         _echo(current, as_json)
         sys.exit(EXIT[current.health])
     # Handle SIGTERM like Ctrl-C, so that the terminal is restored.
@@ -46,6 +47,12 @@ def status(watch: bool, as_json: bool, config: Path, run_dir: Path) -> None:
             for update in updates:
                 if isinstance(update, ClusterStatus):
                     _echo(update, as_json)
+
+
+def _load_renderer() -> None:
+    """Import Rich, which takes about as long as the probes of the VIPs."""
+    for module in ("hamgr.cli.render", "rich.console", "rich.table"):
+        import_module(module)
 
 
 def _echo(current: ClusterStatus, as_json: bool) -> None:

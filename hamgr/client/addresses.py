@@ -7,34 +7,43 @@ table for the heartbeat networks, and the MAC addresses that the agents publish 
 import errno
 import ipaddress
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from importlib import import_module
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from hamgr.config.load import IdentityError, host_names, identify_node, load, local_node_addresses
-from hamgr.config.schema import Config
+from hamgr.adapters.net.neighbours import neighbours
+from hamgr.adapters.net.probe import probe_address
 from hamgr.control import AgentStatus
 from hamgr.model.types import NodeName
-from hamgr.options.issues import ConfigError
 from hamgr.ports import KernelAddress
 from hamgr.status.inputs import LocalState
 from hamgr.status.model import ProbeReply, ProbeResult
+
+if TYPE_CHECKING:  # `hamgr status` normally does without the configuration's modules.
+    from hamgr.config.schema import Config
 
 PROBE_TIMEOUT_S = 0.2
 INTERFACES = Path("/sys/class/net")
 NO_INTERFACE = "this node has no interface in the VIP's subnet"
 
 
-def probe_vips(status: AgentStatus) -> dict[str, ProbeResult]:
-    """Probe all VIPs known to the agent and return the results by address."""
+def probe_vips(
+    status: AgentStatus,
+    timeout_s: float = PROBE_TIMEOUT_S,
+    meanwhile: Callable[[], object] = lambda: None,
+) -> dict[str, ProbeResult]:
+    """Probe all VIPs known to the agent and return the results by address.
+
+    If there is anything to probe, `meanwhile` is called while the probes wait for replies.
+    """
     if Path("/proc/self/ns/net").stat().st_ino != status.process.network_namespace:
         skipped = ProbeResult(sent=False, reason="the agent runs in another network namespace")
         return {vip.address: skipped for vip in status.addresses}
-    probes = _probe_all(status.addresses)
+    probes = _probe_all(status.addresses, timeout_s, meanwhile)
     if not any(probe.replies for probe in probes.values()):
         return probes
     macs = known_macs(status.node, status.rings)
@@ -46,11 +55,15 @@ def probe_vips(status: AgentStatus) -> dict[str, ProbeResult]:
     return _identify(probes, macs)
 
 
-def inspect_local_node(config: Config, published_macs: Mapping[str, NodeName]) -> LocalState | None:
+def inspect_local_node(
+    config: "Config", published_macs: Mapping[str, NodeName]
+) -> LocalState | None:
     """Inspect and probe the configured VIPs without the agent's help.
 
     Returns None if this machine is not a cluster node or its addresses cannot be listed.
     """
+    from hamgr.config.load import IdentityError, host_names, identify_node, local_node_addresses
+
     try:
         node = identify_node(
             config, os.environ.get("HAMGR_NODE"), host_names(), local_node_addresses(config)
@@ -68,8 +81,6 @@ def known_macs(local: NodeName, rings: Mapping[NodeName, Iterable[str]]) -> dict
 
     `rings` contains the heartbeat addresses of each node.
     """
-    from hamgr.adapters.net.rtnetlink import neighbours
-
     nodes = {
         ipaddress.ip_address(address.partition("%")[0]).packed: name
         for name, addresses in rings.items()
@@ -91,6 +102,8 @@ def _local_macs() -> Iterator[str]:
 
 def _published_macs(config_file: Path) -> dict[str, NodeName]:
     from hamgr.client import zookeeper
+    from hamgr.config.load import load
+    from hamgr.options.issues import ConfigError
 
     try:
         return zookeeper.read_macs(load(config_file))
@@ -98,7 +111,7 @@ def _published_macs(config_file: Path) -> dict[str, NodeName]:
         return {}
 
 
-def _kernel_addresses(config: Config, node: NodeName) -> tuple[KernelAddress, ...]:
+def _kernel_addresses(config: "Config", node: NodeName) -> tuple[KernelAddress, ...]:
     from hamgr.adapters.net import interfaces
     from hamgr.config.network import local_vip
 
@@ -117,25 +130,25 @@ def _kernel_addresses(config: Config, node: NodeName) -> tuple[KernelAddress, ..
     )
 
 
-def _probe_all(vips: Sequence[KernelAddress]) -> dict[str, ProbeResult]:
+def _probe_all(
+    vips: Sequence[KernelAddress],
+    timeout_s: float = PROBE_TIMEOUT_S,
+    meanwhile: Callable[[], object] = lambda: None,
+) -> dict[str, ProbeResult]:
     """Probe the VIPs in parallel, because every probe waits for its full timeout."""
     if not vips:
         return {}
     with ThreadPoolExecutor(len(vips)) as threads:
-        results = threads.map(_probe, vips)
-        if any(vip.interface for vip in vips):
-            # known_macs needs pyroute2. Importing it while the probes wait adds no delay.
-            import_module("hamgr.adapters.net.rtnetlink")
+        results = threads.map(lambda vip: _probe(vip, timeout_s), vips)
+        meanwhile()
         return {vip.address: result for vip, result in zip(vips, results, strict=True)}
 
 
-def _probe(vip: KernelAddress) -> ProbeResult:
+def _probe(vip: KernelAddress, timeout_s: float) -> ProbeResult:
     if not vip.interface:
         return ProbeResult(sent=False, reason=NO_INTERFACE)
-    from hamgr.adapters.net.probe import probe_address
-
     try:
-        macs = tuple(probe_address(vip.address.partition("/")[0], vip.interface, PROBE_TIMEOUT_S))
+        macs = tuple(probe_address(vip.address.partition("/")[0], vip.interface, timeout_s))
     except OSError as error:
         if error.errno == errno.EPERM and os.geteuid():
             return ProbeResult(sent=False, reason="only root can probe", needs_root=True)

@@ -12,9 +12,9 @@ from hamgr.config.load import cluster_spec, load, parse
 from hamgr.config.schema import Config
 from hamgr.config.specs import server_nodes
 from hamgr.control import AgentStatus
-from hamgr.engine.inspect import Snapshot
 from hamgr.model.reasons import text
 from hamgr.model.records import MemberRecord, Plan
+from hamgr.model.snapshot import Snapshot
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.timing import timing_violations
 from hamgr.model.types import MILLISECOND, NodeName

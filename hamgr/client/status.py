@@ -1,38 +1,42 @@
-"""Collect the inputs of the cluster status from the best available source."""
+"""Collect the inputs of the cluster status from the best available source.
+
+Loading the configuration's modules takes longer than all the rest, so they are imported only if the
+agent is down or the configuration file has been edited. `status.build` is imported while the probes
+wait.
+"""
 
 import os
 import time
-from collections.abc import Iterator
-from datetime import UTC, datetime
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from hamgr.client import agent
-from hamgr.client.addresses import inspect_local_node, probe_vips
+from hamgr.client.addresses import probe_vips
 from hamgr.client.agent import RUN_DIR, AgentAccessDenied, AgentDown, AgentRefused
 from hamgr.client.journal import recent_logs
-from hamgr.config.load import cluster_spec, digest, load, parse, read
-from hamgr.config.schema import Config
-from hamgr.control import AgentStatus, ProcessStatus
-from hamgr.model.types import SECOND
-from hamgr.options.issues import ConfigError
-from hamgr.status.build import build_status
-from hamgr.status.inputs import ClusterRecords, FenceTestHistory, StatusInputs
+from hamgr.control import AgentStatus, ProcessStatus, text_hash
+from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ClusterStatus
 
+PROBE_TIMEOUT_S = 0.1
 RECONNECT_S = 0.1
 POLL_S = 1.0
 
 
-def read_status(run_dir: Path, config_file: Path) -> ClusterStatus:
+def read_status(
+    run_dir: Path, config_file: Path, meanwhile: Callable[[], object] = lambda: None
+) -> ClusterStatus:
     """Return the cluster status from the agent or, failing that, from ZooKeeper and the kernel.
 
     `config_file` is read only if the agent does not respond. Unavailable sources are reported as
-    problems in the result.
+    problems in the result. `meanwhile` may be called while the probes of the VIPs wait.
     """
     try:
-        return _with_agent(agent.status(run_dir, peers=True))
+        return _with_agent(agent.status(run_dir, peers=True), meanwhile)
     except (AgentDown, AgentRefused) as error:
         return _without_agent(error, run_dir, config_file)
 
@@ -59,8 +63,14 @@ def watch_status(run_dir: Path, config_file: Path) -> Iterator[ClusterStatus | E
             time.sleep(POLL_S)
 
 
-def _with_agent(status: AgentStatus) -> ClusterStatus:
-    probes = probe_vips(status)
+def _with_agent(
+    status: AgentStatus, meanwhile: Callable[[], object] = lambda: None
+) -> ClusterStatus:
+    probes = probe_vips(
+        status, PROBE_TIMEOUT_S, lambda: (import_module("hamgr.status.build"), meanwhile())
+    )
+    from hamgr.status.build import build_status
+
     result = build_status(StatusInputs.from_agent(status, probes))
     notes = [*result.notes, *_file_notes(status.process)]
     if any(probe.needs_root for probe in probes.values()):
@@ -72,6 +82,11 @@ def _file_notes(process: ProcessStatus) -> Iterator[str]:
     """Yield a note if the local configuration file differs from the configuration in use."""
     if not process.config or (os.geteuid() and not os.access(process.config, os.R_OK)):
         return
+    with suppress(OSError, UnicodeDecodeError):
+        if text_hash(Path(process.config).read_bytes().decode()) == process.config_text_hash:
+            return
+    from hamgr.config.load import digest, read
+
     on_disk = read(process.config).config
     if on_disk is None:
         yield (
@@ -83,8 +98,11 @@ def _file_notes(process: ProcessStatus) -> Iterator[str]:
 
 
 def _without_agent(error: Exception, run_dir: Path, config_file: Path) -> ClusterStatus:
+    from hamgr.client.fallback import fallback_inputs
+    from hamgr.status.build import build_status
+
     inputs = replace(
-        _fallback_inputs(config_file),
+        fallback_inputs(config_file),
         agent_error=str(error),
         agent_down=isinstance(error, AgentDown) and not isinstance(error, AgentAccessDenied),
     )
@@ -93,53 +111,3 @@ def _without_agent(error: Exception, run_dir: Path, config_file: Path) -> Cluste
     if isinstance(error, AgentDown) and run_dir == RUN_DIR:
         return replace(result, recent_logs=recent_logs())
     return result
-
-
-def _fallback_inputs(config_file: Path) -> StatusInputs:
-    try:
-        config = load(config_file)
-    except ConfigError as error:
-        return StatusInputs(zookeeper_error=f"cannot query ZooKeeper: {error}")
-    from hamgr.client import zookeeper
-
-    try:
-        records = zookeeper.read_records(config)
-    except zookeeper.ZooKeeperUnavailable as error:
-        return StatusInputs(
-            spec=cluster_spec(config),
-            vips=_vips(config),
-            local=inspect_local_node(config, {}),
-            zookeeper_error=str(error),
-        )
-    if records.config is not None:
-        config = parse(records.config.document).config or config
-    return StatusInputs(
-        spec=cluster_spec(config),
-        vips=_vips(config),
-        records=records,
-        local=inspect_local_node(config, zookeeper.nodes_by_mac(records.sessions)),
-        fence_tests=_fence_tests(config, records),
-    )
-
-
-def _fence_tests(config: Config, records: ClusterRecords) -> FenceTestHistory:
-    """Return the last tests. No record means never tested; a rejected record means unknown."""
-    from hamgr.adapters.zookeeper.records import FENCE_TESTS
-    from hamgr.config.wiring import fence_device_digests
-
-    tests, digests = records.fence_tests, fence_device_digests(config)
-    return FenceTestHistory(
-        last={
-            node: test.if_devices_match(digests.get(node, ""))
-            if (test := tests.get(node))
-            else None
-            for node in config.node
-            if f"{FENCE_TESTS}/{node}" not in records.rejected
-        },
-        interval_s=int(config.fencing.test_interval) / SECOND,
-        now=datetime.now(UTC).isoformat(timespec="seconds"),
-    )
-
-
-def _vips(config: Config) -> dict[str, tuple[str, ...]]:
-    return {name: tuple(vip.label for vip in group.vips) for name, group in config.group.items()}

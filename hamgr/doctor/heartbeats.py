@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from hamgr.control import AgentStatus
 from hamgr.doctor.finding import Finding, fault, note, ok, warning
-from hamgr.engine.inspect import PeerView
+from hamgr.model.snapshot import PeerView
 from hamgr.model.types import SECOND, Duration, NodeName
 
 RINGS = "rings_last_minute"

@@ -6,8 +6,9 @@ for a ZooKeeper election, the expiry of ZooKeeper leases, warm-up, and a fence a
 
 from collections.abc import Callable, Iterator
 
-from hamgr.engine.inspect import Snapshot, snapshot
+from hamgr.engine.inspect import snapshot
 from hamgr.model.records import MEMBERS, REQUESTS
+from hamgr.model.snapshot import Snapshot
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import SECOND, Duration, GroupName, Instant, NodeName, Role
 from hamgr.placement.constraints import may_be_moved

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
-from hamgr.engine.inspect import Snapshot, snapshot
+from hamgr.engine.inspect import snapshot
 from hamgr.model.effects import Op
 from hamgr.model.events import ConditionChanged
 from hamgr.model.reasons import Code
@@ -27,6 +27,7 @@ from hamgr.model.records import (
     Root,
     member_path,
 )
+from hamgr.model.snapshot import Snapshot
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
     MILLISECOND,

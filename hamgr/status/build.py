@@ -12,9 +12,9 @@ from ipaddress import ip_address, ip_interface
 from msgspec.structs import replace
 
 from hamgr.control import DEADMAN, AgentStatus
-from hamgr.engine.inspect import GroupView, PeerView, Snapshot
 from hamgr.model.reasons import Code
 from hamgr.model.records import UNPLANNED, MemberRecord
+from hamgr.model.snapshot import GroupView, PeerView, Snapshot
 from hamgr.model.spec import GroupSpec, NodeSpec
 from hamgr.model.types import MILLISECOND, SECOND, LeaseState, MemberState, NodeName, majority
 from hamgr.ports import WatchdogStatus

@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 
 from hamgr.control import DEADMAN, DEADMAN_CHILD, AgentStatus
-from hamgr.engine.inspect import GroupView
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import Plan
+from hamgr.model.snapshot import GroupView
 from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.types import NodeName
 from hamgr.status import peers

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from hamgr.engine.inspect import Snapshot
 from hamgr.model.reasons import Code
+from hamgr.model.snapshot import Snapshot
 from hamgr.model.spec import ClusterSpec
 from hamgr.status.inputs import ClusterRecords, StatusInputs
 from hamgr.status.model import Problem, ProblemCode, degraded

@@ -8,10 +8,10 @@ from msgspec import MsgspecError, Struct, field, json
 from msgspec.structs import replace
 
 from hamgr.control import AgentStatus
-from hamgr.engine.inspect import GroupView, PeerView
 from hamgr.model.heartbeat import REASON_MAX
 from hamgr.model.reasons import truncate
 from hamgr.model.records import ConfigRecord, Leader, MemberRecord, Plan, Request, Root
+from hamgr.model.snapshot import GroupView, PeerView
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName, NodeName
 from hamgr.ports import FenceTestRecord, KernelAddress, RejectedRecord

@@ -1,8 +1,8 @@
 """Queries on the local agent's view of the other nodes."""
 
 from hamgr.control import AgentStatus
-from hamgr.engine.inspect import PeerView
 from hamgr.model.heartbeat import GroupReport
+from hamgr.model.snapshot import PeerView
 from hamgr.model.timing import Timing
 from hamgr.model.types import LEASED_STATES, Duration, GroupName, LeaseState, MemberState, NodeName
 

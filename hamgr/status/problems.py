@@ -8,9 +8,9 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 
 from hamgr.control import AgentStatus
-from hamgr.engine.inspect import Snapshot
 from hamgr.model.reasons import Code
 from hamgr.model.records import Plan
+from hamgr.model.snapshot import Snapshot
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, NodeName, majority

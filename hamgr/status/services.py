@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from hamgr.control import AgentStatus
-from hamgr.engine.inspect import GroupView, ServiceView
+from hamgr.model.snapshot import GroupView, ServiceView
 from hamgr.model.spec import GroupSpec, ServiceSpec
 from hamgr.model.types import SECOND, NodeName
 from hamgr.ports import ServiceDetails

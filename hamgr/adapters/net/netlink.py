@@ -1,4 +1,7 @@
-"""Netlink message framing (netlink(7)), shared by the rtnetlink and sock_diag sockets."""
+"""Netlink message framing (netlink(7)), shared by the rtnetlink and sock_diag sockets.
+
+`hamgr status` imports this module, so it does not take its constants from pyroute2.
+"""
 
 import errno
 import os
@@ -6,13 +9,12 @@ import socket
 import struct
 from collections.abc import Iterator, Mapping
 
-from pyroute2.netlink import NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST
-
 HEADER = struct.Struct("=IHHII")
 """struct nlmsghdr: length, type, flags, sequence number and port."""
 ATTRIBUTE_HEADER = struct.Struct("=HH")
 """struct nlattr: length and type."""
 NLMSG_ERROR, NLMSG_DONE = 2, 3
+NLM_F_REQUEST, NLM_F_ACK, NLM_F_DUMP_INTR, NLM_F_DUMP = 0x1, 0x4, 0x10, 0x300
 RECEIVE_SIZE = 1 << 17
 """Buffer size for one recv(2) call. The kernel returns at most 32 KiB."""
 SOCKET_BUFFER_SIZE = 4 << 20

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from pyroute2.arp import ARPHRD_ETHER
-from pyroute2.netlink.rtnl import RTM_GETADDR, RTM_GETLINK, RTM_GETNEIGH, RTM_GETROUTE
+from pyroute2.netlink.rtnl import RTM_GETADDR, RTM_GETLINK, RTM_GETROUTE
 from pyroute2.netlink.rtnl.ifinfmsg import (
     IFF_LOOPBACK,
     IFF_LOWER_UP,
@@ -51,14 +51,12 @@ RTMSG = struct.Struct("=BBBBBBBBI")
 """struct rtmsg: family, two prefix lengths, TOS, table, protocol, scope, type and flags."""
 _IFINFOMSG = struct.Struct("=BxHiII")
 """struct ifinfomsg: family, hardware type, index, flags and change mask."""
-_NDMSG_SIZE = 12
 
 IFA_ADDRESS, IFA_LOCAL, IFA_CACHEINFO, IFA_FLAGS, IFA_PROTO = 1, 2, 6, 8, 11
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_TABLE = 1, 4, 5, 6, 7, 15
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_MASTER = 1, 3, 4, 5, 10
 _IFLA_LINKINFO, _IFLA_LINK_NETNSID, _IFLA_PROP_LIST = 18, 37, 52
 _IFLA_INFO_SLAVE_KIND, _IFLA_INFO_SLAVE_DATA, _IFLA_VRF_PORT_TABLE = 4, 5, 1
-_NDA_DST, _NDA_LLADDR = 1, 2
 _SOL_NETLINK, _NETLINK_GET_STRICT_CHK = 270, 12
 _MAC_SIZE = 6
 
@@ -176,22 +174,6 @@ def _vrf_table(link_info: bytes) -> int:
         return 0
     port = dict(each_attribute(info.get(_IFLA_INFO_SLAVE_DATA, b"")))
     return _number(port.get(_IFLA_VRF_PORT_TABLE))
-
-
-def neighbours() -> dict[bytes, str]:
-    """Return the kernel's ARP and IPv6 neighbor tables as MAC addresses by packed IP address.
-
-    Entries without a MAC address are omitted. Raises OSError.
-    """
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
-        messages = dump(sock, RTM_GETNEIGH, bytes(_NDMSG_SIZE))
-    macs = {}
-    for message in messages:
-        attributes = split_attributes(message, _NDMSG_SIZE)
-        mac = attributes.get(_NDA_LLADDR, b"")
-        if _NDA_DST in attributes and len(mac) == _MAC_SIZE and any(mac):
-            macs[attributes[_NDA_DST]] = mac.hex(":")
-    return macs
 
 
 class Rtnetlink:

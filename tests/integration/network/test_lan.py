@@ -9,8 +9,8 @@ import time
 import pytest
 
 from hamgr.adapters.net.interfaces import VipLocation, locate_vips
+from hamgr.adapters.net.neighbours import neighbours
 from hamgr.adapters.net.probe import probe_address
-from hamgr.adapters.net.rtnetlink import neighbours
 from hamgr.adapters.net.vip import Vip
 from tests.integration.network.vips import V4, V6, VipHost
 from tests.support.netns import Segment, eventually

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 
 from hamgr.agent.loop import LATENESS_THRESHOLD, EngineLoop
-from hamgr.engine.inspect import Snapshot
 from hamgr.model.effects import Effect, Read
 from hamgr.model.events import (
     ConditionChanged,
@@ -17,6 +16,7 @@ from hamgr.model.events import (
     ZooKeeperChanged,
 )
 from hamgr.model.records import Request
+from hamgr.model.snapshot import Snapshot
 from hamgr.model.types import MILLISECOND, NEVER, Instant, Outcome
 
 

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from hamgr.cli.status import status as command
 from hamgr.client import agent as client
-from hamgr.control import AgentStatus
+from hamgr.control import AgentStatus, text_hash
 from tests.support.netns import interrupts
 from tests.unit.status import cluster
 from tests.unit.status.cluster import on_holder, peer, snapshot
@@ -85,16 +85,38 @@ def test_piped_output_is_neither_wrapped_nor_coloured(agent: Callable[[bytes], P
     assert "deadline, deadman, lifetime\n" in output and "\x1b" not in output
 
 
-def test_json_status_imports_no_slow_library_if_the_agent_responds(
-    agent: Callable[[bytes], Path],
+def with_file(file: Path, applied: str) -> AgentStatus:
+    """Write a configuration file, and return the status of an agent that uses its text."""
+    file.write_text(applied)
+    status = outside_the_subnet(cluster.status())
+    process = replace(status.process, config=str(file), config_text_hash=text_hash(applied))
+    return replace(status, process=process)
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_only_an_edited_configuration_file_is_noted(
+    agent: Callable[[bytes], Path], tmp_path: Path, is_edited: bool
 ) -> None:
-    run_dir = agent(encode(outside_the_subnet(cluster.status())))
+    file = tmp_path / "hamgr.toml"
+    run_dir = agent(encode(with_file(file, "the applied text")))
+    if is_edited:
+        file.write_text("another text")
+    assert (
+        str(file) in CliRunner().invoke(command, ["--run-dir", str(run_dir)]).output
+    ) == is_edited
+
+
+def test_json_status_imports_no_slow_library_if_the_agent_responds(
+    agent: Callable[[bytes], Path], tmp_path: Path
+) -> None:
+    run_dir = agent(encode(with_file(tmp_path / "hamgr.toml", "the applied text")))
     code = (
         f"import sys; sys.argv = ['hamgr', 'status', '--json', '--run-dir', {str(run_dir)!r}]\n"
         "from hamgr.cli.main import main\n"
         "try: main()\n"
         "except SystemExit as end: assert end.code == 0, end.code\n"
-        "heavy = {'kazoo', 'pyroute2', 'scapy', 'asyncio', 'rich'} & set(sys.modules)\n"
+        "heavy = {'kazoo', 'pyroute2', 'scapy', 'asyncio', 'rich'}\n"
+        "heavy = {*heavy, 'hamgr.engine.engine', 'hamgr.config.load'} & set(sys.modules)\n"
         "assert not heavy, heavy\n"
     )
     result = subprocess.run(

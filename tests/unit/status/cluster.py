@@ -5,9 +5,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from hamgr.control import AgentStatus, ProcessStatus
-from hamgr.engine.inspect import GroupView, PeerView, Snapshot
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.records import Grant, GroupPlan, Leader, MemberRecord, Plan, Root, Voters
+from hamgr.model.snapshot import GroupView, PeerView, Snapshot
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, SECOND, Maintenance, MemberState

@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.cli import render
-from hamgr.engine.inspect import GroupView, PeerView, ServiceView
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.reasons import Code, Reason
+from hamgr.model.snapshot import GroupView, PeerView, ServiceView
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import MILLISECOND, SECOND
 from hamgr.status.model import ClusterStatus, ProblemCode

@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.control import AgentStatus
-from hamgr.engine.inspect import GroupView, ServiceView
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import Grant, GroupPlan
+from hamgr.model.snapshot import GroupView, ServiceView
 from hamgr.model.spec import MANDATORY, Constraint, GroupSpec
 from hamgr.status.model import ProblemCode
 from tests.unit.status import cluster

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from hamgr.cli import render
 from hamgr.client import addresses
 from hamgr.control import AgentStatus
-from hamgr.engine.inspect import ServiceView
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.reasons import Code
 from hamgr.model.records import Leader
+from hamgr.model.snapshot import ServiceView
 from hamgr.model.timing import timing_for_interval
 from hamgr.model.types import MILLISECOND, SECOND, Maintenance, MemberState, Rejection
 from hamgr.ports import Protection, RejectedRecord

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hamgr.engine.inspect import PeerView
+from hamgr.model.snapshot import PeerView
 from hamgr.model.types import MILLISECOND, SECOND
 from hamgr.status.model import ClusterStatus, ProbeResult, ProblemCode
 from tests.unit.status import cluster

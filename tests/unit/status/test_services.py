@@ -3,9 +3,9 @@
 from msgspec.structs import replace
 
 from hamgr.agent.status import encode_for_peers
-from hamgr.engine.inspect import ServiceView
 from hamgr.model.heartbeat import REASON_MAX, GroupReport
 from hamgr.model.reasons import CUT_MARK, Code, truncate
+from hamgr.model.snapshot import ServiceView
 from hamgr.model.spec import ServiceSpec
 from hamgr.model.types import SECOND
 from hamgr.ports import CheckStatus, ServiceDetails
