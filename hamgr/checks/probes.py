@@ -7,20 +7,17 @@ import os
 import re
 import socket
 import ssl
-import struct
 import time
 from collections.abc import Callable
 from functools import lru_cache
 from urllib.parse import urlsplit
 
 import hamgr
+from hamgr.adapters.net.icmp import Echo
 from hamgr.adapters.net.probe import probe_address
 from hamgr.adapters.process.worker_server import Handler, run_blocking
 from hamgr.checks.settings import BODY_BYTES_MAX, Probe, Sample
 from hamgr.options.values import Server
-
-_ECHO = {socket.AF_INET: (8, 0), socket.AF_INET6: (128, 129)}
-"""The ICMP types of an echo request and its reply (RFC 792, RFC 4443)."""
 
 ERROR_MAX = 200
 """The maximum length of an error in characters. A server chooses parts of its text."""
@@ -111,35 +108,15 @@ def _load_context(ca_file: str, verify: bool, changed: int) -> ssl.SSLContext:
 
 
 def _ping(probe: Probe, register: Register) -> None:
-    """Send an ICMP echo request through a raw socket, which needs CAP_NET_RAW."""
-    family, *_, address = socket.getaddrinfo(probe.target, None, flags=socket.AI_NUMERICHOST)[0]
-    is_ipv4 = family == socket.AF_INET
-    request_type, reply_type = _ECHO[family]
-    token = os.urandom(20)  # Identifier, sequence number and data, which the reply repeats.
-    request = bytes((request_type, 0, 0, 0)) + token
-    if is_ipv4:  # The kernel computes the checksum only for IPv6.
-        request = request[:2] + _checksum(request) + token
-    protocol = socket.IPPROTO_ICMP if is_ipv4 else socket.IPPROTO_ICMPV6
-    deadline = time.monotonic() + probe.timeout_s
-    with socket.socket(family, socket.SOCK_RAW, protocol) as sock:
+    echo, deadline = Echo(probe.target), time.monotonic() + probe.timeout_s
+    with echo.open_socket() as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, probe.interface.encode())
-        sock.connect(address)
-        sock.send(request)
+        echo.send(sock)
         while (remaining_s := deadline - time.monotonic()) > 0:
             sock.settimeout(remaining_s)
-            packet = sock.recv(2048)
-            message = packet[(packet[0] & 0x0F) * 4 :] if is_ipv4 else packet
-            if message[4:] == token and message[0] == reply_type:
+            if echo.is_reply(sock.recv(2048)):
                 return
     raise TimeoutError
-
-
-def _checksum(message: bytes) -> bytes:
-    """Return the Internet checksum of a message of even length (RFC 1071)."""
-    total: int = sum(struct.unpack(f"!{len(message) // 2}H", message))
-    while total > 0xFFFF:
-        total = (total & 0xFFFF) + (total >> 16)
-    return (~total & 0xFFFF).to_bytes(2, "big")
 
 
 def _arp(probe: Probe, register: Register) -> None:

@@ -2,18 +2,26 @@
 
 import secrets
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 import msgspec
 
 from hamgr.cli import completion, screen
 from hamgr.cli import prediction as render
-from hamgr.cli.options import EXIT_OK, EXIT_REFUSED, json_option, run_dir_option, yes_option
+from hamgr.cli.options import (
+    EXIT_OK,
+    EXIT_REFUSED,
+    Option,
+    json_option,
+    run_dir_option,
+    with_options,
+    yes_option,
+)
 from hamgr.drill.planning import DrillPlan, DrillRefused, Request, choose_kind, plan_drill, warnings
 from hamgr.drill.runner import DrillRunner, Limits, read_observation
 from hamgr.drill.traffic import RATE_MAX
@@ -23,14 +31,6 @@ from hamgr.options.values import TimeSpan
 from hamgr.status.drills import describe_drill
 
 EXIT_FAILED = 2
-_HELP = {
-    DrillKind.SWITCHOVER: "Move GROUP to its successor.",
-    DrillKind.KILL_AGENT: "Kill the agent on the holder of GROUP. systemd restarts it.",
-    DrillKind.KILL_SERVICE: "Kill the processes of a service of GROUP. hamgr recovers it.",
-    DrillKind.ISOLATE: "Separate the holder of GROUP from the other nodes.",
-    DrillKind.ZOOKEEPER: "Drop the traffic from all nodes to ZooKeeper.",
-    DrillKind.FENCE: "Power-cycle the holder of GROUP with its fence devices.",
-}
 _RANDOM_KINDS: list[DrillKind] = [kind for kind in DrillKind if kind is not DrillKind.FENCE]
 
 
@@ -41,10 +41,12 @@ def _seconds(_: click.Context, __: click.Parameter, text: str | None) -> float |
         raise click.BadParameter(str(error)) from None
 
 
-_COMMON = (
+# The options are named after the fields of Request and Limits.
+_COMMON = with_options(
     click.argument("group", default="", shell_complete=completion.groups),
     click.option(
         "--max-outage",
+        "max_outage_s",
         metavar="DURATION",
         callback=_seconds,
         help="Fail if the outage is longer than this, such as `2s`.",
@@ -58,12 +60,14 @@ _COMMON = (
     click.option("--tls", is_flag=True, help="With --port: use TLS, without verification."),
     click.option(
         "--load",
+        "load_rate",
         type=click.IntRange(1, RATE_MAX),
         metavar="RATE",
         help=f"With --port: also send RATE such requests per second, at most {RATE_MAX}.",
     ),
     click.option(
         "--load-time",
+        "load_s",
         type=click.IntRange(1, 600),
         metavar="SECONDS",
         default=60,
@@ -72,6 +76,7 @@ _COMMON = (
     ),
     click.option(
         "--timeout",
+        "timeout_s",
         type=click.FloatRange(1, 3600),
         metavar="SECONDS",
         default=600,
@@ -91,29 +96,34 @@ _NODE = click.option(
 _SERVICE = click.option("--service", help="The service. Default: the first of the group.")
 _DURATION = click.option(
     "--duration",
+    "duration_s",
     type=click.IntRange(1, DURATION_MAX_S),
     metavar="SECONDS",
     help="How long packets are dropped. The default is 10, or more with slow heartbeats.",
 )
 _DRY_RUN = click.option("--dry-run", is_flag=True, help="Only show the prediction or the refusal.")
-_OWN_OPTIONS = {
-    DrillKind.KILL_AGENT: (_NODE,),
-    DrillKind.KILL_SERVICE: (_NODE, _SERVICE),
-    DrillKind.ISOLATE: (_NODE, _DURATION),
-    DrillKind.ZOOKEEPER: (_DURATION,),
-    DrillKind.FENCE: (_NODE,),
+_DRILLS: dict[DrillKind, tuple[str, tuple[Option, ...]]] = {
+    DrillKind.SWITCHOVER: ("Move GROUP to its successor.", ()),
+    DrillKind.KILL_AGENT: ("Kill the agent on the holder of GROUP. systemd restarts it.", (_NODE,)),
+    DrillKind.KILL_SERVICE: (
+        "Kill the processes of a service of GROUP. hamgr recovers it.",
+        (_NODE, _SERVICE),
+    ),
+    DrillKind.ISOLATE: ("Separate the holder of GROUP from the other nodes.", (_NODE, _DURATION)),
+    DrillKind.ZOOKEEPER: ("Drop the traffic from all nodes to ZooKeeper.", (_DURATION,)),
+    DrillKind.FENCE: ("Power-cycle the holder of GROUP with its fence devices.", (_NODE,)),
 }
+"""The help text and the additional options of each command."""
 
-Command = Callable[..., None]
 
+class _Settings(NamedTuple):
+    """The options that all drills have."""
 
-def _with_options(*own: Callable[[Command], Command]) -> Callable[[Command], Command]:
-    def decorate(command: Command) -> Command:
-        for option in reversed((_COMMON[0], *own, *_COMMON[1:])):
-            command = option(command)
-        return command
-
-    return decorate
+    request: Request
+    limits: Limits
+    yes: bool
+    as_json: bool
+    run_dir: Path
 
 
 @click.group()
@@ -129,28 +139,31 @@ def drill() -> None:
     """
 
 
-def _add_command(kind: DrillKind) -> None:
-    @drill.command(kind.value, help=_HELP[kind])
-    @_with_options(*_OWN_OPTIONS.get(kind, ()), _DRY_RUN)
-    def command(dry_run: bool, yes: bool, as_json: bool, run_dir: Path, **options: Any) -> None:
-        request, limits = _settings(options)
-        with _refusals(kind, as_json):
-            plan = plan_drill(kind, request, read_observation(run_dir))
-            _show_prediction(plan, as_json)
-            if dry_run:
-                return
-            if not yes:
-                retype = plan.fault.node if kind is DrillKind.FENCE else ""
-                screen.confirm(" ".join(warnings(plan)), as_json=as_json, retype=retype)
-            sys.exit(_run(plan, limits, run_dir, as_json))
+def _add_command(kind: DrillKind, text: str, own: tuple[Option, ...]) -> None:
+    @drill.command(kind.value, help=text)
+    @with_options(*own, _DRY_RUN, _COMMON)
+    def command(dry_run: bool, **options: Any) -> None:
+        settings = _settings(**options)
+        with _refusals(kind, settings.as_json):
+            plan = plan_drill(kind, settings.request, read_observation(settings.run_dir))
+            _show_prediction(plan, settings.as_json)
+            if not dry_run:
+                _confirm(plan, settings)
+                sys.exit(_run(plan, settings))
+            if settings.as_json:
+                screen.echo_json(
+                    state="predicted",
+                    fault=msgspec.to_builtins(plan.fault),
+                    predicted_outage_s=plan.predicted_outage_s,
+                )
 
 
-for _kind in DrillKind:
-    _add_command(_kind)
+for _kind, (_text, _own) in _DRILLS.items():
+    _add_command(_kind, _text, _own)
 
 
 @drill.command("random")
-@_with_options(
+@with_options(
     click.option(
         "--count",
         type=click.IntRange(1, 1000),
@@ -167,55 +180,53 @@ for _kind in DrillKind:
         help="A drill to choose from. It can be repeated. Default: all except `fence`.",
     ),
     _DURATION,
+    _COMMON,
 )
-def random_drills(
-    count: int,
-    seed: int | None,
-    kinds: tuple[str, ...],
-    yes: bool,
-    as_json: bool,
-    run_dir: Path,
-    **options: Any,
-) -> None:
+def random_drills(count: int, seed: int | None, kinds: tuple[str, ...], **options: Any) -> None:
     """Run randomly chosen drills on GROUP.
 
-    The command stops at the first drill that does not pass.
-    If the group is on this node, the next drill is a switchover. The same seed gives the same
-    drills as long as the group moves in the same way.
+    The command stops at the first drill that does not pass. If no chosen drill is possible because
+    the group is on this node, it makes a switchover. The same seed gives the same drills as long as
+    the group moves in the same way.
     """
-    request, limits = _settings(options)
+    settings = _settings(**options)
+    request, as_json = settings.request, settings.as_json
     seed = secrets.randbelow(10**6) if seed is None else seed
     rng, chosen = Random(seed), [*map(DrillKind, kinds)] or _RANDOM_KINDS
     with _refusals("random", as_json):
         for number in range(1, count + 1):
-            observation = read_observation(run_dir)
+            observation = read_observation(settings.run_dir)
             plan = plan_drill(choose_kind(chosen, request, observation, rng), request, observation)
             screen.echo(f"drill {number} of {count} with seed {seed}", err=as_json)
             _show_prediction(plan, as_json)
-            if number == 1 and not yes:
-                series = f"{count - 1} more drills follow without a question: {', '.join(chosen)}."
-                screen.confirm(" ".join((*warnings(plan), series)), as_json=as_json)
-            if status := _run(plan, limits, run_dir, as_json):
+            if number == 1:
+                _confirm(plan, settings, chosen if count > 1 else ())
+            if status := _run(plan, settings):
                 sys.exit(status)
 
 
-def _settings(options: dict[str, Any]) -> tuple[Request, Limits]:
-    path = options["path"] or ""
-    if not options["port"] and (path or options["tls"] or options["load"]):
+def _settings(yes: bool, as_json: bool, run_dir: Path, **options: Any) -> _Settings:
+    given = {name: value for name, value in options.items() if value is not None}
+    limits = Limits(**{name: given.pop(name) for name in Limits._fields if name in given})
+    request = Request(**given)
+    path = request.path
+    if not request.port and (path or request.tls or limits.load_rate):
         raise click.UsageError("--path, --tls and --load require --port")
     if path and not (path.startswith("/") and path.isprintable() and " " not in path):
         raise click.UsageError("--path must begin with / and contain no spaces")
-    request = Request(
-        group=options["group"],
-        node=options.get("node") or "",
-        service=options.get("service") or "",
-        duration_s=options.get("duration") or 0,
-        port=options["port"] or 0,
-        path=path,
-        tls=options["tls"],
-    )
-    load = options["load"] or 0
-    return request, Limits(options["timeout"], options["max_outage"], load, options["load_time"])
+    return _Settings(request, limits, yes, as_json, run_dir)
+
+
+def _confirm(plan: DrillPlan, settings: _Settings, later: Sequence[DrillKind] = ()) -> None:
+    """Ask once for a drill and for the `later` ones. Raises Cancelled."""
+    if settings.yes:
+        return
+    lines = [*warnings(plan, later)]
+    retype = plan.fault.node if plan.fault.kind is DrillKind.FENCE else ""
+    if later:
+        lines.append(f"Further drills follow without a question: {', '.join(later)}.")
+        retype = plan.fault.group if DrillKind.FENCE in later else retype
+    screen.confirm(" ".join(lines), as_json=settings.as_json, retype=retype)
 
 
 @contextmanager
@@ -233,10 +244,10 @@ def _show_prediction(plan: DrillPlan, as_json: bool) -> None:
     click.echo(render.as_text(plan.observation.state, plan.prediction, screen.width()), err=as_json)
 
 
-def _run(plan: DrillPlan, limits: Limits, run_dir: Path, as_json: bool) -> int:
-    with screen.progress(f"drill {plan.fault}", quiet=as_json) as progress:
-        result = DrillRunner(plan, limits, run_dir, progress).run()
-    if as_json:
+def _run(plan: DrillPlan, settings: _Settings) -> int:
+    with screen.progress(f"drill {plan.fault}", quiet=settings.as_json) as progress:
+        result = DrillRunner(plan, settings.limits, settings.run_dir, progress).run()
+    if settings.as_json:
         screen.echo_json(**msgspec.to_builtins(result))
     else:
         screen.echo(describe_drill(result))

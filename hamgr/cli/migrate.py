@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from hamgr.cli import screen
+from hamgr.cli.options import with_options
 from hamgr.cli.provision import parse_interval, parse_nodes
 from hamgr.importer.draft import SECRETS_DIRECTORY, Options, Result
 from hamgr.importer.notes import InputError, Kind
@@ -19,7 +20,13 @@ from hamgr.provision.document import NodeEntry
 EXIT_UNREADABLE = 1
 EXIT_INCOMPLETE = 2
 _FILE = click.Path(path_type=Path, readable=False)
-_OPTIONS = (
+_COMMON = with_options(
+    click.option(
+        "--secrets-dir",
+        type=click.Path(file_okay=False, path_type=Path),
+        help=f"Write the passwords to files in this directory. The result expects them in "
+        f"{SECRETS_DIRECTORY}.",
+    ),
     click.option("--name", default="", help="Name of the cluster."),
     click.option(
         "--node",
@@ -54,18 +61,13 @@ _OPTIONS = (
 )
 
 
-def _common_options(command: Callable[..., None]) -> Callable[..., None]:
-    for option in reversed(_OPTIONS):
-        command = option(command)
-    return command
-
-
 @click.group("import")
 def import_() -> None:
     """Translate the configuration of another cluster manager.
 
     The commands print a commented hamgr.toml, and change nothing in a cluster. Standard error lists
     every directive that was dropped, has changed its meaning or is unneeded, with its location.
+    Passwords are replaced by references to files.
 
     Exit status: 0 the result is valid; 1 the input cannot be read; 2 the result was printed, but
     lacks values or is invalid.
@@ -74,8 +76,8 @@ def import_() -> None:
 
 @import_.command()
 @click.argument("files", metavar="FILE...", type=_FILE, nargs=-1, required=True)
-@_common_options
-def keepalived(files: tuple[Path, ...], **options: Any) -> None:
+@_COMMON
+def keepalived(files: tuple[Path, ...], secrets_dir: Path | None, **options: Any) -> None:
     """Translate keepalived.conf. Give one FILE per node, in the order of the --node options.
 
     Without --node, `router_id` and the unicast addresses identify the nodes. If there are more
@@ -84,7 +86,7 @@ def keepalived(files: tuple[Path, ...], **options: Any) -> None:
     """
     from hamgr.importer.keepalived.translate import translate
 
-    _finish(_translated(lambda: translate(files, _options(**options))))
+    _finish(_translated(lambda: translate(files, _options(**options))), secrets_dir)
 
 
 @import_.command()
@@ -92,26 +94,12 @@ def keepalived(files: tuple[Path, ...], **options: Any) -> None:
 @click.option(
     "--corosync", type=_FILE, metavar="FILE", help="corosync.conf, which has the node addresses."
 )
-@click.option(
-    "--secrets-dir",
-    type=click.Path(file_okay=False, path_type=Path),
-    help=f"Write the passwords to files in this directory. The result expects them in "
-    f"{SECRETS_DIRECTORY}.",
-)
-@_common_options
+@_COMMON
 def pacemaker(cib: Path, corosync: Path | None, secrets_dir: Path | None, **options: Any) -> None:
-    """Translate the file CIB, which `cibadmin --query` prints.
-
-    Passwords are replaced by references to files, and are never printed.
-    """
+    """Translate the file CIB, which `cibadmin --query` prints."""
     from hamgr.importer.pacemaker.translate import translate
 
-    result = _translated(lambda: translate(cib, corosync, _options(**options)))
-    if secrets_dir is not None:
-        _write_secrets(secrets_dir, result.secrets)
-        notes = tuple(note for note in result.notes if note.kind is not Kind.SECRET)
-        result = result._replace(notes=notes)
-    _finish(result)
+    _finish(_translated(lambda: translate(cib, corosync, _options(**options))), secrets_dir)
 
 
 def _options(
@@ -149,7 +137,11 @@ def _write_secrets(directory: Path, secrets: Mapping[str, str]) -> None:
         click.echo(f"wrote {path}", err=True)
 
 
-def _finish(result: Result) -> None:
+def _finish(result: Result, secrets_dir: Path | None) -> None:
+    if secrets_dir is not None:
+        _write_secrets(secrets_dir, result.secrets)
+        notes = tuple(note for note in result.notes if note.kind is not Kind.SECRET)
+        result = result._replace(notes=notes)
     click.echo(result.text, nl=False)
     for note in result.notes:
         click.echo(str(note), err=True)

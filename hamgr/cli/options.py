@@ -1,5 +1,6 @@
 """Options and exit statuses shared by several commands."""
 
+from collections.abc import Callable
 from pathlib import Path
 
 import click
@@ -12,6 +13,21 @@ STATE_DIR = Path("/var/lib/hamgr")
 EXIT_OK = 0
 EXIT_REFUSED = 1
 EXIT_UNKNOWN = 3
+
+Command = Callable[..., None]
+Option = Callable[[Command], Command]
+
+
+def with_options(*options: Option) -> Option:
+    """Return a decorator that adds options and arguments, in the order of the help text."""
+
+    def decorate(command: Command) -> Command:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return decorate
+
 
 run_dir_option = click.option(
     "--run-dir",

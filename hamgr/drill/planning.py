@@ -1,12 +1,13 @@
 """Chooses the target of a drill, and decides whether the cluster can afford it."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from random import Random
 from typing import NamedTuple
 
 from hamgr.config.schema import Config
 from hamgr.drill.traffic import Endpoint
+from hamgr.drivers.balancer.settings import BalancerSettings
 from hamgr.model.drill import DURATION_MAX_S, DrillFault, DrillKind
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import SECOND, GroupName, NodeName, OnFailure
@@ -91,16 +92,16 @@ def choose_kind(
 ) -> DrillKind:
     """Choose one of the kinds that apply. Raises DrillRefused.
 
-    A fault cannot be injected into the observer, so a group that is there is switched over first.
+    A fault cannot be injected into the observer. If that rules out all kinds, the group is switched
+    over first.
     """
-    node = _fault(DrillKind.KILL_AGENT, request, observation)[0].node
-    if node == observation.status.node and not request.node:
-        return DrillKind.SWITCHOVER
     usable = [
         kind
         for kind in kinds
         if not any(_objections(_fault(kind, request, observation)[0], request, observation))
     ]
+    if not usable and _fault(kinds[0], request, observation)[0].node == observation.status.node:
+        return DrillKind.SWITCHOVER
     return rng.choice(usable or kinds)
 
 
@@ -110,14 +111,9 @@ def _fault(
     """Return the fault, and the group whose VIP shows its effect."""
     config, status, _ = observation
     group = _group(request.group, status)
-    dependents = [
-        name
-        for name, other in config.group.items()
-        if any(constraint.group == group.name for constraint in other.colocate_with)
-    ]
-    probed = next((name for name in (group.name, *dependents) if config.group[name].vips), "")
+    probed = next((name for name in _users(group.name, config) if config.group[name].vips), "")
     if not probed:
-        raise DrillRefused(f"neither {group.name} nor a group colocated with it has a VIP to probe")
+        raise DrillRefused(f"neither {group.name} nor a group that uses it has a VIP to probe")
     if request.node and request.node not in config.node:
         raise DrillRefused(f"no node is named {request.node}; see `hamgr status`")
     node = request.node or group.holder or _group(probed, status).holder or ""
@@ -135,6 +131,21 @@ def _fault(
         duration_s=request.duration_s or default_s,
     )
     return fault, probed
+
+
+def _users(name: GroupName, config: Config) -> list[GroupName]:
+    """Return a group, then the groups that use it by colocation or balancing, nearest first."""
+    found = [name]
+    for used in found:
+        for other, group in config.group.items():
+            targets = [constraint.group for constraint in group.colocate_with] + [
+                service.settings.backends.group
+                for service in group.service
+                if isinstance(service.settings, BalancerSettings)
+            ]
+            if used in targets and other not in found:
+                found.append(other)
+    return found
 
 
 def _group(name: GroupName, status: ClusterStatus) -> GroupRow:
@@ -200,15 +211,25 @@ def _service_objections(fault: DrillFault, spec: ClusterSpec) -> Iterator[str]:
             yield f'{other.name} has on_failure = "{other.on_failure.value}" and could stay down'
 
 
-def warnings(plan: DrillPlan) -> Iterator[str]:
-    """Yield what the operator must know before confirming."""
-    fault, spec = plan.fault, plan.observation.state.spec
+def warnings(plan: DrillPlan, later: Collection[DrillKind] = ()) -> Iterator[str]:
+    """Yield what the operator must know before confirming.
+
+    `later` are the kinds of further drills, which can affect any node.
+    """
+    fault, config, spec = plan.fault, plan.observation.config, plan.observation.state.spec
+    kinds, target = {fault.kind, *later}, "A node" if later else fault.node
     yield f"This injects a real fault: {fault}."
     if fault.is_timed:
         yield f"It ends after {fault.duration_s} s."
-    if fault.kind in _NODE_FAULTS and any(fault.node in device.nodes for device in spec.devices):
-        yield f"{fault.node} {'will' if fault.kind is DrillKind.FENCE else 'may'} be power-cycled."
-    if fault.kind not in (DrillKind.SWITCHOVER, DrillKind.ZOOKEEPER) and any(
+    is_fenceable = any(later or fault.node in device.nodes for device in spec.devices)
+    fences_on_failure = DrillKind.KILL_SERVICE in kinds and any(
+        service.on_failure == OnFailure.FENCE.value for service in config.group[fault.group].service
+    )
+    if is_fenceable and (fences_on_failure or kinds.intersection(_NODE_FAULTS)):
+        yield f"{target} {'will' if fault.kind is DrillKind.FENCE else 'may'} be power-cycled."
+    if config.watchdog.device and kinds & {DrillKind.KILL_AGENT, DrillKind.ISOLATE}:
+        yield f"{target} may be reset by its watchdog."
+    if kinds - {DrillKind.SWITCHOVER, DrillKind.ZOOKEEPER} and any(
         service.promotable for group in spec.groups for service in group.services
     ):
         yield "A database with asynchronous replication can lose its latest commits."

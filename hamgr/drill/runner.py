@@ -220,7 +220,7 @@ class DrillRunner:
         fault = self._fault
         ends = time.monotonic_ns() + (fault.duration_s * SECOND if fault.is_timed else 0)
         deadline = ends + int(self._limits.timeout_s * SECOND)
-        is_affected = fault.kind in (DrillKind.SWITCHOVER, DrillKind.FENCE)
+        is_affected = fault.kind is DrillKind.SWITCHOVER
         is_restored, healthy_since, reason = False, 0, "the local agent does not answer"
         while time.monotonic_ns() < deadline:
             time.sleep(POLL_S)
@@ -236,7 +236,7 @@ class DrillRunner:
                 continue
             is_restored = is_restored or self._restore(status)
             problems = [problem.text for problem in obstacles(status)]
-            if probe.last_reply < now - SECOND:
+            if not probe.is_served(now):
                 problems.append(f"{self._plan.endpoint} gets no answer")
             if problems or not is_restored:
                 healthy_since, reason = 0, next(iter(problems), "the target has not recovered")

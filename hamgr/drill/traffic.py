@@ -7,7 +7,6 @@ A request never waits for earlier ones, so that slow replies cannot hide an outa
 import asyncio
 import contextlib
 import math
-import secrets
 import socket
 import ssl
 import struct
@@ -16,6 +15,7 @@ import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from hamgr.adapters.net.icmp import Echo
 from hamgr.lab.probe import Acknowledged, ProbeResult
 from hamgr.model.drill import LoadResult
 from hamgr.model.types import MILLISECOND, SECOND, Instant
@@ -24,8 +24,10 @@ RATE_MAX = 1000
 REQUEST_TIMEOUT_S = 2.0
 _IN_FLIGHT_MAX = 500
 """Further requests count as failed. The limit leaves room below the usual 1024 descriptors."""
-_ECHO = {4: (socket.AF_INET, socket.IPPROTO_ICMP, 8, 0), 6: (socket.AF_INET6, 58, 128, 129)}
-"""The family, protocol, request type and reply type of an echo (RFC 792, RFC 4443)."""
+_RESET_ABOVE_RATE = 100
+"""Above this rate, connections end with a reset. An orderly close occupies a local port for a
+minute (TIME_WAIT), so the node would run out of ports for its own connections to the VIP."""
+_LINGER_RESET = struct.pack("ii", 1, 0)
 
 
 class Endpoint(NamedTuple):
@@ -73,6 +75,10 @@ class Traffic:
     def last_reply(self) -> Instant:
         """When the latest answered request was sent, or 0 if there is none."""
         return self._replies[-1].sent if self._replies else 0
+
+    def is_served(self, now: Instant) -> bool:
+        """Return whether a reply has arrived within a second before `now`, or since."""
+        return bool(self._replies) and self._replies[-1].at >= now - SECOND
 
     def outage_s(self, since: Instant, until: Instant) -> float:
         """Return the longest time without a reply that overlaps the given period."""
@@ -128,6 +134,8 @@ class Traffic:
             address, port, ssl=self._tls if tls else None
         )
         try:
+            if self._rate > _RESET_ABOVE_RATE and (sock := writer.get_extra_info("socket")):
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
             if path:
                 head = f"GET {path} HTTP/1.1\r\nHost: {self._endpoint.authority}\r\n"
                 writer.write(f"{head}User-Agent: hamgr-drill\r\nConnection: close\r\n\r\n".encode())
@@ -154,17 +162,9 @@ def sending(endpoint: Endpoint, rate: int, limit_s: float) -> Iterator[Traffic]:
 
 
 async def _ping(address: str) -> None:
-    version = 6 if ":" in address else 4
-    family, protocol, request, reply = _ECHO[version]
-    payload = secrets.token_bytes(12)
-    # The kernel computes the checksum for ICMPv6 only (RFC 1071, RFC 3542).
-    checksum = 0xFFFF - (request * 256 + sum(struct.unpack("!6H", payload))) % 0xFFFF
-    loop = asyncio.get_running_loop()
-    with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol) as sock:
+    echo, loop = Echo(address), asyncio.get_running_loop()
+    with echo.open_socket() as sock:
         sock.setblocking(False)
-        sock.connect(socket.getaddrinfo(address, 0, family, flags=socket.AI_NUMERICHOST)[0][4])
-        sock.send(struct.pack("!BBH", request, 0, checksum) + payload)
-        while True:
-            packet = await loop.sock_recv(sock, 256)
-            if packet.endswith(payload) and packet[-4 - len(payload)] == reply:
-                return
+        echo.send(sock)
+        while not echo.is_reply(await loop.sock_recv(sock, 256)):
+            pass

@@ -1,7 +1,7 @@
 """The tree of a file with nested blocks, such as keepalived.conf or corosync.conf.
 
-Each directive records whether the translation has handled it. `report_unhandled` lists the others,
-so that a directive unknown to hamgr cannot disappear silently.
+Each directive records whether the translation has handled it, and how many of its arguments were
+read. `report_unhandled` lists the rest, so that nothing unknown to hamgr can disappear silently.
 """
 
 import math
@@ -22,10 +22,23 @@ class Directive:
 
     location: Location
     keyword: str
-    arguments: list[str]
+    _arguments: list[str]
     children: list["Directive"]
     notes: Notes = field(repr=False)
     handled: bool = False
+    _read: int = 0
+    """The number of leading arguments that the translation has read, or covered by a note."""
+
+    @property
+    def arguments(self) -> list[str]:
+        """All arguments. The caller must translate them, or note those that it drops."""
+        self._read = len(self._arguments)
+        return self._arguments
+
+    @property
+    def unread_count(self) -> int:
+        """The number of arguments that the translation has ignored."""
+        return len(self._arguments) - self._read
 
     @property
     def tokens(self) -> list[str]:
@@ -35,9 +48,10 @@ class Directive:
     @property
     def value(self) -> str:
         """The first argument. Raises InputError if there is none."""
-        if not self.arguments:
+        if not self._arguments:
             raise InputError(self.location, f"{self.keyword} has no value; add one")
-        return self.arguments[0]
+        self._read = max(self._read, 1)
+        return self._arguments[0]
 
     def number(self, text: str | None = None) -> float:
         """Return `text`, or else the first argument, as a number. Raises InputError."""
@@ -77,6 +91,7 @@ class Directive:
 
     def note(self, kind: Kind, text: str) -> None:
         """Record a note about this directive."""
+        self._read = len(self._arguments)
         self.notes.add(self.location, kind, self.keyword, text)
 
     def discard(self, kind: Kind, text: str) -> None:
@@ -89,6 +104,9 @@ def report_unhandled(block: Directive, reasons: Mapping[str, tuple[Kind, str]]) 
     """Note each unhandled directive. The keys of `reasons` are space-separated glob patterns."""
     for child in block.children:
         if child.handled:
+            if count := child.unread_count:
+                ignored = "its last argument" if count == 1 else f"its last {count} arguments"
+                child.note(Kind.DROPPED, f"hamgr has no equivalent of {ignored}")
             report_unhandled(child, reasons)
             continue
         matches = (

@@ -116,13 +116,17 @@ class Draft:
             if not is_secret(key, value):
                 plain[key] = value
                 continue
-            file = re.sub(r"[^\w.-]", "-", f"{owner}.{key}", flags=re.ASCII)
-            while self._secrets.setdefault(file, value) != value:
-                file += "_"
-            references[key] = f"{SECRETS_DIRECTORY}/{file}"
+            references[key] = self.add_secret(f"{owner}.{key}", value)
             text = f"put its value into {references[key]} with mode 0600, or use --secrets-dir"
             self.notes.add(location, Kind.SECRET, f"{key} of {owner}", text)
         return plain, references
+
+    def add_secret(self, name: str, value: str) -> str:
+        """Return the path of a secret file with this content. Its name resembles `name`."""
+        file = re.sub(r"[^\w.-]", "-", name, flags=re.ASCII)
+        while self._secrets.setdefault(file, value) != value:
+            file += "_"
+        return f"{SECRETS_DIRECTORY}/{file}"
 
     def finish(self, location: Location) -> Result:
         """Format the configuration and validate it. `location` is the main input file."""

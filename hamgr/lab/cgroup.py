@@ -60,7 +60,7 @@ class Cgroup:
             self.path.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise LabError(f"cannot create control group {self.path}: {error.strerror}") from error
-        if not (self.path / "cgroup.kill").exists():
+        if not cgroup.can_kill(self.path):
             raise LabError("cgroup.kill is missing: the lab needs Linux 5.14 or later")
 
     def start(self, namespace: str, argv: Sequence[str], log: Path) -> None:
@@ -101,10 +101,7 @@ class Cgroup:
     @property
     def populated(self) -> bool:
         """Whether this group or a descendant contains a process other than a zombie."""
-        try:
-            return "populated 1" in (self.path / "cgroup.events").read_text()
-        except (FileNotFoundError, OSError):
-            return False
+        return cgroup.is_populated(self.path)
 
     @property
     def runs(self) -> bool:
@@ -131,7 +128,7 @@ class Cgroup:
     def kill(self) -> None:
         """Send SIGKILL to all processes in this group and its descendants atomically."""
         if self.path.exists():
-            (self.path / "cgroup.kill").write_text("1")
+            cgroup.kill(self.path)
 
     def freeze(self, on: bool) -> None:
         """Freeze or thaw all processes in the group. The kernel still answers network packets."""

@@ -6,6 +6,7 @@ carrier. All other faults are rules in one nftables bridge table, which is repla
 
 from collections.abc import Sequence
 
+from hamgr.adapters.net.nftables import filter_chain, replace_table
 from hamgr.lab.cgroup import Cgroup
 from hamgr.lab.netns import NETNS
 from hamgr.lab.spec import CLIENT, SWITCH, Faults, LabSpec, address, address6, namespace
@@ -121,12 +122,7 @@ def ruleset(faults: Faults) -> str:
         for kind, percent in losses
         if percent
     ]
-    table = "bridge faults"
-    chain = "\n".join(("type filter hook forward priority 0; policy accept;", *rules))
-    return (
-        f"add table {table}\ndelete table {table}\n"
-        f"table {table} {{\nchain forward {{\n{chain}\n}}\n}}\n"
-    )
+    return replace_table("bridge faults", [filter_chain("forward", 0, rules)])
 
 
 def _ip(spec: LabSpec, host: str, commands: Sequence[str]) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamgr.adapters.drill import packet_filter
+from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.client import CommandResult, CommandRunner
 from hamgr.model.drill import DrillFault, DrillKind
 from hamgr.model.types import GroupName
@@ -62,15 +63,14 @@ class LocalFaults:
         groups = [
             path
             for path in self._surroundings.control_groups(fault.group, fault.service)
-            if (path / "cgroup.kill").exists()
-            and "populated 1" in (path / "cgroup.events").read_text()
+            if cgroup.can_kill(path) and cgroup.is_populated(path)
         ]
         if not groups:
             raise OSError(f"{fault.service} has no processes that hamgr can kill")
 
         async def kill() -> None:
             for path in groups:
-                (path / "cgroup.kill").write_text("1")
+                cgroup.kill(path)
 
         return kill
 

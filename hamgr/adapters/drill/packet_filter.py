@@ -7,9 +7,10 @@ even if no process of hamgr survives, and a reboot ends it too.
 from collections.abc import Collection, Iterator
 from ipaddress import IPv4Address, IPv6Address
 
+from hamgr.adapters.net.nftables import delete_table, filter_chain, replace_table
+
 TABLE = "inet hamgr_drill"
-REMOVE = f"table {TABLE}\ndelete table {TABLE}\n"
-"""Declaring the table first lets the script succeed if there is none."""
+REMOVE = delete_table(TABLE)
 _PRIORITY = -350
 """Before connection tracking, which would record the dropped packets."""
 
@@ -20,7 +21,7 @@ def drop_script(
     peers: Collection[Address], servers: Collection[tuple[Address, int]], seconds: int
 ) -> str:
     """Return a script that drops all traffic with `peers`, and TCP traffic to `servers`."""
-    return "\n".join([REMOVE, f"table {TABLE} {{", *_body(peers, servers, seconds), "}\n"])
+    return replace_table(TABLE, _body(peers, servers, seconds))
 
 
 def _body(
@@ -33,13 +34,13 @@ def _body(
         ends = [f"{_unscoped(host)} . {port}" for host, port in servers if host.version == version]
         if hosts:
             yield _set(f"peers{version}", kind, hosts, seconds)
-            inbound.append(f"{family} saddr @peers{version} drop;")
-            outbound.append(f"{family} daddr @peers{version} drop;")
+            inbound.append(f"{family} saddr @peers{version} drop")
+            outbound.append(f"{family} daddr @peers{version} drop")
         if ends:
             yield _set(f"servers{version}", f"{kind} . inet_service", ends, seconds)
-            outbound.append(f"{family} daddr . tcp dport @servers{version} drop;")
-    for hook, rules in (("input", inbound), ("output", outbound)):
-        yield f"chain {hook} {{ type filter hook {hook} priority {_PRIORITY}; {' '.join(rules)} }}"
+            outbound.append(f"{family} daddr . tcp dport @servers{version} drop")
+    yield filter_chain("input", _PRIORITY, inbound)
+    yield filter_chain("output", _PRIORITY, outbound)
 
 
 def _set(name: str, kind: str, elements: list[str], seconds: int) -> str:

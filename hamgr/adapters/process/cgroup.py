@@ -1,4 +1,4 @@
-"""Locates control groups in the cgroup2 hierarchy. Version 1 hierarchies are ignored.
+"""Locates and kills control groups in the cgroup2 hierarchy. Version 1 hierarchies are ignored.
 
 Source: the kernel documentation, "Control Group v2".
 """
@@ -37,9 +37,27 @@ def kill_obstacle(mount: Path | None) -> str:
     own = mount / current()
     if not os.access(own, os.W_OK):
         return f"{own} is not writable; do not set ProtectControlGroups= for the agent"
-    if own != mount and not (own / "cgroup.kill").exists():
+    if own != mount and not can_kill(own):
         return "the kernel lacks cgroup.kill; use Linux 5.14 or later"
     return ""
+
+
+def is_populated(directory: Path) -> bool:
+    """Return whether a control group or a descendant contains a process other than a zombie."""
+    try:
+        return "populated 1" in (directory / "cgroup.events").read_text()
+    except OSError:
+        return False
+
+
+def can_kill(directory: Path) -> bool:
+    """Return whether a control group exists, and the kernel (Linux 5.14) can kill it."""
+    return (directory / "cgroup.kill").exists()
+
+
+def kill(directory: Path) -> None:
+    """Send SIGKILL to all processes in a control group and its descendants. Raises OSError."""
+    (directory / "cgroup.kill").write_text("1")
 
 
 def systemd_root(systemd: Path) -> str:

@@ -139,12 +139,13 @@ def _keys(block: Directive) -> dict[str, Any]:
 
 def _algorithm(block: Directive) -> str:
     line, persistence = block.take("lb_algo", "lvs_sched"), block.take("persistence_timeout")
+    scheduler = line.value if line else "wlc"
     if persistence and persistence.arguments != ["0"]:
         persistence.note(Kind.CHANGED, "the algorithm ip-hash keeps a client on one backend")
         return Algorithm.IP_HASH.value
-    if line and line.value not in _ALGORITHMS:
+    if line and scheduler not in _ALGORITHMS:
         line.note(Kind.CHANGED, "least-connections replaces this scheduler")
-    return _ALGORITHMS.get(line.value if line else "wlc", Algorithm.LEAST_CONNECTIONS).value
+    return _ALGORITHMS.get(scheduler, Algorithm.LEAST_CONNECTIONS).value
 
 
 def _health_check(block: Directive, server: Directive) -> dict[str, Any]:
@@ -155,8 +156,8 @@ def _health_check(block: Directive, server: Directive) -> dict[str, Any]:
     levels = [block, server, *found[:1]]
 
     def inherited(*keywords: str) -> float | None:
-        lines = [line for level in levels if (line := level.take(*keywords))]
-        return lines[-1].number() if lines else None
+        values = [line.number() for level in levels if (line := level.take(*keywords))]
+        return values[-1] if values else None
 
     keys: dict[str, Any] = {}
     urls = [child for check in found[:1] for child in check.children if child.keyword == "url"]

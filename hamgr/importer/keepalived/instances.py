@@ -22,6 +22,7 @@ class NodeGroup:
     """A sync group, or an instance outside any, as one node has configured it."""
 
     node: str
+    name: str
     block: Directive
     priority: int = 100
     preempt_delay: float | None = None
@@ -46,11 +47,13 @@ def node_groups(node: str, root: Directive, scripts: Scripts) -> list[NodeGroup]
     for block in root.take_all("vrrp_sync_group"):
         # Old versions list the instances directly in the block.
         entries = block.take_entries("group") or block.take_all("", *instances)
-        members = [instances.pop(entry.keyword, None) for entry in entries]
-        for entry, member in zip(entries, members, strict=True):
-            if member is None:
-                entry.note(Kind.DROPPED, "no such instance exists outside other sync groups")
-        groups.append(_group(node, block, [*filter(None, members)], scripts))
+        members = []
+        for entry, name in ((line, token) for line in entries for token in line.tokens):
+            if name in instances:
+                members.append(instances.pop(name))
+            else:
+                entry.note(Kind.DROPPED, f"no instance {name} exists outside other sync groups")
+        groups.append(_group(node, block, members, scripts))
     groups += [_group(node, block, [block], scripts) for block in instances.values()]
     for group in groups:
         if not group.vips and not group.services:
@@ -59,7 +62,7 @@ def node_groups(node: str, root: Directive, scripts: Scripts) -> list[NodeGroup]
 
 
 def _group(node: str, block: Directive, members: list[Directive], scripts: Scripts) -> NodeGroup:
-    group = NodeGroup(node, block)
+    group = NodeGroup(node, block.value, block)
     for instance in members:
         priority, delay = _precedence(instance)
         if instance is members[0]:
@@ -107,7 +110,9 @@ def _addresses(group: NodeGroup, instance: Directive) -> None:
         vip = network.vip(entry, interface)
         if vip and group.vips.setdefault(vip["address"].partition("/")[0], vip) is not vip:
             entry.note(Kind.UNNEEDED, "the address is listed twice")
-    if interface and not instance.take("dont_track_primary"):
+    if line := instance.take("dont_track_primary"):
+        line.note(Kind.CHANGED, "hamgr always tracks the interfaces of the VIPs")
+    elif interface:
         group.interfaces.append(interface)
 
 

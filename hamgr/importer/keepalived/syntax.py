@@ -20,9 +20,9 @@ LINES_MAX = 100_000
 _LINE_LENGTH_MAX = 16_384
 _DEFAULT_DIRECTORY = "/etc/keepalived/"
 _GRAMMAR = r"""
-start: _NEWLINE? _entries
-_entries: (block _NEWLINE? | line _NEWLINE)*
-block: _token+ _OPEN _NEWLINE? _entries line? "}"
+start: _NEWLINE? _entry*
+_entry: block _NEWLINE? | line _NEWLINE
+block: _token+ _OPEN _NEWLINE? _entry* line? "}"
 line: _token+
 _token: WORD | QUOTED
 _OPEN.2: /\s*\{/

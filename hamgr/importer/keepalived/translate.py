@@ -62,7 +62,7 @@ def translate(paths: Sequence[Path], options: Options) -> Result:
     for entry in options.nodes:
         if entry.witness:
             draft.add_node(entry, Location(str(paths[0])))
-    groups = [group for node, root in roots.items() for group in _node_groups(node, root)]
+    groups = [group for node, root in roots.items() for group in _node_groups(draft, node, root)]
     _transport(draft, [*roots.values()])
     for copies in _matched(groups):
         _add_group(draft, sorted(copies, key=lambda copy: -copy.priority))
@@ -107,14 +107,14 @@ def _addresses(tokens: list[str]) -> list[str]:
     return found
 
 
-def _node_groups(node: str, root: Directive) -> list[NodeGroup]:
+def _node_groups(draft: Draft, node: str, root: Directive) -> list[NodeGroup]:
     user: list[str] = []
     for block in root.take_all("global_defs"):
         if line := block.take("script_user"):
             user = line.arguments
         if (line := block.take("router_id")) and unique_name(line.value, ()) != node.lower():
             line.note(Kind.UNNEEDED, "the name of the node identifies it")
-    return node_groups(node, root, Scripts(root, user))
+    return node_groups(node, root, Scripts(root, user, draft))
 
 
 def _transport(draft: Draft, roots: list[Directive]) -> None:
@@ -140,7 +140,7 @@ def _matched(groups: list[NodeGroup]) -> list[list[NodeGroup]]:
     matched: list[list[NodeGroup]] = []
     by_key: dict[str, list[NodeGroup]] = {}
     for group in groups:
-        keys = [*group.vips] or [group.block.value]
+        keys = [*group.vips] or [group.name]
         copies = next((by_key[key] for key in keys if key in by_key), [])
         if not copies or any(copy.node == group.node for copy in copies):
             matched.append(copies := [])
@@ -152,8 +152,8 @@ def _matched(groups: list[NodeGroup]) -> list[list[NodeGroup]]:
 def _add_group(draft: Draft, copies: list[NodeGroup]) -> None:
     """Add a group with the settings of the first copy, which has the highest priority."""
     first = copies[0]
-    table = Table(f"{first.block.keyword} {first.block.value} ({first.block.location})")
-    draft.groups[unique_name(first.block.value, draft.groups)] = table
+    table = Table(f"{first.block.keyword} {first.name} ({first.block.location})")
+    draft.groups[unique_name(first.name, draft.groups)] = table
     priorities = ", ".join(str(copy.priority) for copy in copies)
     table.set("nodes", [copy.node for copy in copies], f"priority {priorities}")
     table.set("vips", [*_vips(copies)])

@@ -181,7 +181,8 @@ class Constraints:
                 self._links.append(link)
                 constraint.note(
                     Kind.CHANGED,
-                    "start_after waits until the group is active, and never stops its dependent",
+                    "start_after orders only the starts; merge the groups if one must stop before "
+                    "the other, or together with it",
                 )
 
     def _link(
@@ -192,7 +193,7 @@ class Constraints:
         first, second = (group if group in self._groups else None for group in groups)
         if first is None or second is None:
             missing = target.id if first else dependent.id
-            constraint.note(Kind.DROPPED, f"{missing} is not part of an imported group")
+            constraint.note(Kind.DROPPED, f"{missing} is not imported, so nothing waits for it")
         elif first is not second:
             return _Link(constraint, first, second, score)
         elif (score or 0) > 0 or (score is None and _precedes(first, target.id, dependent.id)):

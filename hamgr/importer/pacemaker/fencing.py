@@ -11,8 +11,16 @@ from hamgr.importer.draft import Draft, Table, duration, unique_name
 from hamgr.importer.notes import Kind
 from hamgr.importer.pacemaker.cib import Element, Settings
 
-_UNSUPPORTED = ("fence_scsi", "fence_mpath", "fence_sbd", "fence_kdump", "fence_watchdog")
-"""These agents do not switch a node's power, or need a daemon of Pacemaker's stack."""
+_UNSUPPORTED = re.compile(
+    r"fence_(scsi|mpath|sbd|kdump|watchdog|heuristics_\w+|compute|evacuate"
+    r"|brocade|cisco_mds|ifmib|sanbox2)"
+)
+"""These agents do not switch a node's power, or need a daemon of Pacemaker's stack. hamgr would
+undo the effect of a fabric agent when it powers the node on."""
+_ONE_MACHINE = re.compile(
+    r"fence_(ipmilan\w*|ilo(\d|_mp|\d?_ssh)?|i?drac5?|imm|redfish|amt(_ws)?|alom|rsa|rsb|irmc)"
+)
+"""The agents of management controllers, which switch their own machine whatever the target is."""
 _RENAMED = {"passwd": "password", "login": "username", "ipaddr": "ip"}
 
 
@@ -34,9 +42,9 @@ def add_devices(
     timeout_s = properties.seconds("stonith-timeout")
     devices: dict[str, _Device] = {}
     for element, agent, parameters in primitives:
-        if not re.fullmatch(r"fence_\w+", agent) or agent in _UNSUPPORTED:
+        if not re.fullmatch(r"fence_\w+", agent) or _UNSUPPORTED.fullmatch(agent):
             element.discard(Kind.DROPPED, f"hamgr cannot use {agent}; use a power fence agent")
-        elif plugs := _plugs(element, parameters, [*draft.nodes]):
+        elif plugs := _plugs(element, agent, parameters, [*draft.nodes]):
             keys = _keys(element, parameters, draft, (action, timeout_s))
             devices[element.id] = _Device(element, plugs, {"agent": agent, **keys})
         else:
@@ -47,6 +55,7 @@ def add_devices(
         for number, names in enumerate(_levels(node, levels, devices, draft), 1):
             for name in names:
                 users.setdefault((name, number), []).append(node)
+    _drop_ambiguous(devices, users)
     for (name, level), nodes in users.items():
         element, plugs, keys = devices[name]
         table = Table(f"primitive {name} ({element.location})", dict(keys))
@@ -56,6 +65,22 @@ def add_devices(
     for name in devices.keys() - {name for name, _ in users}:
         devices[name].element.discard(Kind.UNNEEDED, "no fencing level uses it")
     return {node for nodes in users.values() for node in nodes}
+
+
+def _drop_ambiguous(devices: dict[str, _Device], users: dict[tuple[str, int], list[str]]) -> None:
+    """Remove each device that would fence several nodes, but cannot tell them apart."""
+    for name, device in [*devices.items()]:
+        keys = [key for key in users if key[0] == name]
+        if len({node for key in keys for node in users[key]}) > 1 and not all(
+            device.plugs.values()
+        ):
+            text = (
+                "it controls one machine; name only that node in pcmk_host_list, and import again"
+            )
+            device.element.discard(Kind.MISSING, text)
+            del devices[name]
+            for key in keys:
+                del users[key]
 
 
 def _levels(
@@ -86,7 +111,9 @@ def _levels(
     return found
 
 
-def _plugs(element: Element, parameters: Settings, nodes: Sequence[str]) -> dict[str, str]:
+def _plugs(
+    element: Element, agent: str, parameters: Settings, nodes: Sequence[str]
+) -> dict[str, str]:
     pairs = re.findall(r"([^\s;:=]+)[:=]([^\s;]+)", parameters.text("pcmk_host_map"))
     mapped = {node: plug for node, plug in pairs if node in nodes}
     names = re.split(r"[\s,;]+", parameters.text("pcmk_host_list"))
@@ -95,13 +122,14 @@ def _plugs(element: Element, parameters: Settings, nodes: Sequence[str]) -> dict
     parameters.pair("pcmk_host_check")
     if any("," in plug for plug in mapped.values()):
         element.note(Kind.CHANGED, "a node has several plugs; configure one device for each")
+    is_one_machine = _ONE_MACHINE.fullmatch(agent)
     if not pairs and not any(names):
-        text = "it lists no nodes, so it is assumed to fence all nodes by their names"
-        element.note(Kind.CHANGED, text)
         listed = [*nodes]
-    if len(listed) == 1 and not mapped:
-        return {listed[0]: port}
-    return {node: mapped.get(node, port or node) for node in listed}
+        if not is_one_machine:
+            text = "it lists no nodes, so it is assumed to fence all nodes by their names"
+            element.note(Kind.CHANGED, text)
+    # Pacemaker passes the name of the target to an agent that needs a plug.
+    return {node: mapped.get(node, port or ("" if is_one_machine else node)) for node in listed}
 
 
 def _keys(

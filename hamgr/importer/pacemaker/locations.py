@@ -43,6 +43,12 @@ class Locations:
         default = 0 if self._is_symmetric else -MANDATORY
         # Pacemaker never starts a resource on a node whose total is negative.
         nodes = [node for node in self._nodes if scores.get(node, default) >= 0]
+        pair = resource.clone_max
+        if pair and (limit := max(pair.score(pair.get("value")), 0)) < len(nodes):
+            best = sorted(nodes, key=lambda node: -scores.get(node, 0))[:limit]
+            nodes = [node for node in nodes if node in best]
+            text = "an instance runs on each node of a group, so `nodes` is cut to this number"
+            pair.note(Kind.DROPPED, text)
         if resource.is_promotable:
             scores = self._scores.get((resource, True), {})
         prefer: dict[str, int | str] = {

@@ -34,6 +34,10 @@ class Resource:
     vips: list[Any] = field(default_factory=list)
     stickiness: int = 0
     priority: int = 0
+    clone_max: Element | None = None
+    """The setting that limits the number of instances."""
+    disabled_member: str = ""
+    """The ID of its first disabled primitive, which keeps the later ones from running."""
 
 
 class Resources:
@@ -66,7 +70,7 @@ class Resources:
         if not resource.members:
             return
         if element.tag in ("clone", "master"):
-            self._clone_limits(meta)
+            _clone_limits(resource, meta)
         resource.priority = Settings("meta_attributes", element, *self._defaults).score("priority")
         self.groups.append(resource)
         self.by_id |= dict.fromkeys(ids, resource)
@@ -84,13 +88,6 @@ class Resources:
         for child in path[0].take(*nested):
             self._add_members(resource, [child, *path], ids)
 
-    def _clone_limits(self, meta: Settings) -> None:
-        count = len(self._draft.hosts)
-        if (pair := meta.pair("clone-max")) and meta.score("clone-max") < count:
-            pair.note(Kind.DROPPED, "an instance runs on each node of the group; shorten `nodes`")
-        if (pair := meta.pair("promoted-max", "master-max")) and pair.get("value") != "1":
-            pair.note(Kind.DROPPED, "hamgr promotes exactly one instance")
-
     def _add_primitive(self, resource: Resource, path: list[Element]) -> bool:
         """Return whether the primitive has become a service or VIP."""
         primitive = path[0]
@@ -104,7 +101,12 @@ class Resources:
         parameters = Settings("instance_attributes", *owners)
         meta = Settings("meta_attributes", *owners, *self._defaults)
         if meta.text("target-role").lower() == "stopped":
+            resource.disabled_member = resource.disabled_member or primitive.id
             primitive.discard(Kind.DROPPED, "it is disabled, and hamgr would start it")
+            return False
+        if resource.disabled_member:
+            text = f"it follows the disabled {resource.disabled_member}, and hamgr would start it"
+            primitive.discard(Kind.DROPPED, text)
             return False
         if standard == "stonith":
             self.devices.append((primitive, agent, parameters))
@@ -206,6 +208,10 @@ class Resources:
                 monitors.append(operation)
             else:
                 operation.element.discard(Kind.UNNEEDED, "hamgr has no setting for this action")
+        if not monitors:
+            definitions[0].note(
+                Kind.CHANGED, "it had no monitor, but hamgr monitors and restarts it"
+            )
         _monitor(service, sorted(monitors, key=lambda item: item.seconds("interval")), default_s)
         for action, seconds in timeouts.items():
             service.set(f"{action}_timeout", duration(seconds))
@@ -232,6 +238,14 @@ class _Operation:
         usual = ("", "fence", "block") if self.name == "stop" else ("", "restart")
         if self.text("on-fail") not in usual:
             self.element.note(Kind.DROPPED, "on-fail can be set only for the whole service")
+        elif self.text("on-fail") == "block":
+            self.element.note(Kind.CHANGED, "hamgr retries a failed stop, and fences if it can")
+
+
+def _clone_limits(resource: Resource, meta: Settings) -> None:
+    resource.clone_max = meta.pair("clone-max")
+    if (pair := meta.pair("promoted-max", "master-max")) and pair.get("value") != "1":
+        pair.note(Kind.DROPPED, "hamgr promotes exactly one instance")
 
 
 def _discard_resource_settings(definitions: list[Element], meta: Settings) -> None:

@@ -76,6 +76,10 @@ def translate(cib: Path, corosync_file: Path | None, options: Options) -> Result
     covered = add_devices(configuration, resources.devices, properties, draft)
     if properties.boolean("stonith-enabled", True):
         _require_fencing(groups, covered)
+    elif covered and (pair := properties.pair("stonith-enabled")):
+        pair.note(
+            Kind.CHANGED, "hamgr uses the fence devices if a stop fails, unless you remove them"
+        )
     if delay_s := properties.seconds("priority-fencing-delay"):
         draft.fencing.set("priority_delay", duration(delay_s), "priority-fencing-delay")
     for group in groups:

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -10,22 +11,14 @@ from typing import Any
 from hamgr.lab.netns import run
 from tests.integration.install import bmc
 from tests.integration.install.cluster import NODES, Cluster, install_package, status
-from tests.integration.install.nodes import (
-    CLIENT_ADDRESS,
-    REPOSITORY,
-    Node,
-    Site,
-    fresh_nodes,
-    wait_for,
-)
+from tests.integration.install.nodes import CLIENT_ADDRESS, REPOSITORY, Node, Site, fresh_nodes
 from tests.integration.postgresql import tryton_cache
 from tests.integration.postgresql.crm import SAMPLE
 
-PACKAGES = ("postgresql", "nftables", "fence-agents", "ipmitool")
+PACKAGES = ("postgresql", "haproxy", "nftables", "fence-agents", "ipmitool")
 KEPT_SITE = os.environ.get("HAMGR_SITE", "")
 """The name of a site to reuse. Its nodes are powered off afterwards, and their disks are kept."""
-WAIT_S = 240.0
-DRILL_TIMEOUT_S = 240
+WAIT_S = 240
 _PASSWORD = "only-for-this-test"
 _AS_POSTGRES = "runuser -u postgres -- env -C /"
 _UNITS = "hamgr-zookeeper.service hamgr-deadman.socket hamgr.service"
@@ -48,15 +41,10 @@ class Crm(Cluster):
 
     def healthy(self) -> None:
         """Wait until the cluster is healthy, apart from untested fence devices."""
-
-        def problems() -> list[str]:
-            found = status(self.site.nodes[0])["problems"]
-            return [problem["text"] for problem in found if problem["code"] != "fence_test_due"]
-
         try:
-            wait_for(lambda: not problems(), "a healthy cluster", WAIT_S)
+            self.wait_healthy("fence_test_due")
         except TimeoutError as error:
-            error.add_note(f"{problems()}\n{self.journals()}")
+            error.add_note(self.journals())
             raise
 
     def observer(self, group: str = "crm") -> Node:
@@ -66,7 +54,10 @@ class Crm(Cluster):
 
     def drill(self, node: Node, arguments: str) -> tuple[int, list[dict[str, Any]]]:
         """Run `hamgr drill` without a question, and return its exit status and its results."""
-        result = node.attempt(f"hamgr drill {arguments} --yes --json --timeout {DRILL_TIMEOUT_S}")
+        command = f"hamgr drill {arguments} --yes --json --timeout {WAIT_S}"
+        result = subprocess.run(
+            node.command(*command.split()), capture_output=True, text=True, check=False
+        )
         print(result.stderr, result.stdout)  # noqa: T201 - pytest shows this for a failed test
         return result.returncode, [json.loads(line) for line in result.stdout.splitlines()]
 

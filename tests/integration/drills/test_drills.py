@@ -11,12 +11,13 @@ from tests.integration.install.nodes import wait_for
 pytestmark = pytest.mark.timeout(1200)
 
 BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
+HISTORY = "hamgr history --last 1000"
 
 
 def passed(crm, node, arguments):
     with crm.single_holder():
         exit_status, (result,) = crm.drill(node, arguments)
-    assert (exit_status, result["state"]) == (0, "passed"), crm.journals()
+    assert (exit_status, result["state"]) == (0, "passed"), f"{crm.journals()}\n{result}"
     return result
 
 
@@ -54,7 +55,7 @@ def test_switchover_under_load_exceeds_an_impossible_limit_and_is_recorded(crm):
     assert 0 < result["load"]["errors"] < result["load"]["requests"]
 
     def recorded():
-        entries = map(json.loads, old.run("hamgr history --json").splitlines())
+        entries = map(json.loads, old.run(f"{HISTORY} --json").splitlines())
         return [entry["drill"] for entry in entries if "drill" in entry][-1]
 
     del result["schema"]
@@ -72,8 +73,10 @@ def test_fence(crm):
 
 
 def test_kill_application_server(crm):
-    result = passed(crm, crm.observer("web"), "kill-service tryton --port 8000 --path /rpc/")
-    assert result["probe"] == "http://10.0.0.101:8000/rpc/" and result["outage_s"] > 0.2
+    result = passed(crm, crm.observer("web"), "kill-service tryton --port 80 --path /rpc/")
+    assert result["probe"] == "http://10.0.0.101:80/rpc/"
+    restarts = crm.site[result["fault"]["node"]].journal("-u", "tryton")
+    assert "status=9/KILL" in restarts
 
 
 def test_fault_ends_although_the_command_and_the_agent_are_killed(crm):
@@ -85,7 +88,7 @@ def test_fault_ends_although_the_command_and_the_agent_are_killed(crm):
         target.run("systemctl kill --kill-whom=main --signal=KILL hamgr")
         assert target.attempt(f"ping -c 1 -W 1 {observer.address}").returncode
     crm.healthy()
-    assert "unfinished" in observer.run("hamgr history")
+    assert "unfinished" in observer.run(HISTORY)
     # The reservation of the killed command must have ended before the next test.
     wait_for(lambda: crm.drill(observer, "switchover web")[0] == 0, "another drill")
 
@@ -98,7 +101,12 @@ def test_random_drills(crm):
 
 def test_refusals_change_nothing(crm):
     holder, observer = crm.holder(), crm.observer()
-    revision = status(observer)["plan_revision"]
+
+    def state():
+        incarnations = [node["incarnation"] for node in status(observer)["nodes"]]
+        return incarnations, crm.holder(), observer.run(HISTORY).count("drill ")
+
+    before = state()
     for node, command in (
         (holder, "hamgr drill kill-agent crm --yes"),
         (observer, "hamgr drill kill-agent crm"),
@@ -107,4 +115,4 @@ def test_refusals_change_nothing(crm):
     ):
         result = node.attempt(f"{command} </dev/null")
         assert result.returncode == 1 and "refused" in result.stderr, result.stderr
-    assert status(observer)["plan_revision"] == revision
+    assert state() == before

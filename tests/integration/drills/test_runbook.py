@@ -54,15 +54,15 @@ def test_zookeeper_data_is_lost(crm):
 
 def test_two_of_three_nodes_are_lost(crm):
     survivor = crm.site["n1"]
-    if crm.holder() != survivor:
-        survivor.run("hamgr switchover crm --to n1 --yes")
-        crm.healthy()
     with crm.single_holder():
         crm.site.each(Node.power_off, crm.others(survivor))
         wait_for(lambda: "no_quorum" in problem_codes(survivor), "the loss of the majority")
         follow(crm, "Two of three nodes are lost")
+        follow(crm, "Promote a replicated database")
         assert crm.holder() == survivor
         crm.sql("INSERT INTO marker VALUES ('written alone')")
-        crm.site.heal()
+        for node in crm.others(survivor):
+            node.power_on()
+            node.wait_booted()
         follow(crm, "Return to three nodes")
     assert "written alone" in crm.sql("SELECT * FROM marker")

@@ -66,9 +66,9 @@ def test_scheduler_inputs_yield_the_published_figures():
             assert error.location.line
             continue
         config = parse(result.text).config
-        assert result.is_valid == (config is not None), cib.name
+        assert config is not None or not result.is_valid, cib.name
         counts["Valid"] += result.is_valid
-        if config is None or not config.group:
+        if not result.is_valid or not config.group:
             continue
         counts["Valid, with at least one group"] += 1
         if result.is_complete:

@@ -1,12 +1,22 @@
 """Which drills are refused, and what is predicted for the others."""
 
+import json
 from random import Random
 
 import pytest
+from click.testing import CliRunner
 from msgspec.structs import replace
 
+from hamgr.cli.main import main
 from hamgr.config.load import cluster_spec, parse
-from hamgr.drill.planning import DrillRefused, Observation, Request, choose_kind, plan_drill
+from hamgr.drill.planning import (
+    DrillRefused,
+    Observation,
+    Request,
+    choose_kind,
+    plan_drill,
+    warnings,
+)
 from hamgr.model.drill import DrillKind
 from hamgr.status.model import (
     ClusterStatus,
@@ -111,4 +121,66 @@ def test_random_choice_is_repeatable_and_avoids_refused_drills():
 
     assert choices(observation()) == choices(observation())
     assert {*choices(observation())} == {*DrillKind} - {DrillKind.KILL_SERVICE}
-    assert {*choices(observation(observer="n1"))} == {DrillKind.SWITCHOVER}
+    assert {*choices(observation(observer="n1"))} == {DrillKind.SWITCHOVER, DrillKind.ZOOKEEPER}
+
+
+@pytest.mark.parametrize(
+    ("asked", "chosen"),
+    [(DrillKind.ZOOKEEPER, DrillKind.ZOOKEEPER), (DrillKind.ISOLATE, DrillKind.SWITCHOVER)],
+)
+def test_group_leaves_the_observer_only_if_the_chosen_drills_need_that(asked, chosen):
+    assert choose_kind([asked], REQUEST, observation(observer="n1"), Random(0)) is chosen
+
+
+BALANCER = """colocate_with = ["lb"]
+[group.lb]
+nodes = ["n1", "n2", "n3"]
+mode = "clone"
+[[group.lb.service]]
+name = "proxy"
+driver = "haproxy"
+listen = "0.0.0.0:80"
+backends = { group = "app", port = 8000 }
+[group.app]
+nodes = ["n1", "n2", "n3"]
+mode = "clone"
+service = [{ name = "server", driver = "systemd", unit = "app.service" }]
+[group.crm]
+"""
+
+
+def test_group_behind_a_balancer_is_probed_through_the_vip_of_the_balancer():
+    config, status, state = observation("[group.crm]\n", BALANCER)
+    clones = tuple(GroupRow(name=name, clone=True) for name in ("lb", "app"))
+    cluster = Observation(config, replace(status, groups=status.groups + clones), state)
+    plan = plan_drill(DrillKind.KILL_SERVICE, Request("app", port=80), cluster)
+    assert (plan.endpoint.address, plan.fault.node) == ("10.0.0.101", "n2")
+
+
+@pytest.mark.parametrize(
+    ("kind", "changes", "later"),
+    [
+        (DrillKind.KILL_AGENT, {"watchdog": {"device": "/dev/watchdog"}}, ()),
+        (DrillKind.KILL_SERVICE, {"on_failure": "fence"}, ()),
+        (DrillKind.SWITCHOVER, {}, (DrillKind.ISOLATE,)),
+    ],
+)
+def test_possible_restart_of_a_node_adds_a_warning(kind, changes, later):
+    plan = plan_drill(kind, REQUEST, observation())
+    config = plan.observation.config
+    crm = config.group["crm"]
+    service = replace(crm.service[0], on_failure=changes.get("on_failure", "move"))
+    config = replace(
+        config,
+        watchdog=replace(config.watchdog, **changes.get("watchdog", {})),
+        group={"crm": replace(crm, service=(service,))},
+    )
+    changed = plan._replace(observation=plan.observation._replace(config=config))
+    assert len([*warnings(changed, later)]) == len([*warnings(plan)]) + 1
+
+
+def test_dry_run_prints_the_prediction_as_json(monkeypatch):
+    monkeypatch.setattr("hamgr.cli.drill.read_observation", lambda run_dir: observation())
+    arguments = "drill isolate crm --duration 20 --port 1 --load 5 --max-outage 1s --dry-run --json"
+    document = json.loads(CliRunner().invoke(main, arguments, catch_exceptions=False).stdout)
+    assert document["fault"]["duration_s"] == 20 and document["predicted_outage_s"] > 0

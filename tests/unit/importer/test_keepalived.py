@@ -243,3 +243,59 @@ def test_virtual_server_becomes_a_proxy_that_its_vip_follows(run):
     assert settings.backends.addresses == ("10.0.1.1:8080", "10.0.1.2:8080")
     assert (check.path, check.interval, check.fall) == ("/health", 6 * SECOND, 3)
     assert lines_with(result, Kind.DROPPED) == [8, 18]
+
+
+def test_sync_group_can_list_its_instances_on_one_line(run):
+    instances = instance(name="A") + instance(name="B", vip="10.0.0.101/24")
+    config, result = run("vrrp_sync_group G {\ngroup { A B }\n}\n" + instances)
+    assert [len(group.vips) for group in config.group.values()] == [2] and result.is_complete
+
+
+@pytest.mark.parametrize(
+    ("line", "kind"),
+    [
+        ("track_interface eth1", Kind.DROPPED),
+        ("track_interface { eth1 eth2 }", Kind.DROPPED),
+        ("unicast_peer { 10.0.0.2 min_ttl 255 }", Kind.DROPPED),
+        ("priority 100 200", Kind.DROPPED),
+        ("dont_track_primary", Kind.CHANGED),
+    ],
+)
+def test_ignored_argument_or_setting_is_reported(run, line, kind):
+    assert 2 in lines_with(run(instance(line))[1], kind)
+
+
+def test_only_one_of_the_fault_and_stop_scripts_is_used(run):
+    config, result = run(instance("notify_fault /bin/fault", "notify_stop /bin/stop"))
+    assert config.group["vi_1"].service[0].settings.demote == ("/bin/fault",)
+    assert lines_with(result, Kind.DROPPED) == [3]
+
+
+def tracked(command):
+    return f'vrrp_script s {{\nscript "{command}"\n}}\n' + instance("track_script { s }")
+
+
+def test_shell_syntax_in_a_script_is_reported(run):
+    assert 2 in lines_with(run(tracked("test -f /down && exit 1"))[1], Kind.CHANGED)
+    assert 2 not in lines_with(run(tracked("sh -c 'test -f /down && exit 1'"))[1], Kind.CHANGED)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "/usr/bin/mysqladmin -uroot -phunter2 ping",
+        "curl -u admin:hunter2 http://localhost/",
+        "curl http://admin:hunter2@localhost/",
+        "redis-cli -a hunter2 ping",
+        "PGPASSWORD=hunter2 psql",
+        "/bin/check --password hunter2",
+    ],
+)
+def test_command_with_a_password_moves_to_a_secret_script(run, command):
+    config, result = run(tracked(command))
+    assert "hunter2" not in result.text + str(result.notes)
+    assert command in result.secrets[Path(config.check["s"].command[1]).name]
+
+
+def test_port_is_not_taken_for_a_password(run):
+    assert not run(tracked("mysqladmin -P3306 ping"))[1].secrets

@@ -46,13 +46,13 @@ def cib(resources, constraints="", more="", **properties):
 
 @pytest.fixture
 def run(tmp_path):
-    def run(text):
+    def run(text, is_valid=True):
         (tmp_path / "cib.xml").write_text(text)
         (tmp_path / "corosync.conf").write_text(COROSYNC)
         result = translate(
             tmp_path / "cib.xml", tmp_path / "corosync.conf", Options(zookeeper=["z"])
         )
-        assert result.is_valid, result.notes
+        assert result.is_valid is is_valid, result.notes
         return parse(result.text).config, result
 
     return run
@@ -221,3 +221,41 @@ def test_malformed_input_gets_a_located_error(run, text, line):
     with pytest.raises(InputError) as error:
         run(text)
     assert error.value.location.line == line
+
+
+def test_disabled_member_keeps_the_later_members_from_running(run):
+    disabled = primitive("fs", pairs("meta_attributes", target__role="Stopped"))
+    config, result = run(cib(f'<group id="g">{primitive("a")}{disabled}{primitive("db")}</group>'))
+    assert [service.name for service in config.group["g"].service] == ["a"]
+    assert dropped(result) == ["primitive db", "primitive fs"]
+
+
+def test_clone_gets_no_more_instances_than_its_limit(run):
+    clone = f'<clone id="c">{pairs("meta_attributes", clone__max=1)}{primitive("a")}</clone>'
+    config, result = run(cib(clone, '<rsc_location rsc="c" node="n2" score="5"/>'))
+    assert config.group["c"].nodes == ("n2",) and dropped(result) == ["clone-max"]
+
+
+@pytest.mark.parametrize("hosts", ["", "n1 n2"])
+def test_management_controller_is_not_used_for_several_nodes(run, hosts):
+    device = primitive("ipmi", agent="stonith:fence_ipmilan", ip="bmc1", pcmk_host_list=hosts)
+    config, _ = run(cib(device), is_valid=False)
+    assert not config.fence
+
+
+def test_node_name_is_the_plug_unless_the_device_is_a_management_controller(run):
+    virsh = primitive("vm", agent="stonith:fence_virsh", pcmk_host_list="n2")
+    config, _ = run(cib(DEVICES + virsh))
+    assert (config.fence["vm"].nodes, config.fence["ipmi"].nodes) == ({"n2": "n2"}, {"n1": ""})
+
+
+def test_fabric_fence_device_is_dropped(run):
+    config, result = run(cib(primitive("san", agent="stonith:fence_brocade", pcmk_host_map="n1:1")))
+    assert not config.fence and dropped(result) == ["primitive san"]
+
+
+def test_reactions_that_pacemaker_did_not_have_are_reported(run):
+    stop = '<operations><op id="s" name="stop" interval="0" on-fail="block"/></operations>'
+    _, result = run(cib(DEVICES + primitive("a", stop)))
+    changed = {note.subject for note in result.notes if note.kind is Kind.CHANGED}
+    assert changed == {"stonith-enabled", "op s", "primitive a"}
