@@ -46,9 +46,11 @@ class TestThreeMembers(ThreeMembers):
         with cluster.checked():
             former, port = cluster.primary(), cluster.database.port
             shutil.rmtree(cluster.path(former) / "rollback", ignore_errors=True)
-            with cluster.on(former), cluster.database.connect("127.0.0.1", port, w=1) as client:
-                client.admin.command("ping")
-                cluster.lab.isolate(former)
+            with cluster.on(former):
+                client = cluster.database.connect("127.0.0.1", port, w=1)
+                client.admin.command("ping")  # The primary steps down 2 s after its isolation.
+            cluster.lab.isolate(former)
+            with cluster.on(former), client:
                 client.crm.ledger.insert_one({"_id": "unreplicated"})
             cluster.wait(lambda: cluster.member(former).get("state") != "primary", "the step-down")
             wait_following(cluster, other_than=former)
