@@ -14,8 +14,8 @@ class Echo:
     """One echo request to an IP address. The constructor raises OSError for an invalid address."""
 
     def __init__(self, target: str) -> None:
-        entries = socket.getaddrinfo(target, None, flags=socket.AI_NUMERICHOST)
-        self._family, *_, self._address = entries[0]
+        family, _, _, _, address = socket.getaddrinfo(target, None, flags=socket.AI_NUMERICHOST)[0]
+        self._family, self._address = family, address
         self._is_ipv4 = self._family == socket.AF_INET
         self._token = os.urandom(_TOKEN_BYTES)
 
