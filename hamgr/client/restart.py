@@ -45,22 +45,35 @@ class RollingRestart:
             raise RestartError(f"{node} is not a node of {self.group}; see `hamgr status`")
         plan = inputs.records.plan if inputs.records is not None else None
         standby = plan.standby if plan is not None else ()
-        return [node] if node else [name for name in spec.nodes if name not in standby]
+        nodes = [node] if node else [name for name in spec.nodes if name not in standby]
+        if not nodes:
+            raise RestartError("all of its nodes are in standby; run `hamgr resume NODE` first")
+        return nodes
 
     def run(self, nodes: list[NodeName]) -> None:
         """Restart the nodes in turn. Raises RestartError or RestartTimeoutError."""
         for node in nodes:
             inputs = self._inputs()
             for name in nodes:
-                if (view := inputs.group_view(self.group, name)) is None or not view.up:
+                if not self._works(inputs, name):
                     raise RestartError(
-                        f"{self.group} is not up on {name}; repair it, put that node in standby, "
-                        "or restart single nodes with --node"
+                        f"{self.group} does not work on {name}; repair that node, put it in "
+                        "standby, or restart single nodes with --node"
                     )
             for dependent in self._dependents(inputs, node):
                 self.progress(f"{node}: moving {dependent} away, which needs {self.group}")
                 self._submit(RequestKind.SWITCHOVER, dependent, "")
             self._restart(node, set(self._balancers(inputs, node)))
+
+    def _works(self, inputs: StatusInputs, node: NodeName) -> bool:
+        """Return whether a node's instance can take traffic while another one restarts."""
+        view = inputs.group_view(self.group, node)
+        return (
+            view is not None
+            and view.up
+            and not any(service.state in ("blocked", "failed") for service in view.services)
+            and not any(self._balancers(inputs, node, "down"))
+        )
 
     def _restart(self, node: NodeName, balancers: set[tuple[NodeName, GroupName, str]]) -> None:
         self.progress(f"{node}: draining and restarting")
@@ -115,14 +128,14 @@ class RollingRestart:
                     yield name
 
     def _balancers(
-        self, inputs: StatusInputs, node: NodeName
+        self, inputs: StatusInputs, node: NodeName, state: str = "up"
     ) -> Iterator[tuple[NodeName, GroupName, str]]:
-        """Yield the node, group and name of each balancer that reports the instance as up."""
+        """Yield the node, group and name of each balancer that has the instance in `state`."""
         for host, status in inputs.agents.items():
             for group, services in status.service_details.items():
                 for name, details in services.items():
                     states = {backend.name: backend.state for backend in details.backends}
-                    if details.values.get("backends") == self.group and states.get(node) == "up":
+                    if details.values.get("backends") == self.group and states.get(node) == state:
                         yield host, group, name
 
     def _inputs(self) -> StatusInputs:

@@ -15,7 +15,12 @@ from msgspec import to_builtins
 
 from hamgr.adapters.process.capabilities import Capability
 from hamgr.adapters.process.client import cgroup_name
-from hamgr.adapters.process.worker import RequestFailedError, Worker, WorkerError
+from hamgr.adapters.process.worker import (
+    RequestFailedError,
+    Worker,
+    WorkerError,
+    WorkerLostError,
+)
 from hamgr.drivers import draining
 from hamgr.drivers.balancer import validate
 from hamgr.drivers.balancer.messages import OBSERVATION_TTL_S, Act, Report, Setup, Update
@@ -112,6 +117,7 @@ class BalancerDriver(AsyncDriver[SettingsT]):
     async def close(self) -> None:
         """End the workers. The proxies keep running with their last backends."""
         tasks = [link.task for link in self._links.values()]
+        self._links.clear()
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -119,16 +125,26 @@ class BalancerDriver(AsyncDriver[SettingsT]):
 
     async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
         """Pass an action to the worker."""
-        timeout_s = effect.timeout / SECOND
-        request = Act(self._update(service), effect.action, timeout_s)
         try:
-            state = await self._link(service.key).worker.call(request, ObservedState, timeout_s + 1)
+            state = await self._act(service, effect)
         except RequestFailedError as error:
             return ActionResult(False, ObservedState.FAILED, str(error))
         except WorkerError as error:
             # A proxy works without its worker, so the loss of a worker must not restart it.
             return ActionResult(effect.action == "monitor", reason=str(error))
         return ActionResult(True, state)
+
+    async def _act(self, service: ServiceConfig[SettingsT], effect: RunService) -> ObservedState:
+        """Call the worker, and its replacement if it dies. Every action can be repeated."""
+        timeout_s = effect.timeout / SECOND
+        while True:
+            request = Act(self._update(service), effect.action, timeout_s)
+            link = self._link(service.key)
+            try:
+                return await link.worker.call(request, ObservedState, timeout_s + 1)
+            except WorkerLostError:
+                if effect.action == "monitor" or self._links.get(service.key) is not link:
+                    raise
 
     def _local_services(self) -> list[ServiceConfig[SettingsT]]:
         return [each for each in self.services.values() if self.context.node in each.nodes]

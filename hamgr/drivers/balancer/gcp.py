@@ -54,50 +54,60 @@ class Gcp(Cloud[GcpSettings]):
     def apply(self, pool: Pool) -> dict[str, Traffic]:
         """Begin the changes that the pool needs. Other endpoints are left alone.
 
-        A detachment lasts until the endpoint is drained, so operations are not awaited.
+        A detachment lasts until the endpoint is drained, so operations are not awaited. The first
+        error is raised at the end, because the failure of one zone must not block the others.
         """
-        with self._errors():
-            self._collect_operations()
-            self._zones |= {place.partition("/")[0] for place in self.settings.instances.values()}
-            attached = {
-                (endpoint.get("ipAddress"), endpoint.get("port")): (zone, entry)
-                for zone in sorted(self._zones)
-                for entry in self._list(zone)
-                for endpoint in [entry["networkEndpoint"]]
-            }
-            traffic = {}
-            for backend in sorted(pool, key=lambda each: not each.is_active):
-                key = (backend.host, backend.port)
-                zone, entry = attached.get(key, ("", {}))
-                if key not in self._operations and backend.is_active != bool(entry):
-                    self._operations[key] = self._begin_change(backend, zone, entry)
-                is_gone = not entry and key not in self._operations
-                traffic[backend.name] = Traffic(
-                    health=self._health(entry), connections=0 if is_gone else None
-                )
-            return traffic
+        zones = {name: place.partition("/")[0] for name, place in self.settings.instances.items()}
+        self._zones |= {*zones.values()}
+        needed = {zones[each.name] for each in pool if each.is_active}
+        errors: list[ProviderError] = []
+        attached: dict[Endpoint, Resource] = {}
+        for zone in sorted(self._zones, key=lambda each: (each not in needed, each)):
+            with self._collecting(errors):
+                self._collect_operations(zone)
+                entries = self._list(zone)
+                attached |= entries
+                for backend in sorted(pool, key=lambda each: not each.is_active):
+                    key = (backend.host, backend.port)
+                    is_missing = key not in attached and zones.get(backend.name) == zone
+                    differs = is_missing if backend.is_active else key in entries
+                    if differs and key not in self._operations:
+                        with self._collecting(errors):
+                            operation = self._begin_change(backend, zone, entries.get(key, {}))
+                            self._operations[key] = (zone, operation)
+        if errors:
+            raise errors[0]
+        return {
+            each.name: Traffic(
+                health=self._health(attached.get(key, {})),
+                connections=None if key in attached or key in self._operations else 0,
+            )
+            for each in pool
+            for key in [(each.host, each.port)]
+        }
 
-    def _begin_change(self, backend: Backend, zone: str, entry: Resource) -> tuple[str, Resource]:
+    def _begin_change(self, backend: Backend, zone: str, entry: Resource) -> Resource:
         groups = self._collection("networkEndpointGroups")
         if entry:
             method, endpoint = groups.detachNetworkEndpoints, entry["networkEndpoint"]
         else:
-            zone, _, instance = self.settings.instances[backend.name].partition("/")
+            instance = self.settings.instances[backend.name].partition("/")[2]
             method = groups.attachNetworkEndpoints
             endpoint = {"instance": instance, "ipAddress": backend.host, "port": backend.port}
         body = {"networkEndpoints": [endpoint]}
         name = self.settings.endpoint_group
-        return zone, self._call(method, zone=zone, networkEndpointGroup=name, body=body)
+        return self._call(method, zone=zone, networkEndpointGroup=name, body=body)
 
-    def _collect_operations(self) -> None:
-        for key, (zone, operation) in list(self._operations.items()):
+    def _collect_operations(self, zone: str) -> None:
+        pending = {key: each for key, (place, each) in self._operations.items() if place == zone}
+        for key, operation in pending.items():
             del self._operations[key]  # An operation that cannot be read is forgotten.
             get = self._collection("zoneOperations").get
             if not _is_done(current := self._call(get, zone=zone, operation=operation["name"])):
                 self._operations[key] = (zone, current)
 
-    def _list(self, zone: str) -> Iterator[Resource]:
-        token = None
+    def _list(self, zone: str) -> dict[Endpoint, Resource]:
+        entries, token = {}, None
         while True:
             page = self._call(
                 self._collection("networkEndpointGroups").listNetworkEndpoints,
@@ -106,9 +116,11 @@ class Gcp(Cloud[GcpSettings]):
                 body={"healthStatus": "SHOW"},
                 pageToken=token,
             )
-            yield from page.get("items", ())
+            for entry in page.get("items", ()):
+                endpoint = entry["networkEndpoint"]
+                entries[endpoint.get("ipAddress"), endpoint.get("port")] = entry
             if not (token := page.get("nextPageToken")):
-                return
+                return entries
 
     def _health(self, entry: Resource) -> Health:
         for health in entry.get("healths", ()):
@@ -182,6 +194,15 @@ class Gcp(Cloud[GcpSettings]):
         if name not in self._collections:
             self._collections[name] = getattr(self._client, name)()
         return self._collections[name]
+
+    @contextmanager
+    def _collecting(self, errors: list[ProviderError]) -> Iterator[None]:
+        """Append an error of the block to `errors` instead of raising it."""
+        try:
+            with self._errors():
+                yield
+        except ProviderError as error:
+            errors.append(error)
 
     @contextmanager
     def _errors(self) -> Iterator[None]:

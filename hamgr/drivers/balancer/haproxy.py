@@ -13,7 +13,14 @@ from zlib import crc32
 
 from hamgr.drivers.balancer.pool import Backend, Desired, Pool
 from hamgr.drivers.balancer.provider import Health, ProviderError, Traffic
-from hamgr.drivers.balancer.proxy import Process, Proxy, processes, read_pid, read_process
+from hamgr.drivers.balancer.proxy import (
+    Process,
+    Proxy,
+    processes,
+    read_pid,
+    read_process,
+    send_signal,
+)
 from hamgr.drivers.balancer.settings import Algorithm, HaproxySettings
 from hamgr.model.types import MILLISECOND
 
@@ -52,6 +59,8 @@ class Haproxy(Proxy[HaproxySettings]):
             f"user {user.pw_name}",
             f"group {grp.getgrgid(user.pw_gid).gr_name}",
             f"maxconn {settings.max_connections}",
+            # Otherwise another HAProxy on the same port would get a share of the clients.
+            "noreuseport",
             "log /dev/log daemon notice",
             f"stats socket {self._socket} mode 600 level admin expose-fd listeners",
         ]
@@ -103,13 +112,23 @@ class Haproxy(Proxy[HaproxySettings]):
         self.run("-D", "-p", self._pid_file, "-f", self.config_file, is_daemon=True)
 
     def reload(self) -> None:
-        """Start a new process that takes over the listeners. The old one finishes its sessions."""
-        takeover = ("-x", self._socket, "-sf", str(read_pid(self._pid_file)))
+        """Start a new process that takes over the listeners. The old one finishes its sessions.
+
+        With the option -sf, a process that cannot open a port would pause the old one's listeners.
+        """
+        takeover = ("-x", self._socket)
         self.run("-D", "-p", self._pid_file, "-f", self.config_file, *takeover, is_daemon=True)
+        send_signal(self.old_processes(), self.graceful_signal)
 
     def own_processes(self) -> list[Process]:
         """Return the current process, and those from before a reload."""
         return [each for each in processes(self.program) if f" {self.config_file} " in each.title]
+
+    def old_processes(self) -> list[Process]:
+        """Return the processes from before a reload, unless the current one is unknown."""
+        current, running = read_pid(self._pid_file), self.own_processes()
+        old = [each for each in running if each.pid != current]
+        return old if old != running else []
 
     def failure(self) -> str:
         """Return why the HAProxy that hamgr runs does not answer, or ""."""
@@ -125,11 +144,12 @@ class Haproxy(Proxy[HaproxySettings]):
     def apply(self, pool: Pool) -> dict[str, Traffic]:
         """Change the servers that differ from the pool. Other servers are left alone."""
         rows = self._servers()
+        can_wait = any(_is_up(rows.get(_name(each))) for each in pool if each.is_active)
         # New backends come first, so that the pool is never empty in between.
         commands = [
             command
             for backend in sorted(pool, key=lambda each: not each.is_active)
-            for command in self._changes(backend, rows.get(_name(backend)))
+            for command in self._changes(backend, rows.get(_name(backend)), can_wait)
         ]
         errors = []
         for command in commands:
@@ -141,13 +161,19 @@ class Haproxy(Proxy[HaproxySettings]):
         rows = self._servers() if commands else rows
         return {each.name: self._traffic(rows.get(_name(each))) for each in pool}
 
-    def _changes(self, backend: Backend, row: Row | None) -> Iterator[str]:
+    def _changes(self, backend: Backend, row: Row | None, can_wait: bool) -> Iterator[str]:
+        """Yield the commands that bring one server into its desired state.
+
+        HAProxy assumes that a server is healthy when its maintenance ends. With `can_wait`, the
+        server therefore stays in the state `drain` until its first health check has a result.
+        """
         server = f"{self._backend}/{_name(backend)}"
+        join = f"set server {server} state {'drain' if can_wait else 'ready'}"
         if row is None:
             if backend.is_active:
                 yield f"add server {server} {self._server(backend)}"
                 yield f"enable health {server}"
-                yield f"set server {server} state ready"
+                yield join
         elif backend.is_active:
             if row["addr"] != backend.endpoint:
                 yield f"set server {server} addr {backend.host} port {backend.port}"
@@ -155,6 +181,8 @@ class Haproxy(Proxy[HaproxySettings]):
             if sets_weight and row["uweight"] != str(backend.weight):
                 yield f"set server {server} weight {backend.weight}"
             if row["status"].startswith("MAINT"):
+                yield join
+            elif row["status"].startswith("DRAIN") and not (can_wait and _is_unchecked(row)):
                 yield f"set server {server} state ready"
         else:
             # Unlike the state `drain`, maintenance also closes the idle connections.
@@ -166,8 +194,9 @@ class Haproxy(Proxy[HaproxySettings]):
     def _traffic(self, row: Row | None) -> Traffic:
         if row is None:
             return Traffic(connections=0)
+        is_starting = row["status"].startswith("DRAIN")
         return Traffic(
-            health=Health.UP if row["status"].startswith(("UP", "no check")) else Health.DOWN,
+            health=Health.UP if _is_up(row) else Health.STARTING if is_starting else Health.DOWN,
             weight=int(row["uweight"]),
             connections=int(row["scur"]),
             requests=int(row["stot"]),
@@ -192,6 +221,15 @@ class Haproxy(Proxy[HaproxySettings]):
         except OSError as error:
             cause = error.strerror or error
             raise ProviderError(f"HAProxy does not answer on {self._socket}: {cause}") from None
+
+
+def _is_up(row: Row | None) -> bool:
+    return row is not None and row["status"].startswith(("UP", "no check"))
+
+
+def _is_unchecked(row: Row) -> bool:
+    """Return whether the status is like "DRAIN 1/3", which a successful check makes "DRAIN"."""
+    return "/" in row["status"]
 
 
 def _name(backend: Backend) -> str:

@@ -39,6 +39,7 @@ REWEIGHT_INTERVAL_S = 5.0
 """The shortest time between a reload and another one that changes only weights."""
 LOG_BYTES_MAX = 1 << 20
 _WORKER_TITLE = "nginx: worker process"
+_OLD_WORKER_TITLE = "nginx: worker process is shutting down"
 _BALANCE: dict[str, str] = {
     Algorithm.LEAST_CONNECTIONS: "least_conn",
     # The directive ip_hash ignores the last byte, so it sends a whole subnet to one server.
@@ -204,6 +205,10 @@ class Nginx(Proxy[NginxSettings]):
             sessions.add(read_pid(self._pid_file) or -1)
         return [each for each in running if each.session in sessions]
 
+    def old_processes(self) -> list[Process]:
+        """Return the workers from before a reload."""
+        return [each for each in self.own_processes() if each.title.startswith(_OLD_WORKER_TITLE)]
+
     def failure(self) -> str:
         """Return "" unless the NGINX that hamgr runs has ended."""
         return "nginx is not running" if self.settings.listen and not self._master() else ""
@@ -226,9 +231,11 @@ class Nginx(Proxy[NginxSettings]):
         return {each.name: self._traffic(each, connections) for each in pool}
 
     def _write_upstream(self, text: str) -> None:
-        file = self._upstream_file
-        if text == (former := read_text(file)):
+        # After an interrupted or failed reload, the file does not show what NGINX has loaded.
+        file, pending = self._upstream_file, self.directory / "reload-pending"
+        if text == (former := read_text(file)) and not pending.exists():
             return
+        pending.touch()
         write_atomically(file, text)
         if self._master() is None:
             return
@@ -238,6 +245,7 @@ class Nginx(Proxy[NginxSettings]):
         except (ProviderError, OSError):
             write_atomically(file, former)
             raise
+        pending.unlink()
 
     def _traffic(self, backend: Backend, connections: Counter[str] | None) -> Traffic:
         traffic = Traffic(

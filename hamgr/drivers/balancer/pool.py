@@ -105,7 +105,7 @@ def desired_backends(
     role = role_of(backends, group)
     if previous is None:
         previous = group.addresses.keys() if role is Role.INSTANCES else ()
-    newest = max((each.epoch for each in observation.instances if each.up), default=0)
+    newest = max((each.epoch for each in observation.instances), default=0)
     usable = {
         each.node: _is_usable_replica(each, backends, observation, each.node in previous)
         if role is Role.REPLICAS

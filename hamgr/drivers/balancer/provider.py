@@ -21,11 +21,16 @@ class ProviderError(Exception):
     """The balancer rejected a change or cannot be reached. The message is for operators."""
 
 
+class NotInstalledError(ProviderError):
+    """The library that a provider needs is not installed on this node."""
+
+
 class Health(StrEnum):
     """The balancer's own opinion of an active backend."""
 
     UP = auto()
     STARTING = auto()
+    """The backend has joined the pool, and its first health check has no result yet."""
     DOWN = auto()
 
 
@@ -80,6 +85,9 @@ class Provider(ABC, Generic[SettingsT]):
 
     def configure(self, pool: Pool) -> None:  # noqa: B027
         """Apply changed settings. After an error, the balancer keeps its former settings."""
+
+    def close_old_connections(self) -> None:  # noqa: B027
+        """Close all connections from before the last reload, which `apply` cannot reach."""
 
     @abstractmethod
     def apply(self, pool: Pool) -> dict[str, Traffic]:

@@ -8,7 +8,7 @@ import subprocess
 import tempfile
 import time
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
@@ -75,6 +75,14 @@ class Proxy(Provider[SettingsT]):
     def own_processes(self) -> list[Process]:
         """Return all processes of the proxy that hamgr runs."""
 
+    @abstractmethod
+    def old_processes(self) -> list[Process]:
+        """Return those of `own_processes` that only finish the connections from before a reload."""
+
+    def close_old_connections(self) -> None:
+        """End the processes from before the last reload."""
+        send_signal(self.old_processes(), signal.SIGTERM)
+
     def start(self, pool: Pool) -> None:
         """Generate and validate the configuration, and start the proxy."""
         if self.settings.listen:
@@ -97,9 +105,7 @@ class Proxy(Provider[SettingsT]):
     def stop(self, grace_s: float) -> None:
         """Close the listener, wait for the connections, and end all processes."""
         for number, timeout_s in ((self.graceful_signal, grace_s), (signal.SIGKILL, 5.0)):
-            for process in self.own_processes():
-                with suppress(ProcessLookupError):
-                    os.kill(process.pid, number)
+            send_signal(self.own_processes(), number)
             if wait_until(lambda: not self.own_processes(), timeout_s):
                 return
         raise ProviderError(f"{self.program} is still running after SIGKILL")
@@ -128,8 +134,8 @@ class Proxy(Provider[SettingsT]):
         files = filter(None, (self.settings.cert_file, self.settings.key_file))
         content = b"\n".join(Path(file).read_bytes() for file in files)
         copy = self.directory / f"{sha256(content).hexdigest()[:16]}.pem"
-        if not copy.exists():
-            copy.touch(0o600)
+        copy.touch(0o600)
+        if copy.read_bytes() != content:
             copy.write_bytes(content)
         return copy
 
@@ -181,6 +187,13 @@ def processes(program: str) -> Iterator[Process]:
     for name in os.listdir("/proc"):
         if name.isdigit() and (process := read_process(int(name), program)):
             yield process
+
+
+def send_signal(targets: Iterable[Process], number: signal.Signals) -> None:
+    """Signal processes. Those that have ended are skipped."""
+    for process in targets:
+        with suppress(ProcessLookupError):
+            os.kill(process.pid, number)
 
 
 def read_pid(file: Path) -> int:

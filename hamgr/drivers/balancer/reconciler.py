@@ -23,7 +23,13 @@ from hamgr.drivers.balancer.pool import (
     desired_backends,
     role_of,
 )
-from hamgr.drivers.balancer.provider import Health, Provider, ProviderError, Traffic
+from hamgr.drivers.balancer.provider import (
+    Health,
+    NotInstalledError,
+    Provider,
+    ProviderError,
+    Traffic,
+)
 from hamgr.drivers.balancer.settings import HealthCheck, ProxySettings, Role
 from hamgr.drivers.balancer.weights import Weights
 from hamgr.model.types import SECOND, ObservedState
@@ -41,12 +47,13 @@ class Reconciler:
     """One balancer. `act` and `step` block, and may be called from different threads."""
 
     def __init__(self, update: Update) -> None:
-        """Load the provider. Raises ProviderError if its library is not installed."""
+        """Load the provider. Raises NotInstalledError."""
         module, _, name = update.setup.provider.partition(":")
         try:
             self.provider: Provider[Any] = getattr(import_module(module), name)(update.setup)
         except ImportError as error:
-            raise ProviderError(f"{error}; install hamgr with the extra `aws` or `gcp`") from None
+            remedy = "install hamgr with the extra `aws` or `gcp`"
+            raise NotInstalledError(f"{error}; {remedy}") from None
         self._lock = threading.Lock()
         self._file: Path = self.provider.directory / "pool.json"
         """The last pool, for the next worker. The file exists while the service is started."""
@@ -56,7 +63,11 @@ class Reconciler:
         self._left_at: dict[str, float] = {}
         """When each inactive backend left the pool, by endpoint."""
         self._closed: set[str] = set()
+        self._used = _active_endpoints(self._pool)
+        """The endpoints that have been active, and whose connections have not been closed since."""
         self._weights = Weights()
+        self._unchecked: set[str] = set()
+        """The backends that have joined the pool, and await their first check by the worker."""
         self._failing: set[str] = set()
         self._streaks = Counter[str]()
         """The number of consecutive samples that contradict `_failing`, by name."""
@@ -98,9 +109,11 @@ class Reconciler:
             for directory in (provider.directory.parent, provider.directory):
                 directory.mkdir(exist_ok=True)
                 directory.chmod(0o711)
-            self._pool, self._failing = (), set()
+            self._pool, self._failing, self._unchecked = (), set(), set()
             self._file.write_text("[]")
-            provider.start(self._desired(self._observation()))
+            pool = self._desired(self._observation())
+            self._used = _active_endpoints(pool)
+            provider.start(pool)
             return ObservedState.STARTED
 
     def step(self) -> None:
@@ -140,12 +153,15 @@ class Reconciler:
         self._weights.add({name: time for name, time in latencies_s.items() if time is not None})
         failing = self._failing & latencies_s.keys()
         for name, latency in latencies_s.items():
+            if latency is None and name in self._unchecked:
+                failing.add(name)
             contradicts = (latency is None) != (name in failing)
             self._streaks[name] = self._streaks[name] + 1 if contradicts else 0
             if self._streaks[name] >= (check.rise if name in failing else check.fall):
                 failing ^= {name}
                 self._streaks[name] = 0
         self._failing = set() if self.provider.has_health_checks else failing
+        self._unchecked.difference_update(latencies_s)
 
     def _observation(self) -> Observation:
         is_fresh = time.monotonic() - self._updated_at < OBSERVATION_TTL_S
@@ -175,6 +191,8 @@ class Reconciler:
             log.info(
                 "%s: the backends are %s", self.provider.setup.name, ", ".join(after) or "none"
             )
+        if self._pool and not self.provider.has_health_checks:
+            self._unchecked.update({*after} - {*before})
         self._pool = pool
         # Mode r+ cannot recreate the file after a concurrent stop.
         with suppress(OSError), self._file.open("r+b") as file:
@@ -182,8 +200,8 @@ class Reconciler:
             file.truncate()
 
     def _checked(self, pool: Pool) -> Pool:
-        """Return the pool without the backends that fail the worker's checks, unless all do."""
-        failing = self._failing
+        """Return the pool with only the backends that have passed the worker's checks, if any."""
+        failing = self._unchecked.copy() | self._failing
         if all(each.name in failing for each in pool if each.is_active):
             return pool
         return tuple(
@@ -229,7 +247,10 @@ class Reconciler:
         }:
             closed |= dead
             traffic = provider.apply(self._checked(with_closed(closed)))
-        self._closed = closed
+        if is_primary and self._used & closed:
+            # Only the former primary can have had connections before this change.
+            provider.close_old_connections()
+        self._closed, self._used = closed, (self._used | _active_endpoints(pool)) - closed
         return with_closed(closed), traffic
 
     def _describe(self, pool: Pool, traffic: Mapping[str, Traffic]) -> None:
@@ -242,7 +263,9 @@ class Reconciler:
         self.report = Report(ServiceDetails(values={"backends": source}, backends=rows), in_use)
 
     def _row(self, backend: Backend, traffic: Traffic) -> BackendStatus:
-        if backend.is_active:
+        if backend.is_active and backend.name in self._unchecked:
+            state = str(Health.STARTING)
+        elif backend.is_active:
             state = str(Health.DOWN if backend.name in self._failing else traffic.health)
         else:
             is_draining = backend.desired is Desired.DRAIN and traffic.connections != 0
@@ -279,6 +302,10 @@ class Reconciler:
         elif states and not {Health.UP, Health.STARTING}.intersection(states.values()):
             problems.append("no backend is available")
         self.report = replace(self.report, details=replace(details, problem="; ".join(problems)))
+
+
+def _active_endpoints(pool: Pool) -> set[str]:
+    return {each.endpoint for each in pool if each.is_active}
 
 
 def _accepts_connection(backend: Backend) -> bool:

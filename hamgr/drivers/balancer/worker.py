@@ -14,6 +14,7 @@ from hamgr.adapters.process.worker_server import Handler, run_blocking
 from hamgr.checks.settings import BODY_BYTES_MAX
 from hamgr.drivers.balancer.messages import Act, Report, Update
 from hamgr.drivers.balancer.pool import Backend
+from hamgr.drivers.balancer.provider import NotInstalledError
 from hamgr.drivers.balancer.reconciler import STOPPED, Reconciler
 from hamgr.drivers.balancer.settings import HealthCheck
 from hamgr.model.types import SECOND, ObservedState
@@ -38,7 +39,13 @@ class BalancerHandler(Handler):
     async def handle(self, request: Update | Act) -> ObservedState | None:
         """Record an update, and return the result of an action."""
         update = request.update if isinstance(request, Act) else request
-        reconciler = await self._load(update)
+        try:
+            reconciler = await self._load(update)
+        except NotInstalledError:
+            # Nothing can have been started, and a failed stop could get the node fenced.
+            if isinstance(request, Act) and request.action in ("probe", "stop"):
+                return ObservedState.STOPPED
+            raise
         reconciler.use(update)
         if update != self._update:
             self._update = update

@@ -4,6 +4,7 @@
     backend.py start|stop DIRECTORY             as a hook; the file DIRECTORY/broken fails a start
 
 `/sleep/MS` takes MS milliseconds instead of the usual delay, and `/error` answers with status 500.
+After `/fail`, every request gets that status until `/recover`.
 The hook's stop kills the server, so only draining can save the requests in progress.
 """
 
@@ -19,14 +20,18 @@ PORT = 8000
 
 
 async def serve(address: str, port: int, name: str, delay_ms: float) -> None:
+    is_failing = False
+
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal is_failing
         with suppress(OSError, EOFError):
             while True:
                 head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
                 path = head.split()[1]
                 is_slow = path.startswith("/sleep/")
                 await asyncio.sleep((float(path[7:]) if is_slow else delay_ms) / 1000)
-                status = "500 Error" if path == "/error" else "200 OK"
+                is_failing = {"/fail": True, "/recover": False}.get(path, is_failing)
+                status = "500 Error" if is_failing or path == "/error" else "200 OK"
                 writer.write(
                     f"HTTP/1.1 {status}\r\nContent-Length: {len(name)}\r\n\r\n{name}".encode()
                 )

@@ -2,7 +2,9 @@
 
 import asyncio
 import itertools
+import os
 import shutil
+import signal
 import socket
 import subprocess
 import tempfile
@@ -16,6 +18,7 @@ from typing import Any, TypeVar
 from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
 from hamgr.drivers import registry
+from hamgr.drivers.balancer.driver import HANDLER
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered
 from hamgr.model.topology import ClusterTopology, Instance
@@ -42,6 +45,9 @@ n3.addresses = ["127.0.0.13"]
 [group.app]
 nodes = ["n1", "n2", "n3"]
 mode = "clone"
+service = [{ name = "server", start = "/bin/true", stop = "/bin/true" }]
+[group.db]
+nodes = ["n1", "n2", "n3"]
 service = [{ name = "server", start = "/bin/true", stop = "/bin/true" }]
 [group.lb]
 nodes = ["n1", "n2"]
@@ -78,7 +84,7 @@ def running_backends(delays_ms: Mapping[str, float]) -> Iterator[int]:
 
 
 class Balancer:
-    """The driver on n1, in an event loop of its own. The backends are the clone group `app`."""
+    """The driver on n1, in an event loop of its own. `up` describes the groups `app` and `db`."""
 
     def __init__(self, driver: str, directory: Path, loop: asyncio.AbstractEventLoop) -> None:
         self.directory, self._name, self._loop = directory, driver, loop
@@ -120,6 +126,20 @@ class Balancer:
         """Replace the driver and its worker. The caller configures the new one."""
         self.call(self.driver.close())
         self.driver = type(self.driver)(self.driver.context)
+
+    def kill_worker(self) -> None:
+        def descendants(pid: int) -> Iterator[int]:
+            for file in Path(f"/proc/{pid}/task").glob("*/children"):
+                for child in map(int, file.read_text().split()):
+                    yield child
+                    yield from descendants(child)
+
+        worker = next(
+            pid
+            for pid in descendants(os.getpid())
+            if HANDLER in Path(f"/proc/{pid}/cmdline").read_text()
+        )
+        os.kill(worker, signal.SIGKILL)
 
     def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()

@@ -110,3 +110,12 @@ def test_missing_target_group_is_reported_and_does_not_fail_the_service(endpoint
         balancer.start(keys(endpoint, arn, ""))
         wait_until(lambda: "TargetGroupNotFound" in balancer.details.problem, "the error appears")
         assert balancer.act("monitor").ok
+
+
+def test_missing_sdk_fails_only_the_start(tmp_path, monkeypatch):
+    (tmp_path / "boto3.py").write_text("raise ImportError('no boto3')")
+    monkeypatch.syspath_prepend(tmp_path)
+    arn = "arn:aws:elasticloadbalancing:eu-west-1:123456789012:targetgroup/none/0123"
+    with running_balancer("aws-elb") as balancer:
+        balancer.configure(keys("http://127.0.0.1:1", arn, ""))
+        assert [balancer.act(each).ok for each in ("probe", "start", "stop")] == [True, False, True]

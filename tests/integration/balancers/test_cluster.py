@@ -5,10 +5,20 @@ from collections.abc import Iterator
 
 import pytest
 
+from hamgr.lab import netns
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.lab.spec import VIP
-from tests.integration.balancers.cluster import APPLICATION, FRONT, NODES, balancer, load, wait_pool
+from tests.integration.balancers.client import request
+from tests.integration.balancers.cluster import (
+    APPLICATION,
+    FRONT,
+    NODES,
+    balancer,
+    load,
+    states,
+    wait_pool,
+)
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
 
 pytestmark = pytest.mark.timeout(300)
@@ -21,7 +31,8 @@ GROUPS = (
     APPLICATION
     + FRONT
     + "".join(
-        balancer(name, name, port, 'group = "app", port = 8000') for name, port in PORTS.items()
+        balancer(name, name, port, 'group = "app", port = 8000', 'health_check.path = "/"')
+        for name, port in PORTS.items()
     )
     + balancer("primary", "haproxy", PRIMARY_PORT, 'group = "db", port = 8000')
     + balancer("replicas", "haproxy", 83, 'group = "db", role = "replicas", port = 8000')
@@ -161,6 +172,21 @@ def test_rolling_restart_stops_at_the_first_failure(lab):
     finally:
         broken.unlink()
         run(lab, "clear")
+
+
+def test_rolling_restart_is_refused_while_a_backend_fails_its_check(lab):
+    def send(path):
+        with netns.entered(lab.nodes["n3"].namespace):
+            request("127.0.0.1:8000", path)
+
+    before = pids(lab)
+    send("/fail")
+    try:
+        wait_until(lambda: states(lab, "n1", "haproxy")["n3"] == "down", "the check fails")
+        assert lab.hamgr("n1", "restart", "app", "--yes").returncode == 1
+        assert pids(lab) == before
+    finally:
+        send("/recover")
 
 
 def test_restart_of_the_proxies_moves_the_vip_first(lab):

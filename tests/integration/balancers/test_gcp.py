@@ -47,3 +47,16 @@ def test_endpoints_follow_the_group_and_foreign_ones_stay(region, tmp_path, monk
         api.rejects_changes = False
         wait_until(lambda: instances() == {"zone-a": ["other", "vm1"], "zone-b": []}, "detachment")
         balancer.wait_states(n1="up", n2="out", n3="out")
+
+
+def test_failed_zone_does_not_block_the_others(tmp_path, monkeypatch):
+    monkeypatch.setenv("GOOGLE_APPLICATION_CREDENTIALS", str(tmp_path / "account.json"))
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with running_api("global") as api, running_balancer("gcp-lb") as balancer:
+        api.write_credentials(tmp_path / "account.json")
+        del api.endpoints["zone-a"]
+        balancer.start(f'{KEYS}endpoint = "{api.url}/compute/v1/"')
+        wait_until(lambda: api.endpoints["zone-b"], "n3 is attached")
+        wait_until(lambda: "zone-a" in balancer.details.problem, "the failure is reported")
+        balancer.up["n3"] = False
+        wait_until(lambda: not api.endpoints["zone-b"], "n3 is detached")

@@ -4,13 +4,15 @@ import os
 import signal
 import socket
 import ssl
+import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
+from hamgr.drivers.balancer.settings import parse_endpoint
 from hamgr.model.types import ObservedState
 from tests.integration.balancers.client import request
 from tests.integration.balancers.support import (
@@ -153,6 +155,78 @@ def test_backend_that_fails_its_health_check_gets_no_requests(balancer, listen):
         assert "n3" in balancer.details.problem
 
 
+def test_joining_backend_gets_no_requests_before_it_passes_a_check(balancer, listen):
+    def is_down():
+        assert balancer.backends["n2"].state != "up"
+        assert set(spread(listen, 4)) == {"n1"}
+        return balancer.backends["n2"].state == "down"
+
+    with running_backends({"n1": 0, "n2": 0}) as port:
+        balancer.up = {"n1": True, "n2": False}
+        balancer.start(keys(listen, port, 'health_check = { path = "/" }'))
+        balancer.wait_states(n1="up", n2="out")
+        request(f"{NODES['n2']}:{port}", "/fail")
+        balancer.up["n2"] = True
+        wait_until(is_down, "the check fails")
+        request(f"{NODES['n2']}:{port}", "/recover")
+        balancer.wait_states(n2="up")
+        wait_until(lambda: set(spread(listen, 4)) == {"n1", "n2"}, "n2 is used")
+
+
+def test_connections_to_a_former_primary_are_closed_even_after_a_reload(balancer, listen, port):
+    def connect():
+        connection = stack.enter_context(socket.create_connection(parse_endpoint(listen), 30))
+        return connection, ask(connection)
+
+    def ask(connection):
+        with suppress(ConnectionError):
+            connection.sendall(b"GET / HTTP/1.1\r\n\r\n")
+            return connection.recv(1000)[-2:].decode()
+        return ""
+
+    def reload(idle_timeout):
+        before = loaded.read_text()
+        balancer.configure(f'{text}idle_timeout = "{idle_timeout}"')
+        wait_until(lambda: loaded.read_text() != before, "the proxy is reloaded")
+
+    text = keys(listen, port, 'protocol = "tcp"').replace('"app"', '"db"')
+    loaded = balancer.directory / "lb@app/loaded"
+    balancer.up = {"n1": True, "n2": False}
+    balancer.start(text)
+    with ExitStack() as stack:
+        old, _ = connect()
+        reload("2h")
+        assert ask(old) == "n1"
+        balancer.up = {"n1": False, "n2": True}
+        balancer.wait_states(n1="out", n2="up")
+        wait_until(lambda: not ask(old), "the connection is closed")
+        new, _ = connect()
+        reload("3h")
+        balancer.restart_agent()
+        balancer.configure(f'{text}idle_timeout = "3h"')
+        balancer.wait_states(n1="out", n2="up")
+        assert ask(new) == "n2"
+
+
+def test_port_is_not_shared_with_another_proxy(balancer, listen, port):
+    with socket.create_server(parse_endpoint(listen), reuse_port=True):
+        balancer.configure(keys(listen, port))
+        assert not balancer.act("start").ok
+
+
+def test_stop_survives_the_death_of_the_worker(balancer, listen, port):
+    balancer.up = {"n1": True, "n2": False}
+    balancer.start(keys(listen, port, 'drain_timeout = "5s"'))
+    balancer.wait_states(n1="up")
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        hold(stack, listen)
+        wait_until(lambda: balancer.backends["n1"].connections, "the request has arrived")
+        stop = pool.submit(balancer.act, "stop")
+        wait_until(lambda: request(listen).error, "the listener is closed")
+        balancer.kill_worker()
+        assert stop.result().ok
+
+
 @pytest.mark.parametrize("fault", ["directive", "port"])
 def test_bad_configuration_leaves_the_running_one(balancer, listen, port, fault):
     balancer.start(keys(listen, port))
@@ -161,7 +235,9 @@ def test_bad_configuration_leaves_the_running_one(balancer, listen, port, fault)
             balancer.configure(keys(f"127.0.0.1:{occupied.getsockname()[1]}", port))
         else:
             balancer.configure(keys(listen, port, 'directives = ["no_such_directive 1;"]'))
-        wait_until(lambda: balancer.details.problem, "the rejection is reported")
+        while not balancer.details.problem:
+            assert not request(listen).error
+            time.sleep(0.05)
         balancer.up["n1"] = False
         balancer.wait_states(n1="out")
         assert set(spread(listen)) == {"n2", "n3"} and balancer.details.problem
@@ -210,6 +286,22 @@ def test_killed_proxy_fails_its_monitor_and_can_be_restarted(balancer, listen, p
     assert balancer.act("stop").ok and request(listen).error
     assert balancer.act("probe").found is ObservedState.STOPPED
     assert balancer.act("start").ok and not request(listen).error
+
+
+def test_interrupted_reload_of_nginx_is_repeated(listen, port):
+    with running_balancer("nginx") as balancer:
+        balancer.start(keys(listen, port))
+        balancer.wait_states(**ALL_UP)
+        upstream = balancer.directory / "lb@app/upstream.conf"
+        # The test of the configuration blocks while it opens this FIFO as the access log.
+        log = balancer.directory / "lb@app/access.log"
+        log.rename(log.with_suffix(".hidden"))
+        os.mkfifo(log)
+        balancer.up["n1"] = False
+        wait_until(lambda: " down;" in upstream.read_text(), "the upstream is written")
+        balancer.kill_worker()
+        log.with_suffix(".hidden").rename(log)
+        wait_until(lambda: set(spread(listen, 6)) == {"n2", "n3"}, "NGINX has the new upstream")
 
 
 def test_own_haproxy_keeps_its_other_servers(listen, port):

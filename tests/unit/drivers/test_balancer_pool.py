@@ -67,6 +67,11 @@ def test_new_primary_replaces_the_former_one(quorate, former):
     assert desired("primary", instances, ["n1"], quorate=quorate) == "close active close"
 
 
+def test_former_primary_leaves_before_the_new_one_is_up():
+    instances = [holder("n1"), holder("n2", 2, up=False)]
+    assert "active" not in desired("primary", instances, ["n1"])
+
+
 def test_primary_gets_no_traffic_before_it_is_up():
     assert desired("primary", [holder("n1", up=False)], None) == "drain close close"
 
