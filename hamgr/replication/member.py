@@ -366,8 +366,9 @@ class Member:
                 self._manager.sync_replicas = action.sync_replicas
             case Fetch() | Rewind() | Install():
                 self._follower.completed(action)
-                self._was_rewound, self._failures = isinstance(action, Rewind), 0
-                self.error = ""
+                self._was_rewound = isinstance(action, Rewind)
+                if not isinstance(action, Fetch):  # The copy's installation may fail again.
+                    self._failures, self.error = 0, ""
 
     # Decisions
 

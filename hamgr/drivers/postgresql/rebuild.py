@@ -4,6 +4,7 @@ New data is prepared in a staging directory and then renamed, so the old data st
 replacement is complete.
 """
 
+import errno
 import logging
 import os
 import re
@@ -57,13 +58,25 @@ async def install(layout: Layout, keep: bool) -> None:
     old = _dated(data, "kept") if keep else data.with_name(f"{data.name}.hamgr-replaced")
     await _remove(old)
     if data.exists() and os.listdir(data):
-        data.rename(old)
+        await run_blocking(lambda: _move(data, old))
         if keep:
             log.warning("kept the previous data in %s; remove it when you no longer need it", old)
     layout.staging.rename(data)
     sync_directory(data.parent)
     if not keep:
         await _remove(old)
+
+
+def _move(directory: Path, target: Path) -> None:
+    try:
+        directory.rename(target)
+    except OSError as error:
+        # overlayfs cannot rename a directory that is part of a container's image.
+        if error.errno != errno.EXDEV:
+            raise
+        shutil.copytree(directory, target, symlinks=True)
+        os.sync()
+        shutil.rmtree(directory)
 
 
 async def rewind(layout: Layout, conninfo: str, keep_from: int | None) -> None:
