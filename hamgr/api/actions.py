@@ -70,10 +70,9 @@ def action_router(source: AgentSource) -> Router:
         if origin is not None and not _is_same_origin(origin, request.headers.get("host", "")):
             raise PermissionDeniedException("a page of another origin may not request actions")
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
-        if scheme.lower() != "bearer" or not token:
-            raise _unauthorized("send the token in the header `Authorization: Bearer TOKEN`")
         command = ActionCommand(
-            token=token,
+            # Only the agent knows whether a missing token matters, or actions are off anyway.
+            token=token if scheme.lower() == "bearer" else "",
             id=new_request_id(),
             kind=kind,
             group=group or "",
@@ -111,7 +110,10 @@ async def _execute(source: AgentSource, command: ActionCommand) -> OperationResu
         answer = (await source.call(command, TIMEOUT_S + GRACE_S))["answer"]
     except AgentRefused as error:
         if error.code == ErrorCode.PERMISSION_DENIED:
-            raise _unauthorized(str(error)) from None
+            raise NotAuthorizedException(
+                "the token is missing or wrong; send it as `Authorization: Bearer TOKEN`",
+                headers={"WWW-Authenticate": "Bearer"},
+            ) from None
         if error.code == ErrorCode.NOT_ALLOWED:
             raise PermissionDeniedException(str(error)) from None
         raise ServiceUnavailableException(str(error)) from None
@@ -130,7 +132,3 @@ def _is_same_origin(origin: str, host: str) -> bool:
         return bool(host) and urlsplit(origin).netloc.lower() == host.lower()
     except ValueError:
         return False
-
-
-def _unauthorized(message: str) -> NotAuthorizedException:
-    return NotAuthorizedException(message, headers={"WWW-Authenticate": "Bearer"})

@@ -18,6 +18,11 @@ def is_in_contact(agent: AgentStatus | None, status: ClusterStatus) -> bool:
 
 def describe(outage: Outage) -> str:
     """Return one sentence about an outage that has ended."""
+    if outage.cause is OutageCause.UNKNOWN:
+        return (
+            f"{outage.group} moved from {outage.origin} to {outage.target} while this node was "
+            "out of contact; run `hamgr history` for the cause"
+        )
     seconds = ((outage.ended or outage.began) - outage.began) / SECOND
     cause = ": ".join(filter(None, (outage.cause.replace("_", " "), outage.detail)))
     event = (

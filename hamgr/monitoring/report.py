@@ -110,6 +110,8 @@ def build_report(store: Store, since: float, until: float) -> Report:
         known = list(intervals(periods, outages, start, end))
         own = {series: line for series, line in points.items() if series.group == name}
         failovers = _failovers(periods, outages, known)
+        if since <= first_seen and _begins_with_first_start(known, failovers):
+            del known[0]
         group = _group(name, until - since, known, failovers, own, steps)
         groups.append(replace(group, drills=store.drills(name, since, until)))
     return Report(
@@ -200,6 +202,15 @@ def _failovers(
         if not any(_overlap(outage, other.began, other.ended or other.began) for other in chosen):
             chosen.append(outage)
     return sorted(chosen, key=lambda outage: outage.began)
+
+
+def _begins_with_first_start(
+    known: Sequence[Interval], failovers: Sequence[ObservedOutage]
+) -> bool:
+    """Return whether a new group was down at first without having failed, and then came up."""
+    return [part.state for part in known[:2]] == ["down", "up"] and not any(
+        outage.began < known[0].end for outage in failovers
+    )
 
 
 def _overlap(outage: ObservedOutage, start: float, end: float) -> bool:

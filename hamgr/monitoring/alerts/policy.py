@@ -60,6 +60,8 @@ class AlertPolicy:
         self._present_since: dict[str, float] = {}
         self._absent_since: dict[str, float] = {}
         self._failovers: list[Outage] = []
+        self._holders: dict[GroupName, NodeName] = {}
+        self._moved_at: dict[GroupName, float] = {}
 
     def delivered(self, record: DeliveryRecord) -> None:
         """Note that a receiver has accepted the notice that came with this record."""
@@ -95,9 +97,10 @@ class AlertPolicy:
             for key in self._record.firing
             if key not in current
         }
+        moves = list(self._moves(observation, now_s))
         self._failovers = [
             outage
-            for outage in (*self._failovers, *observation.failovers)
+            for outage in (*self._failovers, *observation.failovers, *moves)
             if outage.origin != outage.target
             and outage.epoch > self.published.epochs.get(outage.group, 0)
         ][-_FAILOVERS_MAX:]
@@ -133,6 +136,28 @@ class AlertPolicy:
             taken = replace(self.published, takeovers=self._record.takeovers + 1, sender=self._node)
             self._record = self.published = taken
             self._send_from = now_s + TAKEOVER_S
+
+    def _moves(self, observation: Observation, now_s: float) -> Iterator[Outage]:
+        """Yield each change of a holder, in case this node has not observed the outage.
+
+        The delay lets an observed outage, which has the same epoch, take precedence.
+        """
+        for group in observation.status.groups:
+            name, holder = group.name, group.holder
+            if not holder or group.active != (holder,):
+                continue
+            if self._holders.setdefault(name, holder) == holder:
+                self._moved_at.pop(name, None)
+            elif now_s - self._moved_at.setdefault(name, now_s) >= TAKEOVER_S:
+                yield Outage(
+                    group=name,
+                    cause=OutageCause.UNKNOWN,
+                    origin=self._holders[name],
+                    target=holder,
+                    epoch=group.epoch or 0,
+                    began=0,
+                )
+                self._holders[name] = holder
 
     def _failover_notices(self, observation: Observation) -> Iterator[Due]:
         groups = {group.name for group in observation.status.groups}

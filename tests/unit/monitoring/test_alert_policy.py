@@ -19,6 +19,7 @@ class Cluster:
         self.policies = {node: AlertPolicy("crm", 10) for node in NODES}
         self.states = dict.fromkeys(NODES, WebState())
         self.isolated: set[str] = set()
+        self.holder, self.epoch = "n2", 7
         self.is_delivering = self.is_running = True
         self.sent: Counter[tuple[str, str]] = Counter()
         self.without_receivers: set[str] = set()
@@ -67,7 +68,12 @@ class Cluster:
                 for n in NODES
             ),
             groups=(
-                GroupRow(name="crm", active=("n3",) * (self.is_running and len(reachable) > 1)),
+                GroupRow(
+                    name="crm",
+                    holder=self.holder,
+                    epoch=self.epoch,
+                    active=(self.holder,) * (self.is_running and len(reachable) > 1),
+                ),
             ),
         )
         local = agents.pop(node)
@@ -164,4 +170,14 @@ def test_sender_keeps_its_queue_if_all_nodes_fail_and_repeats_what_it_gave_up() 
     cluster.policies[node].is_failing = False
     cluster.policies[node].repeat_undelivered()
     cluster.run(30)
+    assert cluster.sent == {FAILOVER: 1}
+
+
+@pytest.mark.parametrize("is_observed", [True, False])
+def test_move_is_reported_once_even_if_no_node_has_observed_it(is_observed: bool) -> None:
+    cluster = Cluster()
+    cluster.isolated = set() if is_observed else set(NODES)
+    cluster.run(3)
+    cluster.isolated, cluster.holder, cluster.epoch = set(), "n3", 8
+    cluster.run(60, *[failover("n2")] * is_observed)
     assert cluster.sent == {FAILOVER: 1}

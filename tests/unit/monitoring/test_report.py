@@ -176,3 +176,13 @@ def test_outage_that_outlasts_its_observers_ends_when_the_group_is_up_again(stor
     assert (spans, group.recovery_max_s) == ([(100, 220), (500, 501)], 120)
     (later,) = build_report(store, START + 300, START + 1000).groups
     assert len(later.failovers) == 1
+
+
+@pytest.mark.parametrize(
+    ("cause", "expected"), [("unknown", (990, 0, 10)), ("node_failure", (990, 10, 0))]
+)
+def test_first_start_of_a_group_is_no_downtime(
+    store: Store, cause: str, expected: tuple[float, ...]
+) -> None:
+    observe(store, "n2", [(0, 1000)], outage(0, 10, cause))
+    assert times(report(store)) == expected
