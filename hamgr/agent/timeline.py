@@ -126,27 +126,25 @@ class TimelineRecorder:
             }
             up = [node for node, report in reports.items() if report.up]
             if up:
+                previous = self._serving.get(group.name)
+                if previous and previous not in up and not group.clone:
+                    # A group without services can start in the step that evicts its holder.
+                    self._open[group.name] = self._new_outage(group.name, heartbeats, now)
                 epoch = reports[up[0]].epoch
-                self._end_outage(group.name, up, now, epoch, is_exclusive=not group.clone)
+                self._end_outage(group.name, up, now, epoch)
             elif group.name not in unmanaged or group.name in self._open:
                 self._continue_outage(group.name, reports, heartbeats, now)
         configured = {group.name for group in spec.groups}
         for removed in (self._open.keys() | self._serving.keys()) - configured:
-            self._end_outage(removed, [""], now, 0, is_exclusive=False)
+            self._end_outage(removed, [""], now, 0)
             del self._serving[removed]
         while len(self._closed) > OUTAGES_KEPT + len(spec.groups):
             self._complete_since = self._closed.popleft().ended or 0
 
-    def _end_outage(
-        self, group: GroupName, up: list[NodeName], now: Instant, epoch: int, *, is_exclusive: bool
-    ) -> None:
-        previous = self._serving.get(group)
-        if previous in up:
+    def _end_outage(self, group: GroupName, up: list[NodeName], now: Instant, epoch: int) -> None:
+        if self._serving.get(group) in up:
             return
         outage = self._open.pop(group, None)
-        if outage is None and previous and is_exclusive:
-            # The handover was faster than one evaluation.
-            outage = Outage(group=group, cause=OutageCause.PLANNED, origin=previous, began=now)
         if outage is not None:
             self._closed.append(
                 replace(

@@ -3,13 +3,16 @@
 import json
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
-from hamgr.lab.spec import GROUP
+import pytest
+
+from hamgr.lab.spec import GROUP, VIP
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.integration.field.support import INTERVAL, WAIT_S, wait_until
-from tests.integration.monitoring.web_lab import WebLab
+from tests.integration.monitoring.web_lab import GROUPS, WebLab, web_lab
 
 log = logging.getLogger(__name__)
 
@@ -17,7 +20,7 @@ KINDS = (
     *("crash", "kill_agent", "freeze", "stop_agent"),
     *("isolate", "switchover") * 3,
 ) * 2
-FAULTS = len(KINDS)
+VIP_ONLY = f'[group.{GROUP}]\nnodes = ["n1", "n2", "n3"]\nvips = ["{VIP}/24"]\n'
 
 
 def group_report(web: WebLab, node: str, since: float, until: float) -> dict[str, Any]:
@@ -29,14 +32,28 @@ def group_report(web: WebLab, node: str, since: float, until: float) -> dict[str
     return group
 
 
+@pytest.fixture
+def web(tables: str, tmp_path: Path) -> Iterator[WebLab]:
+    with web_lab(tmp_path, tables) as started:
+        started.heal()
+        yield started
+
+
+@pytest.mark.parametrize(
+    ("tables", "kinds"),
+    [
+        pytest.param(GROUPS, KINDS, id="service"),
+        pytest.param(VIP_ONLY, ("crash", "isolate", "switchover", "stop_agent"), id="VIP only"),
+    ],
+)
 def test_downtime_agrees_with_a_client_even_after_the_loss_of_a_node(
-    web: WebLab, record_property: Callable[[str, object], None]
+    web: WebLab, kinds: tuple[str, ...], record_property: Callable[[str, object], None]
 ) -> None:
     with web.lab.probe() as client:
         client.wait_served(WAIT_S)
         time.sleep(1)  # The period of the report begins with a whole second.
         since = time.time()
-        for kind in KINDS:
+        for kind in kinds:
             holder = web.holder()
             if kind == "switchover":
                 assert web.lab.hamgr(holder, "switchover", GROUP, "--yes").returncode == 0
@@ -51,7 +68,7 @@ def test_downtime_agrees_with_a_client_even_after_the_loss_of_a_node(
         gaps = client.finish().gaps(longer_than=INTERVAL)
     # A pause of the busy test machine is no outage, so only changes of the node count.
     experienced_s = sum(gap.ms for gap in gaps if gap.before != gap.after) * MILLISECOND / SECOND
-    tolerance_s = max(FAULTS * INTERVAL / SECOND, experienced_s / 10)
+    tolerance_s = max(len(kinds) * INTERVAL / SECOND, experienced_s / 10)
 
     wait_until(
         lambda: all(group_report(web, n, since, until)["unknown_s"] < 1 for n in ("n2", "n3")),
@@ -63,9 +80,9 @@ def test_downtime_agrees_with_a_client_even_after_the_loss_of_a_node(
         record_property(f"downtime_s_{node}", (report["down_s"], experienced_s))
         assert abs(report["down_s"] - experienced_s) <= tolerance_s
         assert report["down_s"] > experienced_s / 2
-        assert len(report["failovers"]) >= FAULTS
+        assert len(report["failovers"]) >= len(kinds)
         assert report["failovers_by_cause"]["planned"] == sum(
-            map(KINDS.count, ("switchover", "stop_agent"))
+            map(kinds.count, ("switchover", "stop_agent"))
         )
 
 
