@@ -1,0 +1,99 @@
+"""HAProxy sends writes to the primary, and reads to the replicas that are within the lag."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+
+import psycopg
+import pytest
+
+from hamgr.lab import netns
+from hamgr.lab.spec import CLIENT, address, namespace
+from tests.integration.balancers.cluster import balancer, wait_pool
+from tests.integration.postgresql.cluster import GROUP, Cluster, example, running_cluster
+from tests.integration.postgresql.writer import conninfo
+
+pytestmark = pytest.mark.timeout(600)
+
+WRITES, READS = 5000, 5001
+BACKENDS = f'group = "{GROUP}", port = 5432'
+TCP = 'protocol = "tcp"'
+GROUPS = (
+    example()
+    + '\n[group.lb]\nnodes = ["n1", "n2", "n3"]\nmode = "clone"\n'
+    + balancer("writes", "haproxy", WRITES, BACKENDS, TCP)
+    + balancer(
+        "reads", "haproxy", READS, f'{BACKENDS}, role = "replicas", max_lag_bytes = 1000000', TCP
+    )
+)
+
+
+@pytest.fixture(scope="module")
+def shared_cluster() -> Iterator[Cluster]:
+    with running_cluster("pgbalance", GROUPS, interval_ms=400) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(shared_cluster: Cluster) -> Cluster:
+    shared_cluster.wait_replicating()
+    for node in shared_cluster.nodes:
+        wait_pool(shared_cluster.lab, node, "writes", shared_cluster.primary())
+        wait_pool(shared_cluster.lab, node, "reads", *shared_cluster.replicas())
+    return shared_cluster
+
+
+def connect(cluster, proxy, port):
+    with netns.entered(namespace(cluster.lab.spec.name, CLIENT)):
+        options = {"port": port, "connect_timeout": 30, "tcp_user_timeout": 30_000}
+        return psycopg.connect(conninfo(address(proxy, 1)), autocommit=True, **options)
+
+
+def server(cluster, connection):
+    """Return the node that answers on a connection, or None if the connection has been closed."""
+    with suppress(psycopg.OperationalError):
+        [(host,)] = connection.execute("SELECT host(inet_server_addr())")
+        return next(node for node in cluster.nodes if address(node, 1) == host)
+    return None
+
+
+def servers(cluster, proxy, port):
+    found = set()
+    for _ in range(4):
+        with connect(cluster, proxy, port) as connection:
+            found.add(server(cluster, connection))
+    return found
+
+
+def test_lagging_replica_leaves_the_pool_and_returns(cluster):
+    primary, (slow, other) = cluster.primary(), cluster.replicas()
+    assert servers(cluster, other, WRITES) == {primary}
+    assert servers(cluster, other, READS) == {slow, other}
+    cluster.sql(slow, "SELECT pg_wal_replay_pause()")
+    try:
+        cluster.sql(primary, "SELECT pg_logical_emit_message(true, 'test', repeat('x', 4 << 20))")
+        wait_pool(cluster.lab, other, "reads", other)
+        assert servers(cluster, other, READS) == {other}
+    finally:
+        cluster.sql(slow, "SELECT pg_wal_replay_resume()")
+    wait_pool(cluster.lab, other, "reads", slow, other)
+    assert servers(cluster, other, READS) == {slow, other}
+
+
+@pytest.mark.parametrize("how", ["switchover", "power cut"])
+def test_writes_follow_the_primary(cluster, how):
+    former, proxy = cluster.primary(), cluster.replicas()[0]
+    with connect(cluster, proxy, WRITES) as pooled:
+        pooled.execute("INSERT INTO ledger VALUES (%s, 1)", (how,))
+        if how == "switchover":
+            cluster.hamgr(former, "switchover", GROUP, "--yes")
+        else:
+            cluster.lab.crash(former)
+        primary = cluster.primary(other_than=former)
+        wait_pool(cluster.lab, proxy, "writes", primary)
+        assert server(cluster, pooled) is None
+    with connect(cluster, proxy, WRITES) as connection:
+        connection.execute("INSERT INTO ledger VALUES (%s, 2)", (how,))
+        assert connection.execute("SELECT * FROM ledger WHERE writer = %s", (how,)).rowcount == 2
+    replicas = set(cluster.nodes) - {primary, former if how == "power cut" else ""}
+    wait_pool(cluster.lab, proxy, "reads", *replicas)
+    assert servers(cluster, proxy, READS) == replicas
