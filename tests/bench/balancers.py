@@ -175,6 +175,7 @@ def power_cut(runs: int, interval_ms: int) -> Iterator[Row]:
     with field_lab("lbbench", custom_groups=groups, interval=interval_ms * MILLISECOND) as lab:
         spans = [cut_once(lab) for _ in range(runs)]
     ours, theirs = map(median, zip(*spans, strict=True))
+    assert theirs, "no request was sent to the node that lost power"
     yield "haproxy: power cut, s (default checks)", ours, theirs, lambda ratio: ratio <= 0.2
 
 
