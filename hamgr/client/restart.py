@@ -55,7 +55,7 @@ class RollingRestart:
         for node in nodes:
             inputs = self._inputs()
             for name in nodes:
-                if not self._works(inputs, name):
+                if name != node and not self._works(inputs, name):
                     raise RestartError(
                         f"{self.group} does not work on {name}; repair that node, put it in "
                         "standby, or restart single nodes with --node"
@@ -63,7 +63,8 @@ class RollingRestart:
             for dependent in self._dependents(inputs, node):
                 self.progress(f"{node}: moving {dependent} away, which needs {self.group}")
                 self._submit(RequestKind.SWITCHOVER, dependent, "")
-            self._restart(node, set(self._balancers(inputs, node)))
+            balancers = {*self._balancers(inputs, node), *self._balancers(inputs, node, "down")}
+            self._restart(node, balancers)
 
     def _works(self, inputs: StatusInputs, node: NodeName) -> bool:
         """Return whether a node's instance can take traffic while another one restarts."""

@@ -74,7 +74,11 @@ def _move(directory: Path, target: Path) -> None:
         # overlayfs cannot rename a directory that is part of a container's image.
         if error.errno != errno.EXDEV:
             raise
-        shutil.copytree(directory, target, symlinks=True)
+        try:
+            shutil.copytree(directory, target, symlinks=True)
+        except OSError:
+            shutil.rmtree(target, ignore_errors=True)  # Retries must not fill the disk.
+            raise
         os.sync()
         shutil.rmtree(directory)
 

@@ -123,7 +123,8 @@ class PostgresServer:
     async def checkpoint(self) -> None:
         """Prepare for a switchover or restart with a checkpoint. Raises ServerError."""
         # After a promotion, commits wait while a replica fetches the current WAL file twice.
-        await self._periodic.checkpoint(switch_wal=True)
+        is_synchronous = self._files.service.policy.mode is not Mode.ASYNCHRONOUS
+        await self._periodic.checkpoint(switch_wal=is_synchronous)
 
     # Observation
 

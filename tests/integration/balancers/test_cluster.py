@@ -185,6 +185,8 @@ def test_rolling_restart_is_refused_while_a_backend_fails_its_check(lab):
         wait_until(lambda: states(lab, "n1", "haproxy")["n3"] == "down", "the check fails")
         assert lab.hamgr("n1", "restart", "app", "--yes").returncode == 1
         assert pids(lab) == before
+        run(lab, "restart", "app", "--node", "n3")
+        assert states(lab, "n1", "haproxy")["n3"] == "up"
     finally:
         send("/recover")
 
