@@ -52,7 +52,10 @@ def test_switchover_under_load_exceeds_an_impossible_limit_and_is_recorded(crm):
     exit_status, (result,) = crm.drill(observer, arguments)
     assert (exit_status, result["state"]) == (2, "failed") and result["recovery_s"]
     assert crm.holder() != old
-    assert 0 < result["load"]["errors"] < result["load"]["requests"]
+    # A connection attempt during a short outage can succeed when TCP repeats it.
+    load = result["load"]
+    assert load["errors"] < load["requests"]
+    assert load["errors"] or load["max_ms"] > 500 * result["outage_s"]
 
     def recorded():
         entries = map(json.loads, old.run(f"{HISTORY} --json").splitlines())
