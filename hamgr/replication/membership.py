@@ -26,7 +26,7 @@ CONSENT_TTL: Duration = 5 * SECOND
 FORCE_TTL: Duration = 120 * SECOND
 """How long an operator's permission to bootstrap without some members lasts."""
 RETRY_MIN: Duration = SECOND
-RETRY_MAX: Duration = 8 * SECOND
+RETRY_MAX: Duration = 30 * SECOND
 """Bounds of the pause before an action is repeated. It doubles until the member works (M8)."""
 _SHOWN_MAX = 300
 
@@ -189,6 +189,8 @@ class Member:
         # An earlier process of this member may have given a consent.
         self._bound_to, self._bound_until = "", now + CONSENT_TTL
         self._error = ""
+        self._exit = ""
+        """Why the server stopped, until it answers again."""
         self._retries: dict[Action | None, tuple[Instant, Duration]] = {}
         """When each action may be repeated, and the pause that ends then."""
 
@@ -212,6 +214,11 @@ class Member:
 
     def observe(self, server: Observation) -> None:
         """Record the state of the server."""
+        if server.phase is not Phase.UNKNOWN:
+            self._exit = server.problem if server.phase is Phase.STOPPED else ""
+        elif self._exit:
+            problems = (server.problem, f"before this start, {self._exit}")
+            server = replace(server, problem="; ".join(filter(None, problems)))
         self.report = replace(self.report, server=server)
         if server.phase in WORKING:
             self._error, self._forced_until, self._retries = "", 0, {}
@@ -256,7 +263,10 @@ class Member:
     def accept_loss(self, now: Instant) -> str:
         """Let this member bootstrap without the consent of absent members. Return the refusal."""
         if not self.choice.needs_operator:
-            return "this member is not waiting for an operator; see `hamgr database status`"
+            return (
+                "this member is not waiting for an operator; if it has just lost its majority, "
+                "try again when `hamgr database status` shows it as waiting"
+            )
         self._forced_until = now + FORCE_TTL
         return ""
 

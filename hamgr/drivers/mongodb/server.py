@@ -9,6 +9,7 @@ private socket, until its data is known to be safe or the member is chosen to in
 
 import base64
 import hmac
+import json
 import os
 import socket
 import time
@@ -96,9 +97,14 @@ class MongodbServer(Server):
         self.settings = read_settings(configure)
 
     @staticmethod
-    def is_error_line(line: str) -> bool:
-        """Return whether a line of the log reports an error. Option errors are not JSON."""
-        return '"s":"F"' in line or '"s":"E"' in line or not line.startswith("{")
+    def error_in(line: str) -> str:
+        """Return the error that a line of the log reports, or "". Option errors are not JSON."""
+        if '"s":"F"' not in line and '"s":"E"' not in line:
+            return "" if line.endswith("}") else line.strip()
+        with suppress(ValueError, KeyError):
+            entry = json.loads(line)
+            return " ".join(map(str, (entry["msg"], *entry.get("attr", {}).values()))).strip()
+        return line
 
     @property
     def _private(self) -> Path:
@@ -169,6 +175,9 @@ class MongodbServer(Server):
             return self._examine()
         hello = command(self._local(), "hello")
         is_managed = self.has_argument(self._key_argument)
+        is_working = hello["isWritablePrimary"] or hello.get("secondary")
+        if is_managed and not is_working and (self._private / "key").read_text() != self._key():
+            return Observation(phase=Phase.FAILED)  # The server reads its key only at its start.
         if "setName" not in hello:
             if not is_managed:
                 return Observation(phase=Phase.FAILED)
@@ -378,6 +387,9 @@ class MongodbServer(Server):
 
     def measure(self) -> dict[str, str]:
         """Return the lag, the number of operations and the rollbacks."""
+        last_write = command(self._local(), "hello").get("lastWrite", {})
+        if last_write.get("opTime", {}).get("t", 0) <= 0:
+            return {}  # The initial sync may not have copied hamgr's account yet.
         client, details = self._local(self.password), {}
         status = command(client, "replSetGetStatus")
         configuration = command(client, "replSetGetConfig")["config"]
@@ -396,6 +408,11 @@ class MongodbServer(Server):
             details[ERROR] = (
                 f"writes were rolled back; recover what you need from {self.data}/rollback, and "
                 "then remove that directory"
+            )
+        if peers := [m["name"] for m in status["members"] if m.get("authenticated") is False]:
+            details[ERROR] = (
+                f"this member has another key than {', '.join(peers)}; give all nodes the same "
+                "secrets"
             )
         return details
 

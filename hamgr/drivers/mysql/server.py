@@ -164,9 +164,9 @@ class MysqlServer(Server):
         self.settings = convert(configure.settings, MysqlSettings)
 
     @staticmethod
-    def is_error_line(line: str) -> bool:
-        """Return whether a line of the log reports an error."""
-        return "[ERROR]" in line
+    def error_in(line: str) -> str:
+        """Return the error that a line of the log reports, or ""."""
+        return line.partition("[ERROR] ")[2]
 
     def observe(self) -> Observation:
         """Return the state of the running server."""

@@ -15,7 +15,7 @@ from typing import ClassVar
 
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.store import sync_directory
-from hamgr.drivers.replicated.system import ServerError, last_lines, spawn
+from hamgr.drivers.replicated.system import ServerError, spawn
 from hamgr.drivers.self_electing.settings import KEPT_PREFIX, ServerSettings
 from hamgr.model.types import NodeName
 from hamgr.replication.membership import Observation, Report
@@ -26,6 +26,8 @@ QUERY_S = 5.0
 """The timeout of a query that needs no other member."""
 SWITCHOVER_S = 15.0
 """The time that the primary gets to finish its transactions and hand over."""
+_LOG_TAIL_BYTES = 1 << 17
+_CAUSE_MAX = 400
 _FLOCK = struct.Struct("hhqqi4x")
 """struct flock of Linux on 64-bit machines (fcntl(2))."""
 
@@ -46,6 +48,8 @@ class Server(ABC):
     def __init__(self, configure: Configure, cgroup: int | None) -> None:
         self._cgroup = cgroup
         self._child: subprocess.Popen[bytes] | None = None
+        self._log_start = 0
+        """The size of the log when `_child` was started."""
         self.configure(configure)
 
     def configure(self, configure: Configure) -> None:
@@ -86,7 +90,7 @@ class Server(ABC):
 
     @abstractmethod
     def measure(self) -> dict[str, str]:
-        """Return further values of a working member for `hamgr status`. This changes nothing."""
+        """Return further values of a group's member for `hamgr status`. This changes nothing."""
 
     @property
     def data(self) -> Path:
@@ -132,19 +136,24 @@ class Server(ABC):
             return ""
         text, log = "", self.data / self.log_name
         with suppress(OSError), open(log, "rb") as file:
-            file.seek(max(0, file.seek(0, os.SEEK_END) - 16384))
+            file.seek(max(self._log_start, file.seek(0, os.SEEK_END) - _LOG_TAIL_BYTES))
             text = file.read().decode(errors="replace")
-        cause = last_lines("\n".join(filter(self.is_error_line, text.splitlines()[-30:])))
-        return f"the server exited with status {child.returncode}: {cause} (see {log})"
+        # The first errors have the cause. Later ones describe the abort.
+        errors = [error for line in text.splitlines() if (error := self.error_in(line))]
+        cause = " / ".join(errors[:3])[:_CAUSE_MAX] or "it logged no error"
+        code = child.returncode
+        ending = f"was ended by signal {-code}" if code < 0 else f"exited with status {code}"
+        return f"the server {ending}: {cause} (see {log})"
 
     @staticmethod
     @abstractmethod
-    def is_error_line(line: str) -> bool:
-        """Return whether a line of the log reports an error. This only selects text to show."""
+    def error_in(line: str) -> str:
+        """Return the error that a line of the log reports, or "". It is only displayed."""
 
     def launch(self, arguments: Sequence[str]) -> None:
         """Start the server's process, and return without waiting for it."""
         with open(self.data / self.log_name, "ab") as log:
+            self._log_start = log.tell()
             self._child = spawn([self.settings.program, *arguments], log, self._cgroup, self.data)
 
     async def stop(self) -> None:

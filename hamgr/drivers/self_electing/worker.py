@@ -222,9 +222,9 @@ class Runtime(BaseRuntime[Report, Server]):
         while True:
             await asyncio.sleep(MAINTAIN_S)
             details = {}
-            if self._member.report.server.phase in WORKING:
+            if (phase := self._member.report.server.phase) in (*WORKING, Phase.RECOVERING):
                 try:
-                    if not self._member.paused:
+                    if phase in WORKING and not self._member.paused:
                         await run_blocking(server.maintain)
                     details = await run_blocking(server.measure)
                 except (ServerError, OSError) as error:

@@ -7,7 +7,7 @@ import pytest
 
 from hamgr.drivers.mongodb.server import NODE_TAG, is_local
 from tests.integration.postgresql.cluster import GROUP
-from tests.support.databases.cluster import Cluster
+from tests.support.databases.cluster import ROOT, Cluster
 from tests.support.databases.three_members import ThreeMembers, replicating_cluster, wait_following
 
 
@@ -34,11 +34,12 @@ def test_member_is_recognized_by_any_name_or_address(host, expected):
     assert is_local(host, ("192.0.2.1", "2001:db8::1"), 27017) == expected
 
 
-class TestThreeMembers(ThreeMembers):
-    @pytest.fixture(scope="class")
-    def cluster(self):
-        yield from replicating_cluster("mongodb", tls=True)
+@pytest.fixture(scope="module")
+def cluster():
+    yield from replicating_cluster("mongodb", tls=True)
 
+
+class TestThreeMembers(ThreeMembers):
     def test_rollback_is_reported_until_its_files_are_removed(self, cluster: Cluster):
         def has_rollback():
             return "rollback_files" in cluster.member(former)["details"]
@@ -60,6 +61,25 @@ class TestThreeMembers(ThreeMembers):
             assert any(b"unreplicated" in file.read_bytes() for file in files)
             shutil.rmtree(cluster.path(former) / "rollback")
             cluster.wait(lambda: not has_rollback(), "the report to end")
+
+    def test_member_with_a_wrong_password_reports_it_and_rejoins_once_it_is_corrected(
+        self, cluster: Cluster
+    ):
+        with cluster.checked():
+            replica = cluster.replicas()[0]
+            file = cluster.path(replica, f"{ROOT}/password")
+            correct = file.read_text()
+            cluster.lab.crash(replica)
+            file.write_text("wrong")
+            try:
+                cluster.boot(replica)
+                cluster.wait(
+                    lambda: "`password`" in cluster.member(replica)["details"].get("error", ""),
+                    "the report",
+                )
+                cluster.wait(lambda: cluster.member(replica)["state"] == "waiting", "the refusal")
+            finally:
+                file.write_text(correct)
 
     def test_node_that_leaves_the_group_is_removed_and_can_return(self, cluster: Cluster):
         with cluster.checked():

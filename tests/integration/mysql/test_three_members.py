@@ -8,11 +8,12 @@ from tests.support.databases.mysql import as_root
 from tests.support.databases.three_members import ThreeMembers, replicating_cluster, wait_following
 
 
-class TestThreeMembers(ThreeMembers):
-    @pytest.fixture(scope="class")
-    def cluster(self):
-        yield from replicating_cluster("mysql")
+@pytest.fixture(scope="module")
+def cluster():
+    yield from replicating_cluster("mysql")
 
+
+class TestThreeMembers(ThreeMembers):
     def test_member_with_a_damaged_relay_log_rejoins(self, cluster: Cluster):
         with cluster.checked():
             replica = cluster.replicas()[0]

@@ -192,6 +192,17 @@ class SingleMember:
         asyncio.run(scenario())
         assert [path.name for path in machine.data.iterdir()] == ["PG_VERSION"]
 
+    def test_reports_why_the_server_exits(self, machine: Machine) -> None:
+        async def scenario() -> None:
+            async with machine.running():
+                await machine.act("start")
+                await machine.wait(lambda: "misspelled" in machine.problem)
+
+        machine.data.rmdir()
+        machine.database.prepare(machine.data)
+        machine.settings["parameters"]["misspelled"] = 1
+        asyncio.run(scenario())
+
     def test_reports_a_missing_program(self, machine: Machine) -> None:
         async def scenario() -> None:
             async with machine.running():

@@ -27,7 +27,7 @@ def wait_following(cluster: Cluster, other_than: str = "") -> str:
 
 @pytest.mark.timeout(900)
 class ThreeMembers:
-    """Subclasses provide the fixture `cluster`."""
+    """The module of a subclass provides the fixture `cluster`."""
 
     def test_switchover_moves_the_primary_to_the_named_node(self, cluster: Cluster) -> None:
         with cluster.checked():

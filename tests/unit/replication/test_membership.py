@@ -141,7 +141,16 @@ def test_server_that_exits_after_each_start_is_restarted_ever_more_slowly():
             starts.append(second)
             failing.completed("", Observation(), second * SECOND)
             failing.observe(Observation(phase=Phase.STOPPED))
-    assert starts == [0, 1, 3, 7, 15, 23]
+    assert starts == [0, 1, 3, 7, 15]
+
+
+def test_cause_of_an_exit_is_shown_until_the_server_answers():
+    failing = member(report("n1", Phase.STOPPED, problem="bad option"))
+    failing.observe(Observation(problem="no connection"))
+    assert "bad option" in failing.report.server.problem
+    failing.observe(Observation(phase=Phase.OUTSIDE))
+    failing.observe(Observation())
+    assert not failing.report.server.problem
 
 
 def test_running_server_is_left_alone_until_the_agent_wants_it():
