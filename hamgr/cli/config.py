@@ -10,7 +10,7 @@ import tomli_w
 from hamgr.cli import apply, screen
 from hamgr.cli.options import file_argument, json_option
 from hamgr.config.keys import new_key, read_keys
-from hamgr.config.load import digest, read, to_tables
+from hamgr.config.load import ParseResult, digest, read, to_tables
 from hamgr.config.schema import Config
 from hamgr.options.issues import ConfigError, ConfigIssue
 from hamgr.options.secrets import SecretFileError
@@ -34,13 +34,20 @@ def config() -> None:
     help="Do not check the keys, certificates and passwords that FILE refers to. Use this outside "
     "the cluster.",
 )
+@click.option(
+    "--before-init",
+    is_flag=True,
+    help="Assume the keys that `hamgr init --from-file` adds, such as the ZooKeeper servers. This "
+    "implies --no-files.",
+)
 @json_option
-def check(file: Path, as_json: bool, no_files: bool) -> None:
+def check(file: Path, as_json: bool, no_files: bool, before_init: bool) -> None:
     """Report all errors and warnings in FILE.
 
     Exit status: 0 valid, possibly with warnings; 1 invalid.
     """
-    parsed = read(file, files=not no_files, agent=False)
+    no_files = no_files or before_init
+    parsed = _read_before_init(file) if before_init else read(file, files=not no_files, agent=False)
     warnings = [*parsed.warnings]
     if parsed.config is not None and not no_files:
         warnings += _key_file_warnings(parsed.config)
@@ -53,12 +60,27 @@ def check(file: Path, as_json: bool, no_files: bool) -> None:
             screen.echo(error.located(str(file)))
         for warning in warnings:
             screen.echo(f"{warning.located(str(file))} (warning)")
+        if not before_init and any(error.key == "cluster.zookeeper" for error in parsed.errors):
+            screen.echo("if `hamgr init --from-file` is to add the servers, use --before-init")
         warning_count = f", {plural(len(warnings), 'warning')}" if warnings else ""
         if parsed.errors or parsed.config is None:
             screen.echo(f"{file}: invalid: {plural(len(parsed.errors), 'error')}{warning_count}")
         else:
             screen.echo(f"{file}: ok{warning_count}: {_summary(parsed.config)}")
     sys.exit(1 if parsed.errors else 0)
+
+
+def _read_before_init(file: Path) -> ParseResult:
+    from hamgr.provision.document import parse_completed
+    from hamgr.provision.files import ProvisionError
+
+    try:
+        return parse_completed(file.read_text(), str(file))
+    except (OSError, UnicodeDecodeError):
+        return read(file)  # This describes the error.
+    except ProvisionError as error:
+        issue = ConfigIssue(line=None, key="", text=str(error))
+        return ParseResult(config=None, errors=(issue,), warnings=())
 
 
 @config.command()

@@ -50,7 +50,10 @@ class Cluster(Struct, frozen=True, kw_only=True):
 
     name: Annotated[str, Meta(examples=['"crm"'])]
     """Name of the cluster. Its records are stored under `/hamgr/NAME` in ZooKeeper."""
-    zookeeper: Annotated[tuple[Server, ...], Meta(examples=['["10.0.0.11:2181"]'])]
+    zookeeper: Annotated[
+        tuple[Server, ...],
+        Meta(examples=['["10.0.0.11:2181", "10.0.0.12:2181", "10.0.0.13:2181"]']),
+    ]
     """All servers of the ZooKeeper ensemble. The port defaults to 2181. Put an IPv6 address in
     brackets: `"[2001:db8::11]:2181"`."""
     key_file: Annotated[str, Meta(examples=['"/etc/hamgr/cluster.key"'])]

@@ -156,7 +156,7 @@ class Draft:
         head.append(
             f"zookeeper = {_value(list(servers))}"
             if servers
-            else "# zookeeper is not set: `hamgr init` adds it, and runs the servers on the nodes."
+            else "# `hamgr init` adds zookeeper. Until then, use `config check --before-init`."
         )
         sections = [_HEADER.format(source=self._source).splitlines(), head]
         interval = self.options.interval

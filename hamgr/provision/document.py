@@ -1,18 +1,20 @@
 """Composes the text of a new cluster's configuration file, or completes a given one."""
 
+import difflib
 import re
 import tomllib
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
-from hamgr.config.load import parse
+from hamgr.config.load import ParseResult, parse
 from hamgr.config.schema import AddressSettings, Config, HeartbeatSettings, ZooKeeperSettings
 from hamgr.model.heartbeat import VOTERS_MAX
 from hamgr.model.timing import timing_for_interval
 from hamgr.model.types import MILLISECOND, SECOND
-from hamgr.options.issues import ConfigError
+from hamgr.options.issues import ConfigError, ConfigIssue
 from hamgr.options.values import Server, TimeSpan
 from hamgr.provision import files, zookeeper
 from hamgr.provision.files import ProvisionError
@@ -112,6 +114,26 @@ def complete(
         if missing:
             text = _insert(text, source, table, missing, exists=table in tree)
     return text
+
+
+def parse_completed(text: str, source: str) -> ParseResult:
+    """Validate `text` as `complete` would extend it. The line numbers refer to `text`.
+
+    Raises ProvisionError.
+    """
+    completed = complete(text, source, None, None)
+    matcher = difflib.SequenceMatcher(None, completed.split("\n"), text.split("\n"), autojunk=False)
+    lines: dict[int | None, int] = {
+        new + offset: old + offset
+        for new, old, size in matcher.get_matching_blocks()
+        for offset in range(1, size + 1)
+    }
+
+    def relocated(issues: Sequence[ConfigIssue]) -> tuple[ConfigIssue, ...]:
+        return tuple(replace(issue, line=lines.get(issue.line)) for issue in issues)
+
+    result = parse(completed)
+    return replace(result, errors=relocated(result.errors), warnings=relocated(result.warnings))
 
 
 def validated(text: str, source: str | None) -> Config:

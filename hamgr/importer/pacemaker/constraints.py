@@ -32,6 +32,10 @@ class _Link(NamedTuple):
     score: int | None
 
 
+def _is_mandatory(score: int | None) -> bool:
+    return score is None or score >= MANDATORY
+
+
 class Constraints:
     """The constraints of a CIB. The constructor raises InputError."""
 
@@ -41,6 +45,8 @@ class Constraints:
         self._draft, self._resources = draft, resources
         self._locations = Locations(draft.hosts, is_symmetric=is_symmetric)
         self._links: list[_Link] = []
+        self._held: dict[Resource, str] = {}
+        """The groups that Pacemaker keeps stopped, each with the resource that it needs."""
         self._tags = {
             tag.id: [item.id for item in tag.take("obj_ref")]
             for tag in configuration.take_below("tags", "tag")
@@ -52,6 +58,7 @@ class Constraints:
             self._add_colocation(constraint)
         for constraint in configuration.take_below("constraints", "rsc_order"):
             self._add_order(constraint)
+        self._drop_held_groups()
 
     def write_groups(self) -> list[Resource]:
         """Add the groups with their placement keys to the draft, and return them."""
@@ -88,6 +95,25 @@ class Constraints:
             return bool(nodes)
         group.element.discard(Kind.DROPPED, "the location constraints allow no node for it")
         return False
+
+    def _drop_held_groups(self) -> None:
+        """Drop the groups that need a stopped resource, directly or through other groups."""
+        pending = [*self._held]
+        for target in pending:
+            for _, dependent, other, score in self._links:
+                if other is target and _is_mandatory(score) and dependent not in self._held:
+                    self._held[dependent] = target.element.id
+                    pending.append(dependent)
+        for group, needed in self._held.items():
+            text = f"it needs {needed}, which Pacemaker does not run, and hamgr would start it"
+            group.element.discard(Kind.DROPPED, text)
+            self._groups.remove(group)
+        links, self._links = self._links, []
+        for link in links:
+            if link.dependent in self._held or link.target in self._held:
+                link.element.note(Kind.DROPPED, "one of its groups is not imported")
+            else:
+                self._links.append(link)
 
     def _ids(self, name: str) -> list[str]:
         return self._tags.get(name, [name])
@@ -191,9 +217,12 @@ class Constraints:
         """Return a link between two groups, or None after noting why there is none."""
         groups = [self._resources.by_id.get(item.id) for item in (dependent, target)]
         first, second = (group if group in self._groups else None for group in groups)
+        is_stopped = target.id in self._resources.disabled or (groups[1] and second is None)
+        if first and first is not second and is_stopped and _is_mandatory(score):
+            self._held.setdefault(first, target.id)
         if first is None or second is None:
             missing = target.id if first else dependent.id
-            constraint.note(Kind.DROPPED, f"{missing} is not imported, so nothing waits for it")
+            constraint.note(Kind.DROPPED, f"{missing} is not part of an imported group")
         elif first is not second:
             return _Link(constraint, first, second, score)
         elif (score or 0) > 0 or (score is None and _precedes(first, target.id, dependent.id)):

@@ -49,6 +49,8 @@ class Resources:
         """The group for the ID of each imported primitive, group and clone."""
         self.devices: list[tuple[Element, str, Settings]] = []
         """Each fence device with its agent and parameters."""
+        self.disabled: set[str] = set()
+        """The IDs of the primitives that Pacemaker keeps stopped, and of their containers."""
         self._draft = draft
         self._defaults = configuration.take("rsc_defaults")
         self._operation_defaults = configuration.take("op_defaults")
@@ -100,13 +102,12 @@ class Resources:
         owners = [*definitions, *path[1:]]
         parameters = Settings("instance_attributes", *owners)
         meta = Settings("meta_attributes", *owners, *self._defaults)
-        if meta.text("target-role").lower() == "stopped":
-            resource.disabled_member = resource.disabled_member or primitive.id
-            primitive.discard(Kind.DROPPED, "it is disabled, and hamgr would start it")
-            return False
-        if resource.disabled_member:
-            text = f"it follows the disabled {resource.disabled_member}, and hamgr would start it"
-            primitive.discard(Kind.DROPPED, text)
+        if resource.disabled_member or meta.text("target-role").lower() == "stopped":
+            earlier = resource.disabled_member
+            cause = f"it follows the disabled {earlier}" if earlier else "it is disabled"
+            primitive.discard(Kind.DROPPED, f"{cause}, and hamgr would start it")
+            resource.disabled_member = earlier or primitive.id
+            self.disabled.update(element.id for element in path)
             return False
         if standard == "stonith":
             self.devices.append((primitive, agent, parameters))

@@ -299,3 +299,17 @@ def test_command_with_a_password_moves_to_a_secret_script(run, command):
 
 def test_port_is_not_taken_for_a_password(run):
     assert not run(tracked("mysqladmin -P3306 ping"))[1].secrets
+
+
+def test_result_without_zookeeper_can_be_checked_before_init(run, tmp_path):
+    nodes = [*OPTIONS.nodes, NodeEntry("c", ("10.0.0.3",), witness=True)]
+    text, file = run(instance(), options=Options(nodes=nodes))[1].text, tmp_path / "new.toml"
+
+    def check(content):
+        file.write_text(content)
+        return CliRunner().invoke(main, ["config", "check", "--before-init", str(file)])
+
+    assert check(text).exit_code == 0
+    mistake, line = check(text + "colour = 1\n"), text.count("\n") + 1
+    assert mistake.exit_code == 1 and f"{file}:{line}:" in mistake.stdout
+    assert check("[").exit_code == 1

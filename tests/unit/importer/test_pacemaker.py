@@ -259,3 +259,25 @@ def test_reactions_that_pacemaker_did_not_have_are_reported(run):
     _, result = run(cib(DEVICES + primitive("a", stop)))
     changed = {note.subject for note in result.notes if note.kind is Kind.CHANGED}
     assert changed == {"stonith-enabled", "op s", "primitive a"}
+
+
+@pytest.mark.parametrize(
+    ("constraint", "imported"),
+    [
+        ('<rsc_order first="fs" then="db"/>', ["other"]),
+        ('<rsc_order first="fs-clone" then="db"/>', ["other"]),
+        ('<rsc_colocation rsc="db" with-rsc="fs-clone" score="INFINITY"/>', ["other"]),
+        ('<rsc_colocation rsc="db" with-rsc="fs-clone" score="50"/>', ["db", "app", "other"]),
+    ],
+)
+def test_groups_that_need_a_disabled_resource_are_dropped(run, constraint, imported):
+    stopped = pairs("meta_attributes", target__role="Stopped")
+    config, _ = run(
+        cib(
+            f'<clone id="fs-clone">{stopped}{primitive("fs")}</clone>'
+            + "".join(map(primitive, ("db", "app", "other"))),
+            constraint + '<rsc_order first="db" then="app"/>'
+            '<rsc_colocation rsc="other" with-rsc="app" score="5"/>',
+        )
+    )
+    assert {*config.group} == {*imported}
