@@ -64,6 +64,7 @@ def test_downtime_agrees_with_a_client_even_after_the_loss_of_a_node(
             web.lab.wait_settled()
             web.lab.nodes[holder].start_web()
             log.info("recovered from %s of %s", kind, holder)
+        time.sleep(1)  # It also ends with one, which must be after the last fault.
         until = time.time()
         gaps = client.finish().gaps(longer_than=INTERVAL)
     # A pause of the busy test machine is no outage, so only changes of the node count.
@@ -80,7 +81,7 @@ def test_downtime_agrees_with_a_client_even_after_the_loss_of_a_node(
         record_property(f"downtime_s_{node}", (report["down_s"], experienced_s))
         assert abs(report["down_s"] - experienced_s) <= tolerance_s
         assert report["down_s"] > experienced_s / 2
-        assert len(report["failovers"]) >= len(kinds)
+        assert len(report["failovers"]) >= len(kinds), json.dumps(report["failovers"])
         assert report["failovers_by_cause"]["planned"] == sum(
             map(kinds.count, ("switchover", "stop_agent"))
         )
