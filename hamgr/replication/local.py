@@ -27,7 +27,7 @@ REPORT_LIFETIME: Duration = 2 * SECOND
 """How long a report counts as current. Safety does not depend on this time."""
 
 
-def essentials(report: Report) -> Report:
+def without_offsets(report: Report) -> Report:
     """Return a report without its growing offsets. A change of the rest is sent at once."""
     position = report.position and Position(report.position.ballot, 0)
     return replace(report, offset=0, position=position, primary_position=NO_POSITION)

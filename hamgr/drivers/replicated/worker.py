@@ -17,7 +17,7 @@ from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
 from hamgr.replication import actions
 from hamgr.replication.actions import Result
-from hamgr.replication.local import REPORT_INTERVAL, essentials
+from hamgr.replication.local import REPORT_INTERVAL, without_offsets
 from hamgr.replication.member import Member
 from hamgr.replication.model import Action, Data, Observation, Report, State, Stop, Stored, describe
 from hamgr.replication.summary import OPERATION, summarize
@@ -80,7 +80,7 @@ class Runtime(BaseRuntime[Report, Server]):
         super().__init__(configure, Report, handler)
         self._member = Member(configure.node, configure.policy, stored)
         self._member.disk_error = disk_error
-        self._essentials: object = None
+        self._last_published: object = None
         self._logged: tuple[object, ...] = (None, "", None)
         self._changed_at = time.monotonic()
         self._wake = asyncio.Event()
@@ -112,13 +112,13 @@ class Runtime(BaseRuntime[Report, Server]):
             return Result(False, ObservedState.ABSENT, self._unavailable)
         actions.begin(member, run, time.monotonic_ns())
         if run.action not in (ServiceAction.PROBE, ServiceAction.MONITOR):
-            self._hurry()
+            self._observe_soon()
         try:
             self._publish()
             return await self._until(lambda: actions.poll(member, run, time.monotonic_ns()))
         except asyncio.CancelledError:
             actions.abort(member, run)
-            self._hurry()
+            self._observe_soon()
             raise
         finally:
             self._publish()
@@ -146,11 +146,11 @@ class Runtime(BaseRuntime[Report, Server]):
                     refusal = str(error)
         if not refusal:
             log.info("%s: an operator requested %s", self._config.name, operation)
-        self._hurry()
+        self._observe_soon()
         self._publish()
         return refusal
 
-    def _hurry(self) -> None:
+    def _observe_soon(self) -> None:
         self._changed_at = time.monotonic()
         self._wake.set()
 
@@ -173,7 +173,7 @@ class Runtime(BaseRuntime[Report, Server]):
             if not error or error != self._member.error:
                 log.info("%s", f"{took} and failed: {error}" if error else took)
             self._member.completed(error, time.monotonic_ns())
-            self._hurry()
+            self._observe_soon()
             self._publish()
 
     async def _perform(self, server: Server, action: Action) -> str:
@@ -203,8 +203,8 @@ class Runtime(BaseRuntime[Report, Server]):
         self._member.receive(report, time.monotonic_ns())
         if self._server is not None:
             self._server.receive(report, key)
-        if before is None or essentials(before) != essentials(report):
-            self._hurry()
+        if before is None or without_offsets(before) != without_offsets(report):
+            self._observe_soon()
         self._publish()
 
     def _publish(self, periodic: bool = False) -> None:
@@ -217,9 +217,9 @@ class Runtime(BaseRuntime[Report, Server]):
         except OSError as error:
             member.disk_error = f"cannot write {self._config.state_file}: {error}"
         report = member.report(now)
-        is_changed = essentials(report) != self._essentials
+        is_changed = without_offsets(report) != self._last_published
         if is_changed:
-            self._essentials, self._changed_at = essentials(report), time.monotonic()
+            self._last_published, self._changed_at = without_offsets(report), time.monotonic()
             self._log_changes(report)
         if is_changed or periodic:
             self._send()

@@ -262,8 +262,10 @@ class Runtime(BaseRuntime[Report, Server]):
         if member.must_interrupt and self._action is not None and not self._action.cancelling():
             self._action.cancel()
         # The transactions of a working member change constantly, and can wait for the next report.
-        essentials = replace(member.report, server=replace(member.report.server, transactions=""))
-        is_changed, self._sent = essentials != self._sent, essentials
+        without_offsets = replace(
+            member.report, server=replace(member.report.server, transactions="")
+        )
+        is_changed, self._sent = without_offsets != self._sent, without_offsets
         if is_changed:
             self._log_changes()
         if is_changed or periodic:

@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable
 
 from hamgr.model.types import MILLISECOND, Duration, Instant, NodeName
-from hamgr.replication.local import REPORT_INTERVAL, essentials
+from hamgr.replication.local import REPORT_INTERVAL, without_offsets
 from hamgr.replication.member import Member
 from hamgr.replication.model import Data as DataState
 from hamgr.replication.model import Fetch, Mode, Policy, Report, Rewind, State, Stored
@@ -89,9 +89,9 @@ class Site:
             node.busy_ticks = self._rng.randint(0, 10 if isinstance(action, Fetch | Rewind) else 1)
 
     def _send(self, node: Node, report: Report, now: Instant) -> None:
-        if essentials(report) == node.sent[0] and now - node.sent[1] < REPORT_INTERVAL:
+        if without_offsets(report) == node.sent[0] and now - node.sent[1] < REPORT_INTERVAL:
             return
-        node.sent = essentials(report), now
+        node.sent = without_offsets(report), now
         for peer in self.nodes.values():
             if peer is not node and peer.member and self._reports(node.name, peer.name):
                 delay = TICK * (self._rng.randint(1, 60) if self._rng.random() < 0.005 else 0)
