@@ -41,7 +41,9 @@ FILES = {
         "[Match]\nName=eth0\n[Network]\nDHCP=ipv4\n[DHCPv4]\nClientIdentifier=mac\n"
     ),
     "etc/systemd/system.conf.d/emulation.conf": "[Manager]\nDefaultTimeoutStartSec=15min\n",
-    "etc/systemd/system/hamgr.service.d/emulation.conf": "[Service]\nWatchdogSec=2min\n",
+    "etc/systemd/system/hamgr.service.d/emulation.conf": (
+        "[Service]\nWatchdogSec=2min\nTimeoutStartSec=15min\n"
+    ),
 }
 MASKED_UNITS = (
     "apt-daily.timer",
