@@ -95,7 +95,14 @@ class Harness:
                 await asyncio.sleep(0)
             return testing.result()
 
-        return asyncio.run(scenario())
+        cluster = self.cluster
+
+        class VirtualTimeLoop(asyncio.SelectorEventLoop):
+            def time(self) -> float:
+                return cluster.now / SECOND
+
+        with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+            return runner.run(scenario())
 
 
 def reboot_n1(cluster: Cluster) -> None:
@@ -252,7 +259,7 @@ def test_a_group_that_starts_slowly_is_waited_for() -> None:
 
 def test_result_is_unknown_if_the_node_does_not_rejoin() -> None:
     harness = Harness(IPMI)
-    result = harness.test(cycle=REQUEST, within_s=0.3)
+    result = harness.test(cycle=REQUEST, within_s=3)
     assert result.state == "unknown" and "n1 has not rejoined" in result.reason
     assert result.cycle is not None and result.cycle.off_s and result.cycle.back_s is None
     assert harness.tests == {}
