@@ -12,7 +12,7 @@ from hamgr.status.inputs import ClusterRecords, FenceTestHistory, StatusInputs
 
 
 def fallback_inputs(config_file: Path) -> StatusInputs:
-    """Return what can be found out. An unavailable source is noted in the result."""
+    """Return the status inputs that need no agent. The result notes each source that failed."""
     try:
         config = load(config_file)
     except ConfigError as error:

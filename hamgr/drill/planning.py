@@ -212,7 +212,7 @@ def _service_objections(fault: DrillFault, spec: ClusterSpec) -> Iterator[str]:
 
 
 def warnings(plan: DrillPlan, later: Collection[DrillKind] = ()) -> Iterator[str]:
-    """Yield what the operator must know before confirming.
+    """Yield the warnings that are shown before the operator confirms a drill.
 
     `later` are the kinds of further drills, which can affect any node.
     """

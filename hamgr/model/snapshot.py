@@ -26,7 +26,7 @@ class PeerView(Struct, frozen=True, kw_only=True):
     acked: bool = False
     """This node acks the peer's newest heartbeat."""
     acks_us: bool = False
-    """This node has an unexpired ack from the peer."""
+    """The peer has acknowledged a heartbeat of this node, and that ack has not expired."""
     suspected: bool = False
     """This node suspects the peer's current lease ID."""
     suspected_by: tuple[NodeName, ...] = ()
@@ -41,7 +41,7 @@ class PeerView(Struct, frozen=True, kw_only=True):
     """The group reports in the peer's newest heartbeat."""
     has_orphans: bool = False
     unjoined: bool = False
-    """Heartbeats arrive from a boot or machine that has not joined the cluster (rule 26.6)."""
+    """A rebooted or duplicate machine sends this peer's heartbeats, but has not joined (26.6)."""
     foreign: int = 0
     """The number of heartbeats that were dropped because they named another cluster ID."""
     disk_failed: bool = False

@@ -20,7 +20,7 @@ class Echo:
         self._token = os.urandom(_TOKEN_BYTES)
 
     def open_socket(self) -> socket.socket:
-        """Return a raw socket, which needs CAP_NET_RAW. Raises OSError."""
+        """Open a raw ICMP or ICMPv6 socket. Raises OSError, for example without CAP_NET_RAW."""
         protocol = socket.IPPROTO_ICMP if self._is_ipv4 else socket.IPPROTO_ICMPV6
         return socket.socket(self._family, socket.SOCK_RAW, protocol)
 

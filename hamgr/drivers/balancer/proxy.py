@@ -80,7 +80,7 @@ class Proxy(Provider[SettingsT]):
         """Return those of `own_processes` that only finish the connections from before a reload."""
 
     def close_old_connections(self) -> None:
-        """End the processes from before the last reload."""
+        """Close the connections from before a reload, by terminating the old proxy processes."""
         send_signal(self.old_processes(), signal.SIGTERM)
 
     def start(self, pool: Pool) -> None:

@@ -42,7 +42,8 @@ REPORT_S = 0.5
 MAINTAIN_S = 1.0
 FREE_BYTES_MIN = 1 << 20
 FREE_BYTES_TO_START = 32 << 20
-"""It exceeds the temporary files that a server removes when it stops for lack of space."""
+"""The free space needed to start a server. A server frees its temporary files when it stops, so a
+lower limit would restart it on a disk that is still full."""
 HANDOVER_S = 4.0
 """How long the stop of a primary waits for the next holder to take the role over."""
 PROMOTION_S = 5.0
