@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 
 from hamgr.lab import booted, netns
 from hamgr.lab.cgroup import LABS, Cgroup, mount
-from hamgr.lab.spec import ROOT, LabState, directory, load, namespace, save
+from hamgr.lab.spec import DISK_ROOT, ROOT, LabState, directory, load, namespace, save
 
 
 @contextmanager
@@ -68,6 +68,9 @@ def _remove(name: str) -> None:
     Cgroup.for_lab(name).remove()  # First, so that no process creates more resources.
     booted.remove_containers(name)
     netns.delete(netns.existing(namespace(name, "")))
+    shutil.rmtree(DISK_ROOT / name, ignore_errors=True)
+    with suppress(OSError):  # Other durable labs exist, or none did.
+        DISK_ROOT.rmdir()
     shutil.rmtree(directory(name), ignore_errors=True)
 
 

@@ -14,6 +14,8 @@ from hamgr.model.types import MILLISECOND, SECOND, Duration
 
 ROOT = Path("/run/hamgr-lab")
 """Contains one directory per lab."""
+DISK_ROOT = Path("/var/lib/hamgr-lab")
+"""Contains one directory per durable lab, because /run is usually not on a disk."""
 STATE_FILE = "lab.json"
 CLIENT = "client"
 SWITCH = "switch"
@@ -62,6 +64,8 @@ class LabSpec(Struct, frozen=True, kw_only=True):
     """Directories of this machine, and the paths at which each node's units can read them."""
     secure: bool = False
     """Whether ZooKeeper requires TLS and SASL and uses ACLs."""
+    durable: bool = False
+    """Whether ZooKeeper has the settings of `hamgr init`, and so syncs each write to disk."""
     private_paths: tuple[str, ...] = ()
     """Absolute paths of which each node has its own copy (hamgr.lab.private). A file is copied, a
     directory starts empty, and /etc/hosts lists the lab's hosts.

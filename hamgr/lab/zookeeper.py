@@ -4,9 +4,10 @@ import socket
 from collections.abc import Sequence
 from pathlib import Path
 
+from hamgr.config.schema import ZooKeeperSettings
 from hamgr.lab import netns, secured
-from hamgr.lab.spec import LabError, LabSpec, address, directory, namespace
-from hamgr.provision.zookeeper import JAR_DIRECTORY, JARS
+from hamgr.lab.spec import DISK_ROOT, LabError, LabSpec, address, directory, namespace
+from hamgr.provision.zookeeper import JAR_DIRECTORY, JARS, server_settings
 
 PORT = 2181
 _LOOPBACK = "127.0.0.1"
@@ -22,6 +23,15 @@ _JAVA = (
     "-XX:-UsePerfData",  # Otherwise a killed JVM leaves a file in /tmp/hsperfdata_root.
     "-Dzookeeper.admin.enableServer=false",
     "-Dzookeeper.jmx.log4j.disable=true",
+)
+_QUICK_SETTINGS = (
+    "tickTime=500",
+    "initLimit=10",
+    "syncLimit=4",
+    "maxClientCnxns=0",
+    "preAllocSize=1024",
+    "forceSync=no",
+    "4lw.commands.whitelist=*",
 )
 _MAIN = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
 _RESPONSE_TIMEOUT_S = 0.5
@@ -41,19 +51,16 @@ def make_secrets(spec: LabSpec) -> None:
 
 def write_configuration(spec: LabSpec, node: str, folder: Path) -> None:
     """Write a server's zoo.cfg and myid to `folder`."""
-    data = folder / "data"
-    data.mkdir(parents=True, exist_ok=True)
+    data = DISK_ROOT / spec.name / node if spec.durable else folder / "data"
+    for path in (folder, data):
+        path.mkdir(parents=True, exist_ok=True)
     (data / "myid").write_text(str(spec.servers.index(node) + 1))
     lines = [
-        "tickTime=500",
-        "initLimit=10",
-        "syncLimit=4",
-        "maxClientCnxns=0",
-        "preAllocSize=1024",
-        "forceSync=no",
-        "4lw.commands.whitelist=*",
-        "admin.enableServer=false",
-        f"dataDir={data}",
+        *(
+            server_settings(ZooKeeperSettings().session_timeout, str(data))
+            if spec.durable
+            else [*_QUICK_SETTINGS, f"dataDir={data}"]
+        ),
         *(
             [f"secureClientPort={port(spec)}", *secured.lines(directory(spec.name), node)]
             if spec.secure

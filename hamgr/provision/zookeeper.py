@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hamgr.config.schema import Config
-from hamgr.model.types import MILLISECOND, NodeName
+from hamgr.model.types import MILLISECOND, Duration, NodeName
 from hamgr.options.values import Server
 from hamgr.provision import files
 
@@ -145,15 +145,14 @@ def zoo_cfg(config: Config, number: int, existing: str | None) -> str:
     return "\n".join([*(line for line in lines if line not in present), *addresses, ""])
 
 
-def _general_settings(config: Config) -> list[str]:
-    tick_ms = config.zookeeper.session_timeout // MILLISECOND // _TICKS_PER_SESSION
+def server_settings(session_timeout: Duration, data_directory: str) -> list[str]:
+    """Return the lines of zoo.cfg for timing and storage. `session_timeout` is in nanoseconds."""
+    tick_ms = session_timeout // MILLISECOND // _TICKS_PER_SESSION
     return [
-        f"# Written by hamgr for {UNIT}. hamgr maintains the addresses at the end",
-        "# of this file, and keeps your changes to the other lines.",
         f"tickTime={max(_TICK_MIN_MS, tick_ms)}",
         "initLimit=20",
         "syncLimit=4",
-        f"dataDir={DATA_DIRECTORY}",
+        f"dataDir={data_directory}",
         "preAllocSize=4096",
         "snapCount=10000",
         "autopurge.snapRetainCount=5",
@@ -161,5 +160,13 @@ def _general_settings(config: Config) -> list[str]:
         "4lw.commands.whitelist=ruok,srvr,mntr,conf",
         # Keep trying if the node's address appears late during boot.
         "electionPortBindRetry=0",
+    ]
+
+
+def _general_settings(config: Config) -> list[str]:
+    return [
+        f"# Written by hamgr for {UNIT}. hamgr maintains the addresses at the end",
+        "# of this file, and keeps your changes to the other lines.",
+        *server_settings(config.zookeeper.session_timeout, DATA_DIRECTORY),
         *security_settings(KEY_STORE, files.CA_CERTIFICATE),
     ]

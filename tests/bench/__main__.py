@@ -13,10 +13,13 @@ import click
 
 from hamgr.lab.spec import LabError
 from tests.bench import keepalived, report
-from tests.bench.batches import NAMES, benchmark_lock, plan_batches, run_batch
+from tests.bench.batches import SCENARIO_NAMES, benchmark_lock, plan_batches, run_batch
+from tests.bench.catalog import MEASUREMENTS
 from tests.bench.limits import check_limits
+from tests.bench.measurement import Options, run_measurement
 from tests.bench.metrics import Results
 
+NAMES = (*SCENARIO_NAMES, *MEASUREMENTS)
 _OTHERS_END_WITHIN_S = 3600.0
 
 
@@ -43,6 +46,12 @@ def _scenarios(context: click.Context, option: click.Parameter, value: str) -> t
     help="Runs per scenario. 0 uses the default of each scenario.",
 )
 @click.option(
+    "--seconds",
+    default=0.0,
+    type=click.FloatRange(0),
+    help="Duration of each long observation. 0 uses the default of each scenario.",
+)
+@click.option(
     "--json",
     "file",
     default="build/bench.json",
@@ -51,7 +60,7 @@ def _scenarios(context: click.Context, option: click.Parameter, value: str) -> t
     help="File to which the results are written.",
 )
 @click.option("--judge", is_flag=True, help="Exit with status 1 if a limit is exceeded.")
-def main(scenarios: tuple[str, ...], runs: int, file: Path, judge: bool) -> None:
+def main(scenarios: tuple[str, ...], runs: int, seconds: float, file: Path, judge: bool) -> None:
     """Run the benchmark and print the results. Exit with status 1 if a run fails."""
     if os.geteuid() != 0:
         raise click.ClickException("the benchmark creates network namespaces; run it as root")
@@ -61,7 +70,7 @@ def main(scenarios: tuple[str, ...], runs: int, file: Path, judge: bool) -> None
     results = Results()
     try:
         with benchmark_lock(_OTHERS_END_WITHIN_S, _log):
-            _measure(results, scenarios, runs)
+            _measure(results, scenarios, Options(runs, seconds))
     except LabError as error:
         raise click.ClickException(str(error)) from error
     finally:
@@ -80,11 +89,15 @@ def main(scenarios: tuple[str, ...], runs: int, file: Path, judge: bool) -> None
     sys.exit(1 if results.failures or judge and missed else 0)
 
 
-def _measure(results: Results, scenarios: tuple[str, ...], runs: int) -> None:
-    batches = plan_batches(scenarios, runs)
-    _log(f"estimated duration: {sum(batch.seconds for batch in batches) / 60:.0f} minutes")
+def _measure(results: Results, scenarios: tuple[str, ...], options: Options) -> None:
+    batches = plan_batches(scenarios, options.runs)
+    measurements = [MEASUREMENTS[name] for name in scenarios if name in MEASUREMENTS]
+    minutes = sum(batch.seconds for batch in batches) / 60 + sum(m.minutes for m in measurements)
+    _log(f"estimated duration: {minutes:.0f} minutes")
     for batch in batches:
         run_batch(batch, results, _log)
+    for measurement in measurements:
+        run_measurement(measurement, options, results, _log)
 
 
 def _log(text: str) -> None:

@@ -4,7 +4,7 @@ import fcntl
 import itertools
 import os
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -15,6 +15,7 @@ from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND
 from tests.bench import frames, idle
 from tests.bench.keepalived import Keepalived
+from tests.bench.measurement import Logger
 from tests.bench.metrics import Failure, Results
 from tests.bench.runner import execute_run
 from tests.bench.scenarios import SCENARIOS, Scenario
@@ -22,14 +23,13 @@ from tests.bench.settings import HAMGR, HIGHEST, SETTINGS, Setting, Topology
 from tests.bench.system import Hamgr, SystemUnderTest
 
 LOCK = Path("/run/hamgr-bench.lock")
-NAMES = (idle.NAME, *(scenario.name for scenario in SCENARIOS))
+SCENARIO_NAMES = (idle.NAME, *(scenario.name for scenario in SCENARIOS))
 _LAB_S = {True: 10.0, False: 2.0}
 _READY_S = {True: 3.0, False: 2.0}
 """Estimated seconds to start a lab and to recover from a fault. The key is True for hamgr."""
 _STEP_S = 0.2
 _FAILURES = 2
 """After this many failures, the remaining runs of a batch are skipped."""
-Logger = Callable[[str], None]
 
 
 class Batch(Struct, frozen=True):
@@ -87,7 +87,7 @@ def _try_lock(descriptor: int) -> bool:
 
 
 def plan_batches(
-    names: Collection[str] = NAMES, runs: int = 0, settings: Sequence[Setting] = SETTINGS
+    names: Collection[str] = SCENARIO_NAMES, runs: int = 0, settings: Sequence[Setting] = SETTINGS
 ) -> list[Batch]:
     """Return the batches for the named scenarios. A nonzero `runs` overrides their run counts."""
     labs = dict.fromkeys((scenario.batch, scenario.topology) for scenario in SCENARIOS)

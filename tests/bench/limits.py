@@ -2,8 +2,9 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
 
+from tests.bench.catalog import MEASUREMENTS
+from tests.bench.measurement import LimitCheck
 from tests.bench.metrics import IdleUsage, Results, Run
 from tests.bench.report import Side, outage, select_runs
 from tests.bench.settings import HAMGR, KEEPALIVED
@@ -13,27 +14,6 @@ KERNEL_LIFETIME_MS = 2000 + 1250
 _TWO_OWNERS_MS = {"process_freeze": 20, "process_kill": 20, "all_freeze": KERNEL_LIFETIME_MS}
 """How long a VIP may be on two nodes, in milliseconds. The limit is 0 in other scenarios."""
 _INTERVALS = (100.0, 20.0)
-
-
-class LimitCheck(NamedTuple):
-    """A measured value, its upper limit, and an optional stricter goal."""
-
-    description: str
-    figure: float
-    limit: float
-    goal: float | None = None
-
-    @property
-    def reached(self) -> bool:
-        """Whether the value is within the limit."""
-        return self.figure <= self.limit
-
-    def __str__(self) -> str:
-        goal = "" if self.goal is None else f", goal {self.goal:g}"
-        state = "ok" if self.reached else "limit exceeded"
-        if self.reached and self.goal is not None and self.figure > self.goal:
-            state = "ok, goal missed"
-        return f"{self.description}: {self.figure:.3g} (limit {self.limit:g}{goal}): {state}"
 
 
 def check_limits(results: Results) -> list[LimitCheck]:
@@ -47,6 +27,7 @@ def check_limits(results: Results) -> list[LimitCheck]:
             _recovery,
             _loss,
             _idle_usage,
+            _measurements,
             _failures,
         )
         for check in checker(results)
@@ -143,8 +124,8 @@ def _loss(results: Results) -> Iterator[LimitCheck]:
 def _idle_usage(results: Results) -> Iterator[LimitCheck]:
     for usage in results.systems:
         if (usage.system, usage.interval_ms) == _hamgr_at(100):
-            yield LimitCheck("idle at 100 ms, percent of a core", usage.cpu_percent, 1.5, 1.0)
-            yield LimitCheck("idle at 100 ms, PSS in MiB", usage.pss_mib, 80, 60)
+            yield LimitCheck("idle at 100 ms, percent of a core", usage.cpu_percent, 1.0)
+            yield LimitCheck("idle at 100 ms, PSS in MiB", usage.pss_mib, 50)
             yield LimitCheck("idle at 100 ms, memory that is not locked", _unlocked(usage), 0)
             if usage.zookeeper_writes is not None:
                 yield LimitCheck(
@@ -152,18 +133,20 @@ def _idle_usage(results: Results) -> Iterator[LimitCheck]:
                 )
 
 
+def _measurements(results: Results) -> Iterator[LimitCheck]:
+    for name, measurement in MEASUREMENTS.items():
+        if figures := [figure for figure in results.figures if figure.measurement == name]:
+            yield from measurement.limits(figures)
+
+
 def _failures(results: Results) -> Iterator[LimitCheck]:
     """Yield a failing check for each scenario in which a run of hamgr failed.
 
     A run that times out before service resumes has no metrics, so no other check covers it.
     """
-    counts = Counter(
-        (failure.scenario, failure.interval_ms)
-        for failure in results.failures
-        if failure.system == HAMGR
-    )
-    for (name, ms), count in counts.items():
-        yield LimitCheck(f"{name} at {ms:g} ms, failed runs", count, 0)
+    counts = Counter(failure.label for failure in results.failures if failure.system == HAMGR)
+    for label, count in counts.items():
+        yield LimitCheck(f"{label}, failed runs", count, 0)
 
 
 def _unlocked(usage: IdleUsage) -> float:

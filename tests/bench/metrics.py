@@ -77,13 +77,31 @@ class IdleUsage(Struct, frozen=True, kw_only=True):
     """ZooKeeper transactions during the measurement; None if the system does not use ZooKeeper."""
 
 
+class Figure(Struct, frozen=True, kw_only=True):
+    """One value of a measurement (tests.bench.measurement). Repeated runs give one value each."""
+
+    measurement: str
+    metric: str
+    """What was measured, with its unit, as in "last VIP answers (ms)"."""
+    system: str
+    value: float
+    x: float | None = None
+    """The position in a series, such as the number of nodes; None if there is no series."""
+
+
 class Failure(Struct, frozen=True, kw_only=True):
     """A run that failed or was skipped, and therefore has no metrics."""
 
     system: str
-    interval_ms: float
+    interval_ms: float | None = None
+    """None for a measurement that chooses its own settings."""
     scenario: str
     reason: str
+
+    @property
+    def label(self) -> str:
+        """The scenario and the interval."""
+        return self.scenario + (f" at {self.interval_ms:g} ms" if self.interval_ms else "")
 
 
 class Results(Struct, kw_only=True):
@@ -92,7 +110,13 @@ class Results(Struct, kw_only=True):
     schema: int = 1
     runs: list[Run] = []
     systems: list[IdleUsage] = []
+    figures: list[Figure] = []
     failures: list[Failure] = []
+
+    @classmethod
+    def load(cls, path: Path) -> "Results":
+        """Read a file that `save` wrote. Raises OSError or msgspec.DecodeError."""
+        return msgspec.json.decode(path.read_bytes(), type=cls)
 
     def save(self, path: Path) -> None:
         """Write the results to `path` as JSON, replacing the file atomically."""

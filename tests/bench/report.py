@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from statistics import median
 from typing import NamedTuple
 
-from tests.bench.metrics import IdleUsage, Results, Run
+from tests.bench.metrics import Figure, IdleUsage, Results, Run
 from tests.bench.settings import HAMGR, HIGHEST, KEEPALIVED, SECOND_RING
 
 Side = tuple[str, float]
@@ -104,12 +104,10 @@ def text(results: Results) -> Iterator[str]:
         yield from ("", "Idle usage of the VIP holder (others, mean: averages per node)")
         yield from _aligned([_USAGE_HEADER, *map(_usage_row, results.systems)])
     yield from _heartbeat_rates(results)
+    yield from _figure_tables(results.figures)
     for failure in results.failures:
-        yield from (
-            "",
-            f"failed: {failure.system} at {failure.interval_ms:g} ms, "
-            f"{failure.scenario}: {failure.reason.splitlines()[0]}",
-        )
+        reason = failure.reason.partition("\n")[0]
+        yield from ("", f"failed: {failure.system}, {failure.label}: {reason}")
 
 
 def _rows(results: Results, names: list[str], comparison: Comparison) -> Iterator[tuple[str, ...]]:
@@ -193,6 +191,21 @@ def _heartbeat_rates(results: Results) -> Iterator[str]:
                 f"{run.scenario}: a node of {run.system} at {run.interval_ms:g} ms sent "
                 f"{median(counted):.1f} heartbeats/s{usual}"
             )
+
+
+def _figure_tables(figures: Sequence[Figure]) -> Iterator[str]:
+    """Yield a table for each measurement, with a row for each metric, system and position."""
+    tables: dict[str, dict[tuple[str, str, str], list[float]]] = {}
+    for figure in figures:
+        key = (figure.metric, figure.system, "" if figure.x is None else f"{figure.x:g}")
+        tables.setdefault(figure.measurement, {}).setdefault(key, []).append(figure.value)
+    for name, table in tables.items():
+        rows = [
+            (*key, str(len(values)), *(f"{of(values):.5g}" for of in (min, median, max)))
+            for key, values in sorted(table.items(), key=lambda item: item[0][0])
+        ]
+        yield from ("", name)
+        yield from _aligned([("metric", "system", "at", "values", "min", "median", "max"), *rows])
 
 
 def _aligned(rows: Sequence[tuple[str, ...]]) -> Iterator[str]:

@@ -55,6 +55,8 @@ class Setting(Struct, frozen=True, kw_only=True):
             interval=self.interval,
             agents=is_hamgr,
             zookeeper=is_hamgr,
+            secure=is_hamgr,
+            durable=is_hamgr,
         )
 
 

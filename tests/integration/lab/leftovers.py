@@ -7,7 +7,7 @@ from pathlib import Path
 from hamgr.lab import systemd
 from hamgr.lab.cgroup import LABS, Cgroup, mount
 from hamgr.lab.netns import NETNS
-from hamgr.lab.spec import OwnerProcess, directory
+from hamgr.lab.spec import DISK_ROOT, OwnerProcess, directory
 
 
 def leftovers(name: str) -> dict[str, list[str]]:
@@ -27,7 +27,7 @@ def leftovers(name: str) -> dict[str, list[str]]:
             for tree in (mount(), systemd.v1_hierarchy())
             if tree is not None and (tree / LABS / name).exists()
         ],
-        "files": [str(path) for path in [directory(name)] if path.exists()]
+        "files": [str(path) for path in (directory(name), DISK_ROOT / name) if path.exists()]
         + [str(path) for path in Path("/run/systemd/nspawn").glob(f"*/hamgrlab-{name}-*")],
     }
     return {kind: items for kind, items in found.items() if items}
