@@ -124,7 +124,7 @@ crm-soak: $(VENV) ## inject FAULTS=100 random faults into a DATABASE=postgresql 
 	@.ci/setup --suites $(DATABASE)
 	@$(BIN)/python -m tests.soak --database $(DATABASE) --mode $(MODE) --faults $(FAULTS) --seed $(SEED) $(SOAK)
 
-bench: $(VENV) ## compare with Keepalived; SCENARIOS=node_crash RUNS=5 for a part (needs root)
+bench: $(VENV) ## compare with Keepalived and Pacemaker; SCENARIOS=node_crash RUNS=5 for a part (needs root)
 	@.ci/setup --suites bench
 	@$(BIN)/python -m tests.bench --scenarios "$(SCENARIOS)" --runs $(RUNS) $(BENCH)
 

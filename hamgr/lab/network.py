@@ -16,8 +16,8 @@ _PORT_INDEX = 1000
 the kernel (linkwatch) can delay carrier changes by up to one second.
 """
 
-HEARTBEATS = ("udp dport 7410", "ip protocol 112")
-"""The nftables matches for hamgr's heartbeats and, for benchmarks, for VRRP (RFC 9568)."""
+HEARTBEATS = ("udp dport 7410", "ip protocol 112", "udp dport 5405")
+"""The nftables matches for hamgr's heartbeats and, for benchmarks, for VRRP and Corosync."""
 
 _MAC = "02:77:00:00:{:02x}:{:02x}"
 """The MAC address for a ring and host number. It stays the same across reboots."""

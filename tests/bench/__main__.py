@@ -1,4 +1,4 @@
-"""Benchmark hamgr against Keepalived by injecting the same faults into identical labs.
+"""Benchmark hamgr against its peers by injecting the same faults into identical labs.
 
 Example: `make bench SCENARIOS=node_crash,isolate RUNS=5`
 """
@@ -12,12 +12,13 @@ from pathlib import Path
 import click
 
 from hamgr.lab.spec import LabError
-from tests.bench import keepalived, report
+from tests.bench import keepalived, pacemaker, report
 from tests.bench.batches import SCENARIO_NAMES, benchmark_lock, plan_batches, run_batch
 from tests.bench.catalog import MEASUREMENTS
 from tests.bench.limits import check_limits
 from tests.bench.measurement import Options, run_measurement
 from tests.bench.metrics import Results
+from tests.bench.settings import Setting, select_settings
 
 NAMES = (*SCENARIO_NAMES, *MEASUREMENTS)
 _OTHERS_END_WITHIN_S = 3600.0
@@ -32,12 +33,26 @@ def _scenarios(context: click.Context, option: click.Parameter, value: str) -> t
     return names
 
 
+def _systems(context: click.Context, option: click.Parameter, value: str) -> tuple[Setting, ...]:
+    try:
+        return select_settings([name for name in value.split(",") if name])
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from error
+
+
 @click.command()
 @click.option(
     "--scenarios",
     default="",
     callback=_scenarios,
     help="Comma-separated scenario names. Default: all.",
+)
+@click.option(
+    "--systems",
+    default="",
+    callback=_systems,
+    help="Comma-separated settings for the fault scenarios and idle, such as "
+    "hamgr@100,keepalived@1000,pacemaker. The number is the interval in ms. Default: all.",
 )
 @click.option(
     "--runs",
@@ -60,17 +75,26 @@ def _scenarios(context: click.Context, option: click.Parameter, value: str) -> t
     help="File to which the results are written.",
 )
 @click.option("--judge", is_flag=True, help="Exit with status 1 if a limit is exceeded.")
-def main(scenarios: tuple[str, ...], runs: int, seconds: float, file: Path, judge: bool) -> None:
+def main(
+    scenarios: tuple[str, ...],
+    systems: tuple[Setting, ...],
+    runs: int,
+    seconds: float,
+    file: Path,
+    judge: bool,
+) -> None:
     """Run the benchmark and print the results. Exit with status 1 if a run fails."""
     if os.geteuid() != 0:
         raise click.ClickException("the benchmark creates network namespaces; run it as root")
-    if not keepalived.available():
-        raise click.ClickException("keepalived is not installed; run `.ci/setup --suites bench`")
+    if not (keepalived.available() and pacemaker.available()):
+        raise click.ClickException(
+            "Keepalived or Pacemaker is not installed; run `.ci/setup --suites bench`"
+        )
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     results = Results()
     try:
         with benchmark_lock(_OTHERS_END_WITHIN_S, _log):
-            _measure(results, scenarios, Options(runs, seconds))
+            _measure(results, scenarios, systems, Options(runs, seconds))
     except LabError as error:
         raise click.ClickException(str(error)) from error
     finally:
@@ -89,8 +113,10 @@ def main(scenarios: tuple[str, ...], runs: int, seconds: float, file: Path, judg
     sys.exit(1 if results.failures or judge and missed else 0)
 
 
-def _measure(results: Results, scenarios: tuple[str, ...], options: Options) -> None:
-    batches = plan_batches(scenarios, options.runs)
+def _measure(
+    results: Results, scenarios: tuple[str, ...], systems: tuple[Setting, ...], options: Options
+) -> None:
+    batches = plan_batches(scenarios, options.runs, systems, options.seconds)
     measurements = [MEASUREMENTS[name] for name in scenarios if name in MEASUREMENTS]
     minutes = sum(batch.seconds for batch in batches) / 60 + sum(m.minutes for m in measurements)
     _log(f"estimated duration: {minutes:.0f} minutes")

@@ -17,9 +17,10 @@ from tests.bench import frames, idle
 from tests.bench.keepalived import Keepalived
 from tests.bench.measurement import Logger
 from tests.bench.metrics import Failure, Results
+from tests.bench.pacemaker import Pacemaker
 from tests.bench.runner import execute_run
 from tests.bench.scenarios import SCENARIOS, Scenario
-from tests.bench.settings import HAMGR, HIGHEST, SETTINGS, Setting, Topology
+from tests.bench.settings import HAMGR, SETTINGS, SHORTEST, Setting, Topology
 from tests.bench.system import Hamgr, SystemUnderTest
 
 LOCK = Path("/run/hamgr-bench.lock")
@@ -87,9 +88,15 @@ def _try_lock(descriptor: int) -> bool:
 
 
 def plan_batches(
-    names: Collection[str] = SCENARIO_NAMES, runs: int = 0, settings: Sequence[Setting] = SETTINGS
+    names: Collection[str] = SCENARIO_NAMES,
+    runs: int = 0,
+    settings: Sequence[Setting] = SETTINGS,
+    idle_s: float = 0.0,
 ) -> list[Batch]:
-    """Return the batches for the named scenarios. A nonzero `runs` overrides their run counts."""
+    """Return the batches for the named scenarios.
+
+    A nonzero `runs` overrides their run counts, and a nonzero `idle_s` the idle duration.
+    """
     labs = dict.fromkeys((scenario.batch, scenario.topology) for scenario in SCENARIOS)
     batches = []
     for (number, topology), setting in itertools.product(labs, settings):
@@ -104,12 +111,17 @@ def plan_batches(
         measure_idle = (
             number == 1
             and idle.NAME in names
-            and setting.system != HIGHEST
+            and setting.interval != SHORTEST
             and setting.advert_ring == 1
         )
         if wanted or measure_idle:
             batches.append(
-                Batch(setting, topology, wanted, idle.seconds(setting) if measure_idle else 0.0)
+                Batch(
+                    setting,
+                    topology,
+                    wanted,
+                    (idle_s or idle.seconds(setting)) if measure_idle else 0.0,
+                )
             )
     return batches
 
@@ -122,7 +134,7 @@ def start_system(setting: Setting, topology: Topology) -> Iterator[SystemUnderTe
         if setting.system == HAMGR:
             yield Hamgr(setting, lab)
         else:
-            system = Keepalived(setting, lab)
+            system = Pacemaker(setting, lab) if setting.is_pacemaker else Keepalived(setting, lab)
             system.start()
             yield system
 

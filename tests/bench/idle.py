@@ -2,10 +2,13 @@
 
 import re
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from hamgr.lab import zookeeper
+from hamgr.lab.cgroup import Cgroup
+from hamgr.lab.node import ZOOKEEPER
 from hamgr.lab.spec import VIP, LabError
 from hamgr.model.types import MILLISECOND, SECOND, Instant
 from tests.bench import frames
@@ -38,9 +41,14 @@ def measure(system: SystemUnderTest, seconds: float) -> IdleUsage:
     """Measure resource usage for `seconds`, without client traffic."""
     system.wait_ready()
     holder = _holder(system)
+    group, server = (
+        system.lab.nodes[holder].cgroup.below(part) for part in (system.part, ZOOKEEPER)
+    )
     time.sleep(_SETTLE_S)
     before, busy = _sample(system), CpuTimes.now()
+    server_us = _cpu_us(server)
     time.sleep(seconds)
+    server_us = _cpu_us(server) - server_us
     after = _sample(system)
     elapsed_s = (after.at - before.at) / SECOND
     cpu = {
@@ -64,13 +72,15 @@ def measure(system: SystemUnderTest, seconds: float) -> IdleUsage:
         seconds=round(elapsed_s, 1),
         cpu_percent=round(cpu[holder], 3),
         cpu_percent_others=round(sum(cpu[node] for node in others) / len(others), 3),
-        pss_mib=_memory(system, holder, "smaps_rollup", "Pss"),
-        rss_mib=_memory(system, holder, "smaps_rollup", "Rss"),
-        locked_mib=_memory(system, holder, "status", "VmLck"),
+        pss_mib=_memory(group, "smaps_rollup", "Pss"),
+        rss_mib=_memory(group, "smaps_rollup", "Rss"),
+        locked_mib=_memory(group, "status", "VmLck"),
         packets_per_s=round(sent[holder], 1),
         packets_per_s_mean=round(sum(sent.values()) / len(sent), 1),
         all_packets_per_s=round(all_packets, 1),
         zookeeper_writes=writes,
+        zookeeper_cpu_percent=round(server_us / (elapsed_s * 1e6) * 100, 3),
+        zookeeper_pss_mib=_memory(server, "smaps_rollup", "Pss"),
         busy_percent=CpuTimes.now().percent_since(busy),
     )
 
@@ -85,10 +95,7 @@ def _holder(system: SystemUnderTest) -> str:
 
 def _sample(system: SystemUnderTest) -> _Sample:
     lab = system.lab
-    cpu = {
-        name: _cpu_us(node.cgroup.below(system.part).path / "cpu.stat")
-        for name, node in lab.nodes.items()
-    }
+    cpu = {name: _cpu_us(node.cgroup.below(system.part)) for name, node in lab.nodes.items()}
     return _Sample(time.monotonic_ns(), cpu, frames.counted(lab), _transactions(system))
 
 
@@ -99,17 +106,20 @@ def _transactions(system: SystemUnderTest) -> int | None:
     return zookeeper.last_transaction(lab.spec, leader) if leader else None
 
 
-def _cpu_us(stat: Path) -> int:
-    """Return the CPU time of a cgroup and its descendants, in microseconds."""
+def _cpu_us(group: Cgroup) -> int:
+    """Return the CPU time of a cgroup and its descendants, in microseconds; 0 if it is missing."""
+    stat = group.path / "cpu.stat"
+    if not stat.exists():
+        return 0
     (usage,) = re.findall(r"^usage_usec (\d+)$", stat.read_text(), re.MULTILINE)
     return int(usage)
 
 
-def _memory(system: SystemUnderTest, node: str, file: str, field: str) -> float:
-    """Return a memory field from /proc, summed over the system's processes on a node, in MiB."""
+def _memory(group: Cgroup, file: str, field: str) -> float:
+    """Return a memory field from /proc, summed over the processes of a cgroup, in MiB."""
     pattern = re.compile(rf"^{field}:\s+(\d+) kB$", re.MULTILINE)
-    texts = (
-        Path(f"/proc/{pid}/{file}").read_text()
-        for pid in system.lab.nodes[node].cgroup.below(system.part).pids()
-    )
+    texts = []
+    for pid in group.pids():
+        with suppress(FileNotFoundError, ProcessLookupError):  # A resource agent has exited.
+            texts.append(Path(f"/proc/{pid}/{file}").read_text())
     return round(sum(int(kib) for text in texts for kib in pattern.findall(text)) / _KIB, 2)

@@ -2,8 +2,9 @@
 
 Keepalived is configured for speed: VRRPv3, unicast advertisements, and the same real-time priority
 and memory locking as hamgr. Each node has its own PID files, because all nodes share /run.
-RLIMIT_RTTIME is raised to one minute, because with Keepalived's default of 10 ms the kernel kills
-it on a busy machine.
+RLIMIT_RTTIME is not set, because the kernel kills the VRRP process on a busy machine when it
+exceeds Keepalived's default of 10 ms. Keepalived 2.2.7 logs the value 0 as invalid and then sets no
+limit.
 """
 
 import json
@@ -28,7 +29,6 @@ _PARENT, _CHILD, _LEAVE = "parent.pid", "vrrp.pid", "leave"
 _VRRP, _PROTOCOL_AT = 112, 9
 _RT_PRIORITY = 40
 """SCHED_RR priority, equal to that of the hamgr agent."""
-_RTTIME_US = 60_000_000
 _READY_WITHIN_S, _STEP_S = 30.0, 0.02
 _STABLE_INTERVALS = 4
 """Longer than the master down interval (3 intervals plus skew), so any takeover is complete."""
@@ -40,7 +40,7 @@ _CONFIGURATION = """global_defs {{
     router_id {node}
     vrrp_version 3
     vrrp_rt_priority {rt_priority}
-    vrrp_rlimit_rttime {rttime_us}
+    vrrp_rlimit_rttime 0
     vrrp_no_swap
     max_auto_priority -1
 }}
@@ -87,7 +87,6 @@ def configuration(setting: Setting, lab: Lab, node: str) -> str:
     return _CONFIGURATION.format(
         node=node,
         rt_priority=_RT_PRIORITY,
-        rttime_us=_RTTIME_US,
         leave=lab.nodes[node].directory / _LEAVE,
         interface=interface,
         vip=VIP,

@@ -7,13 +7,13 @@ from tests.bench.catalog import MEASUREMENTS
 from tests.bench.measurement import LimitCheck
 from tests.bench.metrics import IdleUsage, Results, Run
 from tests.bench.report import Side, outage, select_runs
-from tests.bench.settings import HAMGR, KEEPALIVED
+from tests.bench.settings import HAMGR, KEEPALIVED, TUNED
 
 KERNEL_LIFETIME_MS = 2000 + 1250
 """The VIP's valid_lft, plus the 1.25 s by which the kernel can be late in removing it."""
 _TWO_OWNERS_MS = {"process_freeze": 20, "process_kill": 20, "all_freeze": KERNEL_LIFETIME_MS}
 """How long a VIP may be on two nodes, in milliseconds. The limit is 0 in other scenarios."""
-_INTERVALS = (100.0, 20.0)
+_INTERVALS = (100.0, 20.0, 10.0)
 
 
 def check_limits(results: Results) -> list[LimitCheck]:
@@ -56,6 +56,8 @@ def _crashes(results: Results) -> Iterator[LimitCheck]:
         baseline = ("node_crash", _hamgr_at(ms))
         for ratio in _ratio(results, baseline, ("node_crash", (KEEPALIVED, ms))):
             yield LimitCheck(f"node_crash at {ms:g} ms, hamgr / keepalived", ratio, 1.0, 0.9)
+        for ratio in _ratio(results, ("tuned_crash", _hamgr_at(ms)), ("tuned_crash", (TUNED, ms))):
+            yield LimitCheck(f"tuned_crash at {ms:g} ms, hamgr / {TUNED}", ratio, 1.0)
         for name in (
             "node_crash_zk_leader",
             "node_crash_zk_down",

@@ -75,6 +75,10 @@ class IdleUsage(Struct, frozen=True, kw_only=True):
     """Utilization of all CPUs by all processes during the measurement."""
     zookeeper_writes: int | None = None
     """ZooKeeper transactions during the measurement; None if the system does not use ZooKeeper."""
+    zookeeper_cpu_percent: float = 0.0
+    """CPU usage of the holder's ZooKeeper server, which `cpu_percent` excludes."""
+    zookeeper_pss_mib: float = 0.0
+    """PSS of the holder's ZooKeeper server, which `pss_mib` excludes. The lab limits its heap."""
 
 
 class Figure(Struct, frozen=True, kw_only=True):

@@ -4,8 +4,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from statistics import median
 from typing import NamedTuple
 
+from hamgr.model.types import MILLISECOND
 from tests.bench.metrics import Figure, IdleUsage, Results, Run
-from tests.bench.settings import HAMGR, HIGHEST, KEEPALIVED, SECOND_RING
+from tests.bench.settings import (
+    DEFAULT_TOKEN,
+    HAMGR,
+    KEEPALIVED,
+    PACEMAKER,
+    PACEMAKER_TUNED,
+    SECOND_RING,
+    TUNED,
+    TUNED_TOKEN,
+)
 
 Side = tuple[str, float]
 """A system at an interval in milliseconds."""
@@ -25,8 +35,18 @@ COMPARISONS = (
     Comparison("Both at 100 ms", (HAMGR, 100), (KEEPALIVED, 100), include_unpaired=True),
     Comparison("Both at 20 ms", (HAMGR, 20), (KEEPALIVED, 20), include_unpaired=True),
     Comparison("Both at their defaults: 100 ms and 1 s", (HAMGR, 100), (KEEPALIVED, 1000)),
-    Comparison("No limits: priorities 254, 253, 252 at 100 ms", (HAMGR, 100), (HIGHEST, 100)),
-    Comparison("No limits: priorities 254, 253, 252 at 20 ms", (HAMGR, 20), (HIGHEST, 20)),
+    Comparison("Priorities 254, 244, 234, both at 100 ms", (HAMGR, 100), (TUNED, 100)),
+    Comparison("Priorities 254, 244, 234, both at 10 ms", (HAMGR, 10), (TUNED, 10)),
+    Comparison(
+        "No limits: Pacemaker, both at their defaults",
+        (HAMGR, 100),
+        (PACEMAKER, DEFAULT_TOKEN / MILLISECOND),
+    ),
+    Comparison(
+        "No limits: Pacemaker with a short token timeout, hamgr at 100 ms",
+        (HAMGR, 100),
+        (PACEMAKER_TUNED, TUNED_TOKEN / MILLISECOND),
+    ),
     Comparison(
         "No limits: advertisements on ring 2, VIP interface tracked, 100 ms",
         (HAMGR, 100),
@@ -65,6 +85,8 @@ _USAGE_HEADER = (
     "mean",
     "all packets/s",
     "ZooKeeper writes",
+    "CPU % with ZooKeeper",
+    "PSS with ZooKeeper",
     "in s",
     "busy",
 )
@@ -100,6 +122,9 @@ def text(results: Results) -> Iterator[str]:
         if rows := list(_rows(results, names, comparison)):
             yield from ("", comparison.title, _LEGEND)
             yield from _aligned([_HEADER, *rows])
+    if summary := list(_summary_rows(results, names)):
+        yield from ("", "All settings (outages in ms; ratio: hamgr at 100 ms / this setting)")
+        yield from _aligned([("scenario", "setting", "runs", "median", "ratio"), *summary])
     if results.systems:
         yield from ("", "Idle usage of the VIP holder (others, mean: averages per node)")
         yield from _aligned([_USAGE_HEADER, *map(_usage_row, results.systems)])
@@ -120,6 +145,16 @@ def _rows(results: Results, names: list[str], comparison: Comparison) -> Iterato
             ratio = outage(ours) / outage(theirs) if ours and theirs and outage(theirs) else None
             yield from _setting_rows(name, ours, ratio)
             yield from _setting_rows("" if ours else name, theirs, None)
+
+
+def _summary_rows(results: Results, names: list[str]) -> Iterator[tuple[str, ...]]:
+    sides = dict.fromkeys((run.system, run.interval_ms) for run in results.runs)
+    for name in names:
+        ours = select_runs(results, name, (HAMGR, 100))
+        for system, ms in sides:
+            if runs := select_runs(results, name, (system, ms)):
+                ratio = f"{outage(ours) / outage(runs):.3f}" if ours and outage(runs) else ""
+                yield name, f"{system}@{ms:g}", str(len(runs)), f"{outage(runs):.1f}", ratio
 
 
 def _setting_rows(name: str, runs: list[Run], ratio: float | None) -> Iterator[tuple[str, ...]]:
@@ -168,6 +203,8 @@ def _usage_row(usage: IdleUsage) -> tuple[str, ...]:
         f"{usage.packets_per_s_mean:.1f}",
         f"{usage.all_packets_per_s:.1f}",
         writes,
+        f"{usage.cpu_percent + usage.zookeeper_cpu_percent:.2f}",
+        f"{usage.pss_mib + usage.zookeeper_pss_mib:.1f}",
         f"{usage.seconds:.0f}",
         f"{usage.busy_percent:.0f} %",
     )

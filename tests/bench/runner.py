@@ -83,7 +83,11 @@ def _hold_fault(context: RunContext, scenario: Scenario, injection: Injection) -
     The entries are read when another node first replies. They are empty if no other node does.
     """
     recorders: Recorders = {}
-    end = injection.at + int(scenario.hold(context.system.setting) * SECOND)
+    setting, start = context.system.setting, injection.at
+    if setting.is_pacemaker:
+        context.client.wait_served(_SERVED_WITHIN_S, other_than={context.holder})
+        start = time.monotonic_ns()
+    end = start + int(scenario.hold(setting) * SECOND)
     timeout_s = (end - time.monotonic_ns()) / SECOND
     try:
         context.client.wait_served(

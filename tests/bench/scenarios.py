@@ -12,12 +12,17 @@ from hamgr.lab.watch import AddressWatch
 from hamgr.model.types import SECOND, Instant
 from tests.bench.settings import (
     DEFAULT,
+    DEFAULT_TOKEN,
     HAMGR,
-    HIGHEST,
     KEEPALIVED,
     LONG,
+    PACEMAKER,
+    PACEMAKER_TUNED,
     SECOND_RING,
     SHORT,
+    SHORTEST,
+    TUNED,
+    TUNED_TOKEN,
     Setting,
     Topology,
 )
@@ -52,7 +57,10 @@ class Scenario(Struct, frozen=True, kw_only=True):
     fault: Callable[[RunContext], Injection]
     prepare: Callable[[SystemUnderTest], None] = lambda system: None
     hold_s: float = 0.5
-    """Minimum duration of the fault. Six heartbeat intervals are added to allow for detection."""
+    """Minimum duration of the fault. Six heartbeat intervals are added to allow for detection.
+
+    Pacemaker's detection time varies by seconds, so there the duration counts from the takeover.
+    """
     until_served: bool = False
     """Whether the fault lasts until the client receives replies again."""
     after_s: float = 0.3
@@ -67,22 +75,25 @@ class Scenario(Struct, frozen=True, kw_only=True):
 
     def hold(self, setting: Setting) -> float:
         """Return the duration of the fault in seconds."""
-        return self.hold_s + 6 * setting.interval / SECOND
+        return self.hold_s + (0 if setting.is_pacemaker else 6 * setting.interval / SECOND)
 
 
 def _runs(
     *,
     hamgr: tuple[int, int],
     keepalived: tuple[int, int, int] = (0, 0, 0),
-    highest: int = 0,
+    tuned: int = 0,
     second_ring: int = 0,
+    pacemaker: int = 0,
 ) -> dict[tuple[str, int], int]:
     """Build `Scenario.runs` from run counts at 100 ms, 20 ms and (for Keepalived) 1 s."""
     counts = [
         *((HAMGR, each) for each in zip((DEFAULT, SHORT), hamgr, strict=True)),
         *((KEEPALIVED, each) for each in zip((DEFAULT, SHORT, LONG), keepalived, strict=True)),
-        *((HIGHEST, (interval, highest)) for interval in (DEFAULT, SHORT)),
+        (TUNED, (DEFAULT, tuned)),
         (SECOND_RING, (DEFAULT, second_ring)),
+        (PACEMAKER, (DEFAULT_TOKEN, pacemaker)),
+        (PACEMAKER_TUNED, (TUNED_TOKEN, pacemaker)),
     ]
     return {(system, interval): count for system, (interval, count) in counts if count}
 
@@ -186,7 +197,7 @@ SCENARIOS = (
         name="node_crash",
         description="the holder loses its links and processes at the same time",
         fault=_crash,
-        runs=_runs(hamgr=(10, 10), keepalived=(10, 10, 10), highest=5),
+        runs=_runs(hamgr=(10, 10), keepalived=(10, 10, 10), tuned=10, pacemaker=5),
     ),
     Scenario(
         name="node_crash_zk_leader",
@@ -206,13 +217,13 @@ SCENARIOS = (
         name="planned_switchover",
         description="an operator moves the address",
         fault=_system_fault("switch_over"),
-        runs=_runs(hamgr=(10, 10), keepalived=(10, 10, 3), highest=5),
+        runs=_runs(hamgr=(10, 10), keepalived=(10, 10, 3), tuned=10, pacemaker=5),
     ),
     Scenario(
         name="graceful_stop",
         description="the daemon on the holder shuts down cleanly",
         fault=_system_fault("stop"),
-        runs=_runs(hamgr=(5, 3), keepalived=(5, 3, 2), highest=2),
+        runs=_runs(hamgr=(5, 3), keepalived=(5, 3, 2), tuned=2),
     ),
     Scenario(
         name="isolate",
@@ -221,7 +232,7 @@ SCENARIOS = (
         fault=_lab_fault("isolate"),
         hold_s=3.0,
         after_s=6.5,
-        runs=_runs(hamgr=(3, 2), keepalived=(3, 2, 1)),
+        runs=_runs(hamgr=(3, 2), keepalived=(3, 2, 1), pacemaker=2),
     ),
     Scenario(
         name="deaf_active",
@@ -330,6 +341,14 @@ SCENARIOS = (
         after_s=1.0,
         counted=True,
         runs=_runs(hamgr=(10, 1), keepalived=(2, 1, 0)),
+    ),
+    Scenario(
+        name="tuned_crash",
+        description="node_crash against Keepalived tuned for speed, with more runs",
+        batch=7,
+        fault=_crash,
+        hold_s=0.2,
+        runs={(system, ns): 30 for system in (HAMGR, TUNED) for ns in (DEFAULT, SHORTEST)},
     ),
 )
 """Ordered by batch number."""

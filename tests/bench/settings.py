@@ -1,6 +1,7 @@
 """The systems, heartbeat intervals and lab topologies that the benchmark compares."""
 
 import os
+from collections.abc import Collection
 
 from msgspec import Struct
 
@@ -8,10 +9,11 @@ from hamgr.lab.spec import LabSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration
 
 HAMGR, KEEPALIVED = "hamgr", "keepalived"
-HIGHEST, SECOND_RING = "keepalived-254", "keepalived-ring2"
-"""Keepalived variants that are reported but not used for limits. The first has the priorities that
-give the fastest failover. The second advertises on ring 2 and tracks the VIP's interface.
+TUNED, SECOND_RING = "keepalived-tuned", "keepalived-ring2"
+"""Keepalived variants. The first has priorities that make its skew time negligible. The second
+advertises on ring 2 and tracks the VIP's interface. All variants run at real-time priority.
 """
+PACEMAKER, PACEMAKER_TUNED = "pacemaker", "pacemaker-tuned"
 
 
 class Topology(Struct, frozen=True, kw_only=True):
@@ -29,7 +31,7 @@ class Setting(Struct, frozen=True, kw_only=True):
 
     system: str
     interval: Duration
-    """Time between heartbeats, or Keepalived's advert_int."""
+    """Time between heartbeats, Keepalived's advert_int, or Corosync's token timeout."""
     priorities: tuple[int, ...] = (110, 100, 90)
     """VRRP priorities, in node order."""
     advert_ring: int = 1
@@ -40,11 +42,21 @@ class Setting(Struct, frozen=True, kw_only=True):
         """The interval in milliseconds."""
         return self.interval / MILLISECOND
 
+    @property
+    def is_pacemaker(self) -> bool:
+        """Whether the system is a variant of Pacemaker."""
+        return self.system in (PACEMAKER, PACEMAKER_TUNED)
+
+    @property
+    def name(self) -> str:
+        """The name that selects this setting in `--systems`, as in "hamgr@100"."""
+        return f"{self.system}@{self.interval_ms:g}"
+
     def __str__(self) -> str:
         return f"{self.system} at {self.interval_ms:g} ms"
 
     def spec(self, topology: Topology) -> LabSpec:
-        """Return the lab specification. Labs for Keepalived run no agents and no ZooKeeper."""
+        """Return the lab specification. Labs for the peers run no agents and no ZooKeeper."""
         is_hamgr = self.system == HAMGR
         return LabSpec(
             name=f"bench{os.getpid()}",
@@ -62,17 +74,41 @@ class Setting(Struct, frozen=True, kw_only=True):
 
 SHORT, DEFAULT, LONG = 20 * MILLISECOND, 100 * MILLISECOND, SECOND
 """The default interval is 100 ms for hamgr and 1 s for Keepalived."""
+SHORTEST = 10 * MILLISECOND
+"""The shortest interval that VRRPv3 can express."""
+DEFAULT_TOKEN, TUNED_TOKEN = 3 * SECOND, 300 * MILLISECOND
+TUNED_PRIORITIES = (254, 244, 234)
 
 SETTINGS = (
     Setting(system=HAMGR, interval=DEFAULT),
     Setting(system=KEEPALIVED, interval=DEFAULT),
+    Setting(system=TUNED, interval=DEFAULT, priorities=TUNED_PRIORITIES),
     Setting(system=HAMGR, interval=SHORT),
     Setting(system=KEEPALIVED, interval=SHORT),
     Setting(system=KEEPALIVED, interval=LONG),
-    *(
-        Setting(system=HIGHEST, interval=interval, priorities=(254, 253, 252))
-        for interval in (DEFAULT, SHORT)
-    ),
+    Setting(system=HAMGR, interval=SHORTEST),
+    Setting(system=TUNED, interval=SHORTEST, priorities=TUNED_PRIORITIES),
     Setting(system=SECOND_RING, interval=DEFAULT, advert_ring=2),
+    Setting(system=PACEMAKER, interval=DEFAULT_TOKEN),
+    Setting(system=PACEMAKER_TUNED, interval=TUNED_TOKEN),
 )
 """In execution order. Settings that are compared run consecutively, under similar load."""
+
+
+def select_settings(names: Collection[str]) -> tuple[Setting, ...]:
+    """Return the named settings in execution order, or all settings if `names` is empty.
+
+    A name without an interval selects all settings of that system. Raises ValueError if a name is
+    unknown.
+    """
+    known = {name for setting in SETTINGS for name in (setting.name, setting.system)}
+    if unknown := set(names) - known:
+        raise ValueError(
+            f"unknown system {', '.join(sorted(unknown))}; "
+            f"choose from {', '.join(setting.name for setting in SETTINGS)}"
+        )
+    return tuple(
+        setting
+        for setting in SETTINGS
+        if not names or setting.name in names or setting.system in names
+    )

@@ -30,7 +30,7 @@ from tests.bench.metrics import (
 )
 from tests.bench.report import text
 from tests.bench.scenarios import SCENARIOS
-from tests.bench.settings import HAMGR, KEEPALIVED, SETTINGS, Setting
+from tests.bench.settings import HAMGR, KEEPALIVED, SETTINGS, TUNED, Setting, select_settings
 
 MS = MILLISECOND
 
@@ -210,6 +210,14 @@ HAMGR_CRASH = make_run(HAMGR, 100, "node_crash")
             "at the defaults",
         ),
         ([HAMGR_CRASH, make_run(HAMGR, 100, "node_crash_zk_down", outage_ms=340.0)], "zk_down"),
+        (
+            [
+                make_run(HAMGR, 10, "tuned_crash", outage_ms=33.0),
+                make_run(TUNED, 10, "tuned_crash", outage_ms=30.0),
+            ],
+            "hamgr / keepalived-tuned",
+        ),
+        ([make_run(HAMGR, 10, "tuned_crash", two_owners_ms=0.5)], "on two nodes"),
         ([make_run(HAMGR, 20, "planned_switchover", outage_ms=11.0)], "planned_switchover"),
         ([make_run(HAMGR, 100, "node_crash", two_owners_ms=0.5)], "on two nodes"),
         ([make_run(HAMGR, 100, "process_kill", two_owners_ms=21.0)], "process_kill"),
@@ -252,9 +260,9 @@ def test_failed_hamgr_runs_fail_a_check() -> None:
 
 def idle_usage(**changes: Any) -> IdleUsage:
     defaults = {
-        "cpu_percent": 1.4,
+        "cpu_percent": 0.85,
         "cpu_percent_others": 1.0,
-        "pss_mib": 60.0,
+        "pss_mib": 45.0,
         "rss_mib": 80.0,
         "locked_mib": 90.0,
         "packets_per_s": 30.0,
@@ -288,7 +296,24 @@ def test_report_shows_both_systems_their_ratio_and_unserved_runs() -> None:
         text(Results(runs=[KEEPALIVED_CRASH, HAMGR_CRASH, unserved], systems=[idle_usage()]))
     )
     assert "0.94" in lines and "1 of 1 not served when the fault ended" in lines
-    assert "deaf_active" in lines and "1.40" in lines
+    assert "deaf_active" in lines and "0.85" in lines
+
+
+def test_report_compares_every_setting_with_hamgr_at_100_ms() -> None:
+    runs = [
+        make_run(HAMGR, 100, "node_crash", outage_ms=300.0),
+        make_run(KEEPALIVED, 20, "node_crash", outage_ms=75.0),
+    ]
+    rows = [line.split() for line in text(Results(runs=runs))]
+    assert ["node_crash", "keepalived@20", "1", "75.0", "4.000"] in rows
+
+
+def test_settings_are_selected_with_or_without_an_interval() -> None:
+    assert select_settings([]) == SETTINGS
+    selected = select_settings(["pacemaker", "hamgr@100"])
+    assert [setting.name for setting in selected] == ["hamgr@100", "pacemaker@3000"]
+    with pytest.raises(ValueError, match="unknown system hamgr@7"):
+        select_settings(["hamgr@7"])
 
 
 def test_only_selected_scenarios_are_scheduled() -> None:
@@ -335,7 +360,7 @@ def test_failed_run_is_recorded_and_the_next_run_gets_a_new_lab(
     assert failure.scenario == "node_crash"
     assert str(error) in failure.reason and failure.reason.strip()
     assert any("node_crash: " in line and "\n" not in line for line in messages)
-    assert any(line.startswith("failed: hamgr at 100 ms, node_crash: ") for line in text(results))
+    assert any(line.startswith("failed: hamgr, node_crash at 100 ms: ") for line in text(results))
 
 
 def test_runs_skipped_after_two_failures_are_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -356,13 +381,13 @@ def test_runs_skipped_after_two_failures_are_recorded(monkeypatch: pytest.Monkey
 def test_default_schedule_covers_all_scenarios_and_settings() -> None:
     schedule = batches.plan_batches()
     assert {scenario.name for batch in schedule for scenario, _ in batch.runs} | {idle.NAME} == {
-        *batches.NAMES
+        *batches.SCENARIO_NAMES
     }
     assert {(batch.setting.system, batch.setting.interval) for batch in schedule} == {
         (setting.system, setting.interval) for setting in SETTINGS
     }
     assert all(count > 0 for scenario in SCENARIOS for count in scenario.runs.values())
-    assert sum(batch.seconds for batch in schedule) < 45 * 60
+    assert sum(batch.seconds for batch in schedule) < 70 * 60
 
 
 def test_cpu_utilization_excludes_idle_time() -> None:
