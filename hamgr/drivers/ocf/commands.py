@@ -10,7 +10,6 @@ Resource agents pass values to `eval` and into SQL statements.
 import re
 from collections.abc import Callable
 from typing import NamedTuple
-from xml.sax.saxutils import quoteattr
 
 from hamgr.attributes.store import (
     CLUSTER,
@@ -24,6 +23,7 @@ from hamgr.drivers.ocf import options
 from hamgr.drivers.ocf.agent import instance_name
 from hamgr.drivers.ocf.crm_mon import Agents, xml
 from hamgr.drivers.ocf.environment import FEATURE_SET
+from hamgr.drivers.ocf.quoting import quoted
 from hamgr.model.topology import ClusterTopology
 from hamgr.model.types import MILLISECOND, SECOND, Duration, NodeName
 
@@ -352,8 +352,8 @@ class CommandHandler:
             nodes = tuple(node for node in nodes if node in online)
         values = [self._get(node, name, Lifetime.REBOOT) or "" for node in nodes]
         lines = [
-            f"  <nvpair id={quoteattr(f'status-{node}-{name}')} name={quoteattr(name)} "
-            f"value={quoteattr(value)}/>\n"
+            f"  <nvpair id={quoted(f'status-{node}-{name}')} name={quoted(name)} "
+            f"value={quoted(value)}/>\n"
             for node, value in zip(nodes, values, strict=True)
         ]
         if not lines:

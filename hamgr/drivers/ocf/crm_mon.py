@@ -6,9 +6,9 @@ order.
 """
 
 from collections.abc import Iterator, Mapping
-from xml.sax.saxutils import quoteattr
 
 from hamgr.drivers.ocf.agent import ResourceAgent, instance_name
+from hamgr.drivers.ocf.quoting import quoted
 from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import GroupName, NodeName, ServiceName
 
@@ -19,7 +19,7 @@ def xml(topology: ClusterTopology, agents: Agents, command: str) -> str:
     """Return the XML for `--output-as=xml`. It is also used for the older `--as-xml`."""
     return "\n".join(
         (
-            f'<pacemaker-result api-version="2.25" request={quoteattr(command)}>',
+            f'<pacemaker-result api-version="2.25" request={quoted(command)}>',
             "  <summary>",
             f'    <current_dc present="true" with_quorum="{_bool(topology.quorate)}"/>',
             "  </summary>",
@@ -39,7 +39,7 @@ def xml(topology: ClusterTopology, agents: Agents, command: str) -> str:
 def _node(topology: ClusterTopology, name: NodeName) -> str:
     online = name in topology.online
     return (
-        f'    <node name={quoteattr(name)} id="{topology.node_id(name)}" '
+        f'    <node name={quoted(name)} id="{topology.node_id(name)}" '
         f'online="{_bool(online)}" standby="false" standby_onfail="false" '
         'maintenance="false" pending="false" unclean="false" '
         f'shutdown="false" expected_up="{_bool(online)}" is_dc="false" type="member"/>'
@@ -50,7 +50,7 @@ def _resources(topology: ClusterTopology, agents: Agents) -> Iterator[str]:
     for (group, service), agent in agents.items():
         name, locations = instance_name(group, service), topology.locate(group, service)
         if agent.promotable:
-            yield f'    <clone id={quoteattr(name + "-clone")} multi_state="true" unique="false">'
+            yield f'    <clone id={quoted(name + "-clone")} multi_state="true" unique="false">'
         yield from _instances(name, agent, topology, locations)
         if agent.promotable:
             yield "    </clone>"
@@ -67,7 +67,7 @@ def _instances(
     for node, role in roles:
         yield (
             f'{_resource(name, agent, role)} nodes_running_on="1">'
-            f'<node name={quoteattr(node)} id="{topology.node_id(node)}" cached="true"/>'
+            f'<node name={quoted(node)} id="{topology.node_id(node)}" cached="true"/>'
             "</resource>"
         )
     if not roles:
@@ -76,7 +76,7 @@ def _instances(
 
 def _resource(name: str, agent: ResourceAgent, role: str) -> str:
     return (
-        f"      <resource id={quoteattr(name)} resource_agent={quoteattr(agent.name)} "
+        f"      <resource id={quoted(name)} resource_agent={quoted(agent.name)} "
         f'role="{role}" active="{_bool(role != "Stopped")}" orphaned="false" '
         'blocked="false" managed="true" failed="false" failure_ignored="false"'
     )

@@ -1,0 +1,10 @@
+"""Attribute values in the XML output of the emulated commands."""
+
+from xml.etree.ElementTree import fromstring
+
+from hamgr.drivers.ocf.quoting import quoted
+
+
+def test_parser_restores_a_quoted_value():
+    value = "a<b>&amp;\"'\t\n\r é"
+    assert fromstring(f"<node name={quoted(value)}/>").attrib == {"name": value}
