@@ -14,6 +14,7 @@ from litestar.exceptions import (
     ServiceUnavailableException,
 )
 from litestar.openapi import ResponseSpec
+from litestar.params import JSONBody
 from msgspec import Meta, Struct
 
 from hamgr.client import agent
@@ -84,16 +85,20 @@ def action_router(source: AgentSource) -> Router:
         return Response(result, status_code=_STATUS_CODES[result.state])
 
     @post("/switchover", summary="Move a group to another node", **_ENDPOINT)
-    async def switchover(request: HttpRequest, data: Switchover) -> Response[OperationResult]:
+    async def switchover(
+        request: HttpRequest, data: JSONBody[Switchover]
+    ) -> Response[OperationResult]:
         return await submit(request, RequestKind.SWITCHOVER, data.group, data.to)
 
     @post("/standby", summary="Put a node in standby, or resume it", **_ENDPOINT)
-    async def standby(request: HttpRequest, data: Standby) -> Response[OperationResult]:
+    async def standby(request: HttpRequest, data: JSONBody[Standby]) -> Response[OperationResult]:
         kind = RequestKind.STANDBY if data.on else RequestKind.RESUME
         return await submit(request, kind, node=data.node)
 
     @post("/maintenance", summary="Turn maintenance mode on or off", **_ENDPOINT)
-    async def maintenance(request: HttpRequest, data: Maintenance) -> Response[OperationResult]:
+    async def maintenance(
+        request: HttpRequest, data: JSONBody[Maintenance]
+    ) -> Response[OperationResult]:
         kind = RequestKind.MAINTENANCE_ON if data.on else RequestKind.MAINTENANCE_OFF
         return await submit(request, kind, data.group)
 

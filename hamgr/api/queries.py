@@ -6,7 +6,7 @@ from typing import Annotated
 
 from litestar import MediaType, Router, get
 from litestar.exceptions import NotFoundException, ServiceUnavailableException, ValidationException
-from litestar.params import Parameter
+from litestar.params import FromPath, Parameter
 from msgspec import Struct
 
 from hamgr.client.agent import AgentDown, AgentRefused
@@ -80,7 +80,7 @@ def query_router(settings: WebSettings, source: AgentSource, collector: Collecto
         summary="Why a group runs where it does",
         raises=[NotFoundException, ServiceUnavailableException],
     )
-    async def placement(group: str) -> Placement:
+    async def placement(group: FromPath[str]) -> Placement:
         if not any(row.name == group for row in collector.latest.status.groups):
             raise NotFoundException("no group has this name; see `hamgr status`")
         try:

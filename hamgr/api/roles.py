@@ -6,7 +6,7 @@ from typing import Annotated, Any
 from litestar import Response, Router, route
 from litestar.exceptions import NotFoundException
 from litestar.openapi import ResponseSpec
-from litestar.params import Parameter
+from litestar.params import FromPath, Parameter
 
 from hamgr.client.agent import AgentDown
 from hamgr.control import AgentStatus
@@ -41,13 +41,13 @@ def role_router(source: AgentSource) -> Router:
         return local_role(*built, group, time.monotonic_ns())
 
     @route("/primary", summary="200 if the group is active on this node", **_ENDPOINT)
-    async def primary(group: str) -> Response[Role]:
+    async def primary(group: FromPath[str]) -> Response[Role]:
         role = await role_in(group)
         return _answer(role, role.role == "primary")
 
     @route("/replica", summary="200 if this node runs a working replica", **_ENDPOINT)
     async def replica(
-        group: str,
+        group: FromPath[str],
         lag: Annotated[
             str | None, Parameter(pattern=LAG_PATTERN, description="Largest lag, such as 16MB.")
         ] = None,
@@ -56,7 +56,7 @@ def role_router(source: AgentSource) -> Router:
         return _answer(role, is_usable_replica(role, None if lag is None else parse_lag(lag)))
 
     @route("/health", summary="200 if the group's services run on this node", **_ENDPOINT)
-    async def health(group: str) -> Response[Role]:
+    async def health(group: FromPath[str]) -> Response[Role]:
         role = await role_in(group)
         return _answer(role, role.role != "none")
 

@@ -28,7 +28,6 @@ from hamgr.engine.leader.inputs import (
 )
 from hamgr.engine.leader.planner import REPLICA_WAIT_MAX, nodes_with_starting_replica
 from hamgr.engine.leader.reconfigure import rebuild_refusal, rebuild_transaction
-from hamgr.engine.lease import LeaseManager
 from hamgr.engine.managed_group import ManagedGroup
 from hamgr.engine.sender import HeartbeatBuilder
 from hamgr.engine.view import ClusterView
@@ -80,10 +79,7 @@ def snapshot(engine: Engine, now: Instant) -> Snapshot:
         members={node: member.record for node, member in view.members.items()},
         voters=view.voters.names,
         lateness=heartbeats.lateness,
-        peers=tuple(
-            _peer(peer, view, lease_manager, heartbeats, now)
-            for peer in view.detector.peers.values()
-        ),
+        peers=tuple(_peer(peer, view, heartbeats, now) for peer in view.detector.peers.values()),
         groups=tuple(_group(group, view, now) for group in engine.controller.groups.values()),
         requests=tuple(request for request, _ in view.requests.values()),
         stopping=bool(engine.stopping),
@@ -123,13 +119,7 @@ def live_peers(engine: Engine, now: Instant) -> list[NodeName]:
     ]
 
 
-def _peer(
-    peer: Peer,
-    view: ClusterView,
-    lease_manager: LeaseManager,
-    heartbeats: HeartbeatBuilder,
-    now: Instant,
-) -> PeerView:
+def _peer(peer: Peer, view: ClusterView, heartbeats: HeartbeatBuilder, now: Instant) -> PeerView:
     heartbeat = peer.heartbeat
     rings = range(max(peer.rings, default=-1) + 1)
     result = PeerView(
@@ -139,7 +129,6 @@ def _peer(
         incarnation=peer.known.incarnation,
         generation=peer.known.generation,
         acked=heartbeats.acks_heartbeat(peer, now),
-        acks_us=peer.node in lease_manager.lease.ackers(now),
         suspected=peer.is_suspected,
         unjoined=peer.is_unjoined(now - view.timing.failure_timeout),
         foreign=peer.foreign,

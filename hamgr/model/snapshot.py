@@ -25,8 +25,6 @@ class PeerView(Struct, frozen=True, kw_only=True):
     expired: bool = False
     acked: bool = False
     """This node acks the peer's newest heartbeat."""
-    acks_us: bool = False
-    """The peer has acknowledged a heartbeat of this node, and that ack has not expired."""
     suspected: bool = False
     """This node suspects the peer's current lease ID."""
     suspected_by: tuple[NodeName, ...] = ()

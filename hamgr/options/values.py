@@ -176,13 +176,13 @@ class Server(Struct, frozen=True):
         bracketed = re.fullmatch(r"\[([^\]]*)\](?::(.*))?", value)
         host, port = bracketed.groups() if bracketed else _host_and_port(value)
         number = ZOOKEEPER_PORT if port is None else _port(value, port)
-        if not _is_address(host) and (bracketed or not _HOST.fullmatch(host)):
+        if not is_ip_address(host) and (bracketed or not _HOST.fullmatch(host)):
             raise ValueError(
                 f'"{value}" is not a server address; write it as "10.0.0.11:2181", '
                 '"zk1.example.com:2181" or "[2001:db8::11]:2181"'
             )
         # The usual spelling of an address can be compared with the addresses of the nodes.
-        return cls(host=str(ip_address(host)) if _is_address(host) else host, port=number)
+        return cls(host=str(ip_address(host)) if is_ip_address(host) else host, port=number)
 
     def __str__(self) -> str:
         """Format the address as kazoo and the ZooKeeper tools expect it."""
@@ -311,7 +311,7 @@ def _split(text: str) -> list[str]:
 
 
 def _host_and_port(text: str) -> tuple[str, str | None]:
-    if _is_address(text):
+    if is_ip_address(text):
         return text, None
     host, colon, port = text.rpartition(":")
     return (host, port) if colon else (text, None)
@@ -326,7 +326,8 @@ def _port(text: str, port: str) -> int:
     return int(port)
 
 
-def _is_address(text: str) -> bool:
+def is_ip_address(text: str) -> bool:
+    """Return whether the text is an IPv4 or IPv6 address, without a prefix length."""
     try:
         ip_address(text)
     except ValueError:

@@ -1,6 +1,7 @@
 """Fixtures and hooks shared by the integration suites."""
 
 from collections.abc import Generator, Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
@@ -11,6 +12,9 @@ if TYPE_CHECKING:
 
 pytest.register_assert_rewrite("tests.integration.lab.harness")
 
+SUITE_TIMEOUTS_S = {"field": 280, "monitoring": 600, "security": 280}
+"""The default timeout of a test in the suites that need time to start a lab on a busy machine."""
+
 
 @pytest.fixture
 def harness(lab: "Lab") -> "Iterator[Harness]":
@@ -19,6 +23,15 @@ def harness(lab: "Lab") -> "Iterator[Harness]":
 
     with healing_harness(lab) as found:
         yield found
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Give each test without a timeout of its own the timeout of its suite."""
+    for suite, seconds in SUITE_TIMEOUTS_S.items():
+        directory = Path(__file__).parent / suite
+        for item in items:
+            if directory in item.path.parents and not item.get_closest_marker("timeout"):
+                item.add_marker(pytest.mark.timeout(seconds))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -15,7 +15,6 @@ from hamgr.engine.leader.leader import Leadership
 from hamgr.engine.leader.reconfigure import Answer
 from hamgr.engine.lease import LeaseManager
 from hamgr.engine.maintenance import LocalMaintenance, MaintenanceState
-from hamgr.engine.view import ClusterView
 from hamgr.model.effects import Effect, PinAddresses, SaveMaintenance
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import GroupPlan, Voters
@@ -23,7 +22,7 @@ from hamgr.model.spec import GroupSpec
 from hamgr.model.timing import Timing, timing_for_interval
 from hamgr.model.types import Instant, LeaseState, RequestState
 from hamgr.simulation import scenario as scenarios
-from tests.simulator.mutants_lease import patch_attribute
+from tests.simulator.mutants_lease import evicts_on_own_suspicion, patch_attribute
 
 
 def successor_before_release(stack: ExitStack) -> None:
@@ -234,12 +233,7 @@ def fences_without_lease(stack: ExitStack) -> None:
 
 def fences_on_own_suspicion(stack: ExitStack) -> None:
     """A node fences the holder on its own suspicion alone (rule 13)."""
-
-    def evicted_by(self: ClusterView, node: str, lease_id: Any, now: int) -> tuple[str, ...]:
-        suspecters = self.detector.suspecters(node, lease_id, now)
-        return suspecters if self.node in suspecters else ()
-
-    patch_attribute(stack, ClusterView, "evicted_by", evicted_by)
+    evicts_on_own_suspicion(stack)
 
 
 def failed_stop_ignored(stack: ExitStack) -> None:

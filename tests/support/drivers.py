@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from hamgr.adapters.process.client import CommandRunner
-from hamgr.attributes.store import Attributes, LocalAttributes
+from hamgr.attributes.store import Attributes
 from hamgr.drivers.base import DriverContext
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import ServiceConfig, ServiceKey
@@ -12,6 +12,7 @@ from hamgr.drivers.systemd.driver import SystemdDriver, SystemdService, SystemdS
 from hamgr.drivers.systemd.dropin import DIRECTORY
 from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.ports import Post
+from tests.support.attributes import LocalAttributes
 
 
 def driver_context(

@@ -12,10 +12,11 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from ipaddress import ip_address
 from typing import NamedTuple
 
 from kazoo.hosts import collect_hosts
+
+from hamgr.options.values import is_ip_address
 
 SLOW_LOOKUP_S = 2.0
 """A lookup that takes longer is reported as failing."""
@@ -43,7 +44,7 @@ class ServerList:
         self._servers: list[tuple[str, int]] = collect_hosts(list(hosts))[0]
         random.shuffle(self._servers)
         self._ips: dict[str, tuple[str, ...]] = {
-            host: (host,) for host, _ in self._servers if _is_address(host)
+            host: (host,) for host, _ in self._servers if is_ip_address(host)
         }
         self._names = {host for host, _ in self._servers} - self._ips.keys()
         self._lock = threading.Lock()
@@ -175,11 +176,3 @@ def close_connection(future: Future[socket.socket]) -> None:
     """Close the connection of a finished attempt, if it has one."""
     if future.exception() is None:
         future.result().close()
-
-
-def _is_address(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True

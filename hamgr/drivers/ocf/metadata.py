@@ -46,7 +46,6 @@ class Parameter(Struct, frozen=True, kw_only=True):
     required: bool = False
     unique_group: str = ""
     """Two services must not agree in all parameters of a unique group. "" means no group."""
-    reloadable: bool = False
     deprecated: bool = False
     options: tuple[str, ...] = ()
     """The allowed values of a parameter of type select."""
@@ -164,7 +163,6 @@ def _parameter(name: str, element: Element) -> Parameter:
         default=content.get("default"),
         required=_true(element.get("required")),
         unique_group=_unique_group(name, element),
-        reloadable=_true(element.get("reloadable")),
         deprecated=element.find("deprecated") is not None,
         options=tuple(option.get("value", "") for option in content.iterfind("option")),
         summary=_text(element, "shortdesc"),

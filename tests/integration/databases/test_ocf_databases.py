@@ -15,11 +15,12 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.attributes.store import Lifetime, LocalAttributes
+from hamgr.attributes.store import Lifetime
 from hamgr.drivers.ocf.agent import ResourceAgent
 from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import ObservedState
 from tests.integration.ocf.ocf_service import INSTANCE, Service, serve, service
+from tests.support.attributes import LocalAttributes
 from tests.support.netns import EVENT_TIMEOUT_S, eventually
 
 PG_BIN = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/usr/lib/postgresql"))

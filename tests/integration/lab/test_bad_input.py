@@ -20,7 +20,6 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT, Node
 from hamgr.lab.spec import CLIENT, GROUP, address
 from hamgr.model.codec import FORMAT, HeartbeatCodec
-from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code
 from tests.integration.lab.harness import (
     Harness,
@@ -37,6 +36,7 @@ from tests.integration.lab.wrapped_agents import (
     start_wrapped_agent,
 )
 from tests.integration.security.intruder import intruding
+from tests.support.heartbeats import heartbeat
 from tests.support.records import rewrite
 
 SEND_SCRIPT = """
@@ -82,25 +82,6 @@ def agent_log(lab: Lab, node: str) -> str:
 
 def assert_no_suspicion(harness: Harness) -> None:
     assert harness.logged(0, Code.SUSPECTED, Code.LEASE_EXPIRED) == []
-
-
-def heartbeat(sender: str) -> Heartbeat:
-    return Heartbeat(
-        cluster="",
-        sender=sender,
-        incarnation=1,
-        generation=1,
-        sequence=1,
-        sent=1,
-        is_reply=False,
-        lease_state="online",
-        expired=False,
-        lease=1,
-        revision=1,
-        voters=1,
-        lateness=0,
-        echo=None,
-    )
 
 
 def test_invalid_datagrams_are_counted_and_reported(lab: Lab, harness: Harness) -> None:

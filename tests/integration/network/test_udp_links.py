@@ -8,7 +8,8 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from hamgr.model.events import HeartbeatReceived
-from tests.unit.adapters.pairs import Pair, heartbeat
+from tests.support.heartbeats import heartbeat
+from tests.unit.adapters.pairs import Pair
 
 libc = ctypes.CDLL(None, use_errno=True)
 CLONE_NEWNET = 0x40000000

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from hamgr.attributes.store import LocalAttributes
 from hamgr.drivers.manager import forward_attribute_changes
 from hamgr.drivers.ocf.agent import OCF_ROOT, OcfService, OcfSettings, ResourceAgent
 from hamgr.drivers.ocf.driver import OcfDriver
@@ -22,6 +21,7 @@ from hamgr.model.events import (
 from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.options.values import TimeSpan
+from tests.support.attributes import LocalAttributes
 from tests.support.drivers import driver_context
 from tests.support.netns import EVENT_TIMEOUT_S
 

@@ -8,11 +8,12 @@ from xml.etree import ElementTree
 
 import pytest
 
-from hamgr.attributes.store import Lifetime, LocalAttributes, parse_score
+from hamgr.attributes.store import Lifetime, parse_score
 from hamgr.drivers.ocf.agent import ResourceAgent
 from hamgr.drivers.ocf.options import Option, UsageError, read, table
 from hamgr.model.topology import ClusterTopology, ServiceLocations
 from tests.integration.ocf.ocf_service import GROUP, SERVICE, Service, serve, write_agent
+from tests.support.attributes import LocalAttributes
 
 pytestmark = pytest.mark.sample
 

@@ -4,7 +4,6 @@ SECURITY.md states what each attack may achieve. The tests of a module share one
 """
 
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -14,7 +13,6 @@ from hamgr.lab.lab import Lab  # noqa: E402 - after the registration
 from tests.integration.field.support import field_lab  # noqa: E402
 from tests.integration.security.intruder import Intruder, intruding  # noqa: E402
 
-TIMEOUT_S = 280
 GROUPS = """
 [fence.power]
 command = "{fence}"
@@ -48,10 +46,3 @@ def intruder(lab: Lab) -> Iterator[Intruder]:
     with intruding(lab) as intruder:
         yield intruder
     lab.heal()
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Allow each test of this suite the time to start a lab on a busy machine."""
-    for item in items:
-        if Path(__file__).parent in item.path.parents and not item.get_closest_marker("timeout"):
-            item.add_marker(pytest.mark.timeout(TIMEOUT_S))

@@ -15,6 +15,7 @@ from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered, Event
 from hamgr.model.types import SECOND, DeviceAction
 from tests.support.netns import EVENT_TIMEOUT_S
+from tests.support.processes import running
 
 LONG = 60 * SECOND
 
@@ -142,14 +143,6 @@ async def dies(pid: int) -> None:
             if not running(pid):
                 return
             await asyncio.sleep(0.01)
-
-
-def running(pid: int) -> bool:
-    """Return whether a process is running. A zombie counts as exited."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except FileNotFoundError:
-        return False
 
 
 def _content(path: Path) -> str:

@@ -9,28 +9,8 @@ from contextlib import asynccontextmanager
 from hamgr.adapters.udp import UdpTransport
 from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.events import Event, HeartbeatReceived
-from hamgr.model.heartbeat import Heartbeat
 
 WIRE = HeartbeatCodec("crm", [bytes(32)])
-
-
-def heartbeat(sender: str, sequence: int = 1) -> Heartbeat:
-    return Heartbeat(
-        cluster="",
-        sender=sender,
-        incarnation=1,
-        generation=1,
-        sequence=sequence,
-        sent=1,
-        is_reply=False,
-        lease_state="online",
-        expired=False,
-        lease=1,
-        revision=1,
-        voters=1,
-        lateness=0,
-        echo=None,
-    )
 
 
 class Inbox:

@@ -14,13 +14,13 @@ from hamgr.adapters.process.runner import TAIL_MAX
 from hamgr.model.events import DeviceAnswered
 from hamgr.model.reasons import CUT_MARK
 from hamgr.model.types import MILLISECOND, SECOND, Power
+from tests.support.processes import running
 from tests.unit.adapters.fencing import (
     Asked,
     FixedSecret,
     dies,
     once,
     run_scenario,
-    running,
     scripted,
     written,
 )

@@ -13,7 +13,8 @@ from hamgr.adapters.net.source_filter import accept_only, kernel_drops
 from hamgr.adapters.udp import DRAINED_MAX, OUTAGE, UdpTransport
 from hamgr.model.codec import HeartbeatCodec, fingerprint
 from hamgr.model.types import SECOND
-from tests.unit.adapters.pairs import WIRE, heartbeat, loopback, pair
+from tests.support.heartbeats import heartbeat
+from tests.unit.adapters.pairs import WIRE, loopback, pair
 
 
 def test_a_heartbeat_arrives_over_every_ring() -> None:

@@ -3,7 +3,8 @@
 import asyncio
 
 from hamgr.adapters.udp import UdpTransport
-from tests.unit.adapters.pairs import WIRE, Inbox, heartbeat, loopback, pair
+from tests.support.heartbeats import heartbeat
+from tests.unit.adapters.pairs import WIRE, Inbox, loopback, pair
 
 
 def test_adding_and_removing_peers_keeps_the_sockets() -> None:

@@ -32,27 +32,12 @@ from hamgr.model.effects import (
     Write,
 )
 from hamgr.model.events import DeadlineSet, Event, MaintenanceSaved, ServiceAnswered, WriteAnswered
-from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code
 from hamgr.model.types import Outcome
 from hamgr.ports import Ports
+from tests.support.heartbeats import heartbeat
 
-HEARTBEAT = Heartbeat(
-    cluster="",
-    sender="n1",
-    incarnation=1,
-    generation=1,
-    sequence=1,
-    sent=1,
-    is_reply=False,
-    lease_state="online",
-    expired=False,
-    lease=1,
-    revision=1,
-    voters=1,
-    lateness=0,
-    echo=None,
-)
+HEARTBEAT = heartbeat()
 WRITE = Write(write=4, ops=())
 POWER_OFF = RunDevice(run=5, device="ipmi", node="n2", action="off", timeout=1)
 RUN = RunService(run=5, group="crm", service="app", action="promote", epoch=2, timeout=1)

@@ -8,7 +8,7 @@ from hamgr.attributes.gossip import ZK_WRITE_GRACE, AttributeGossip
 from hamgr.model.events import HeartbeatReceived
 from hamgr.model.heartbeat import Echo, Heartbeat
 from hamgr.model.types import MILLISECOND, SECOND, Instant
-from tests.unit.adapters.pairs import heartbeat
+from tests.support.heartbeats import heartbeat
 from tests.unit.attributes.fakes import Node, Records
 
 BEAT = 100 * MILLISECOND

@@ -54,7 +54,6 @@ from tests.unit.status.cluster import peer, plan, snapshot
 
 OK, NOTE, WARNING, UNKNOWN, FAULT = Severity
 KEY, NEW = cluster.KEY, "9d00aa31"
-FAR = (31, 31)
 
 
 def view(**changes: Any) -> Any:

@@ -6,7 +6,6 @@ from itertools import pairwise
 
 import pytest
 
-from hamgr.attributes.store import LocalAttributes
 from hamgr.drivers import draining
 from hamgr.drivers.balancer.pool import Observation, desired_backends, replica_lags
 from hamgr.drivers.balancer.settings import Backends
@@ -17,6 +16,7 @@ from hamgr.model.topology import ClusterTopology, Instance
 from hamgr.model.types import SECOND, ServiceAction
 from hamgr.replication.model import State
 from hamgr.replication.summary import MemberSummary, Summary
+from tests.support.attributes import LocalAttributes
 
 NODES = ("n1", "n2", "n3")
 ADDRESSES = {name: (f"10.0.0.{name[1]}", f"10.1.0.{name[1]}") for name in NODES}

@@ -20,6 +20,7 @@ from hamgr.model.events import Event, ServiceAnswered, ServiceScored
 from hamgr.model.types import MILLISECOND, SECOND
 from hamgr.options.values import Command
 from tests.support.drivers import driver_context
+from tests.support.processes import running
 
 LONG = 60 * SECOND
 
@@ -117,14 +118,6 @@ async def written(path: Path) -> str:
             if text := content(path):
                 return text
             await asyncio.sleep(0.01)
-
-
-def running(pid: int) -> bool:
-    """Return whether a process exists and is not a zombie."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except FileNotFoundError:
-        return False
 
 
 async def dies(pid: int) -> None:

@@ -82,7 +82,7 @@ def test_api_1_1_metadata_is_parsed() -> None:
     new = parse(NEW)
     assert (new.version, new.deprecated, new.promotable) == ("1.1", True, False)
     mode, wait = new.parameters
-    assert (mode.unique_group, mode.reloadable, mode.options) == ("place", True, ("fast", "safe"))
+    assert (mode.unique_group, mode.options) == ("place", ("fast", "safe"))
     assert (wait.unique_group, wait.deprecated, wait.type) == ("place", True, "second")
 
 

@@ -104,4 +104,5 @@ def test_implausible_epoch_received_before_the_first_plan_is_discarded() -> None
     cluster.connect("n2")
     cluster.advance(5 * SECOND)
     assert cluster.engines["n2"].view.groups.epochs["crm"] < 2**20
-    assert snapshot(cluster.engines["n1"], cluster.now).peers[0].acks_us, "n2 acks the holder again"
+    ackers = cluster.engines["n1"].lease_manager.lease.ackers(cluster.now)
+    assert "n2" in ackers, "n2 acks the holder again"

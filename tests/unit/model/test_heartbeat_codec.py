@@ -16,6 +16,7 @@ from hamgr.model.codec import (
 from hamgr.model.heartbeat import REASON_MAX, Echo, GroupReport, Heartbeat, Relay, Suspicion
 from hamgr.model.reasons import Code, truncate
 from hamgr.model.types import NEVER, LeaseState
+from tests.support.heartbeats import heartbeat
 
 KEY = bytes(range(32))
 OTHER_KEY = bytes(range(1, 33))
@@ -63,26 +64,6 @@ heartbeats = st.builds(
     config=st.text(max_size=16),
     version=st.text(max_size=8),
 )
-
-
-def heartbeat(**changes: object) -> Heartbeat:
-    plain = Heartbeat(
-        cluster="",
-        sender="n1",
-        incarnation=1,
-        generation=1,
-        sequence=1,
-        sent=1,
-        is_reply=False,
-        lease_state="online",
-        expired=False,
-        lease=1,
-        revision=1,
-        voters=1,
-        lateness=0,
-        echo=None,
-    )
-    return msgspec.structs.replace(plain, **changes)
 
 
 def signed(body: bytes) -> bytes:
@@ -319,7 +300,7 @@ def test_heartbeat_of_sixteen_nodes_and_ten_groups_fits_one_datagram() -> None:
         suspicions=tuple(Suspicion(name, 10**4, 10**4) for name in nodes[1:8]),
         ackers=tuple(nodes[:8]),
         config="0" * 32,
-        version="0.1.0",
+        version="0.2.0",
         epochs=tuple((f"group-{n}", big) for n in range(10)),
     )
     datagram = CODEC.encode(full, "n2")

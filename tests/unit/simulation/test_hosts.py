@@ -19,28 +19,13 @@ from hamgr.model.events import (
     Tick,
     WriteAnswered,
 )
-from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.types import MILLISECOND, SECOND, Role
 from hamgr.simulation.deadman import LATENESS_MAX
 from hamgr.simulation.kernel import REAPER_LATENESS, VALID_LFT
+from tests.support.heartbeats import heartbeat
 from tests.unit.simulation.stub import emit, make_active, promote, world_of_stubs
 
-HEARTBEAT = Heartbeat(
-    cluster="",
-    sender="n2",
-    incarnation=1,
-    generation=1,
-    sequence=1,
-    sent=1,
-    is_reply=False,
-    lease_state="",
-    expired=False,
-    lease=1,
-    revision=0,
-    voters=0,
-    lateness=0,
-    echo=None,
-)
+HEARTBEAT = heartbeat("n2", lease_state="", revision=0, voters=0)
 
 
 def test_vip_outlives_agent_until_deadman_fires() -> None:

@@ -59,10 +59,9 @@ def peer(node: str, **changes: Any) -> PeerView:
         generation=1,
         lease_state="online",
         acked=True,
-        acks_us=True,
         revision=31,
         config="0123456789abcdef",
-        version="0.1.0",
+        version="0.2.0",
         ackers=("n2", "n3"),
         reports=reports,
     )
@@ -103,7 +102,7 @@ def status(view: Snapshot | None = None, **changes: Any) -> AgentStatus:
     healthy = AgentStatus(
         process=ProcessStatus(
             pid=812,
-            version="0.1.0",
+            version="0.2.0",
             started_ago_s=86400.0,
             phase="running",
             is_realtime=True,

@@ -28,7 +28,7 @@ def test_json_schema() -> None:
         "incarnation": 4,
         "generation": 1,
         "suspected_by": [],
-        "version": "0.1.0",
+        "version": "0.2.0",
         "keys": ["5f0c1a2b"],
         "note": "",
         "checks": None,
