@@ -1,6 +1,8 @@
 """The measurements that `make bench` offers in addition to the fault scenarios."""
 
+from tests.bench.crm.endurance import ENDURANCE
+from tests.bench.crm.status_time import STATUS_TIME
 from tests.bench.measurement import Measurement
 
-_ALL: tuple[Measurement, ...] = ()
+_ALL: tuple[Measurement, ...] = (STATUS_TIME, ENDURANCE)
 MEASUREMENTS = {measurement.name: measurement for measurement in _ALL}

@@ -1,6 +1,7 @@
 """Measurements that are not a single injected fault, such as behaviour under load or at scale."""
 
 from collections.abc import Callable, Iterator, Sequence
+from subprocess import CalledProcessError
 from typing import NamedTuple
 
 from hamgr.lab.spec import LabError
@@ -54,7 +55,10 @@ class Measurement(NamedTuple):
     minutes: float
     """The estimated duration with default options."""
     measure: Callable[[Options], Iterator[Value]]
-    """Starts its own labs and yields each value when it is known. Raises LabError or OSError."""
+    """Starts its own labs and yields each value when it is known.
+
+    Raises LabError, OSError, CalledProcessError, or AssertionError from a wait of the test suites.
+    """
     limits: Callable[[Sequence[Figure]], Iterator[LimitCheck]]
     """Checks the figures of this measurement, which are incomplete after a failure."""
 
@@ -69,7 +73,7 @@ def run_measurement(
             results.figures.append(Figure(measurement=name, **value._asdict()))
             position = "" if value.x is None else f" at {value.x:g}"
             log(f"{name}  {value.system}  {value.metric}{position}: {value.value:.5g}")
-    except (LabError, OSError) as error:
+    except (AssertionError, LabError, OSError, CalledProcessError) as error:
         results.failures.append(Failure(system=HAMGR, scenario=name, reason=str(error)))
         log(f"{name} failed: {error}")
 

@@ -15,7 +15,7 @@ from hamgr.model.types import SECOND, Instant
 from hamgr.replication.model import Mode
 from tests.integration.postgresql.writer import Commit, by_former_primaries
 from tests.soak.database import Database
-from tests.soak.faults import KINDS, Fault, Target
+from tests.soak.faults import KINDS, Fault, Step, Target
 
 WRITES_PER_SECOND = 10
 _POLL_S = 0.25
@@ -49,11 +49,15 @@ class Run:
         """Return the longest time without an acknowledged write through the VIP."""
         return self._writers[0].longest_gap_s(since)
 
+    def target(self, step: Step) -> str:
+        """Return the node that a step hits."""
+        return self._node(step.target)
+
     def disturb(self, fault: Fault) -> None:
         """Inject a fault and undo it. Raises Miss if the cluster does not tolerate it."""
         self.events, undos = [], []
         for step in fault.steps:
-            kind, node = KINDS[step.kind], self._node(step.target)
+            kind, node = KINDS[step.kind], self.target(step)
             undos.append(kind.inject(self.database, node))
             self.events.append(f"{step} {node}" if kind.has_target else str(step))
             if fault.awaits_writes:

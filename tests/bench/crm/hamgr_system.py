@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND
@@ -37,12 +38,17 @@ class Hamgr(System):
 
 
 @contextmanager
-def running_hamgr(with_tryton: bool) -> Iterator[Hamgr]:
-    """Run etc/examples/crm.toml, or only its database group, which is postgresql.toml."""
+def running_hamgr(with_tryton: bool, **options: Any) -> Iterator[Hamgr]:
+    """Run etc/examples/crm.toml, or only its database group, which is postgresql.toml.
+
+    `options` are those of `prepared_cluster`.
+    """
     interval_ms = Timing().interval // MILLISECOND
     if with_tryton:
-        with running_crm("bench", interval_ms=interval_ms) as crm:
+        with running_crm("bench", interval_ms=interval_ms, **options) as crm:
             yield Hamgr(crm.cluster, crm)
     else:
-        with running_cluster("bench", example(keys=""), interval_ms=interval_ms) as cluster:
+        with running_cluster(
+            "bench", example(keys=""), interval_ms=interval_ms, **options
+        ) as cluster:
             yield Hamgr(cluster)

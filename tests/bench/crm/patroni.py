@@ -26,7 +26,7 @@ ENVIRONMENT = Path(f"/opt/hamgr-test/patroni-{VERSION}")
 TIMINGS = {"ttl": 20, "loop_wait": 1, "retry_timeout": 3}
 """The minimum values (Patroni manual, "Dynamic Configuration Settings")."""
 API_PORT = 8008
-_CONFIGURATION = f"{DATA_ROOT}/patroni.yml"
+CONFIGURATION = f"{DATA_ROOT}/patroni.yml"
 
 
 def install() -> None:
@@ -70,12 +70,12 @@ class Patroni(System):
 
     def start(self, name: str) -> None:
         """Start Patroni on a node. Its output takes the place of the agent's log."""
-        node, file = self.lab.nodes[name], self.cluster.path(name, _CONFIGURATION)
+        node, file = self.lab.nodes[name], self.cluster.path(name, CONFIGURATION)
         file.write_text(json.dumps(self._configuration(name)))
         shutil.chown(file, "postgres")
         # Without an init process that reaps at once, a killed server's PID can still exist.
         (self.cluster.path(name) / "postmaster.pid").unlink(missing_ok=True)
-        patroni = (str(ENVIRONMENT / "bin/patroni"), _CONFIGURATION)
+        patroni = (str(ENVIRONMENT / "bin/patroni"), CONFIGURATION)
         argv = [*AS_POSTGRES, "env", "-C", "/", f"HOME={DATA_ROOT}", *patroni]
         node.cgroup.below(AGENT).start(node.namespace, node.joined(argv), node.log(AGENT))
 

@@ -1,0 +1,263 @@
+"""Measure whether hamgr's processes grow during an hour of faults in the whole CRM stack.
+
+The lab runs etc/examples/crm.toml at the default interval, and `hamgr web` on each node. Clients
+write through Tryton and directly to PostgreSQL. The faults are those of tests.soak, and after every
+third the database and the users' address are switched over.
+
+Only a process that keeps running can show a leak. The observed node therefore suffers partitions,
+ZooKeeper outages, killed database servers and full disks, but its power cuts and freezes go to
+another node, and there is no cold start. Its processes are sampled and its web server is queried
+every few seconds, also during faults. Process IDs and start times reveal restarts.
+
+The duration is divided into six windows. The series has the median of each window at the minute at
+which it ends. The first window is the warm-up, and growth is the last window minus the second.
+Usage is flat if each process grows by at most 2 MiB, 2 descriptors and 2 threads.
+
+If the cluster does not recover from a fault within two minutes, the benchmark counts a repair,
+saves the logs in build/endurance, repairs the cluster without restarting it, and continues.
+"""
+
+import http.client
+import itertools
+import shutil
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, redirect_stdout, suppress
+from pathlib import Path
+
+from hamgr.lab.node import AGENT
+from hamgr.lab.spec import LabError
+from hamgr.replication.model import Mode
+from tests.bench.crm import usage
+from tests.bench.crm.hamgr_system import running_hamgr
+from tests.bench.crm.usage import WEB, Sample
+from tests.bench.measurement import LimitCheck, Measurement, Options, Value
+from tests.bench.metrics import Figure
+from tests.bench.settings import HAMGR
+from tests.integration.monitoring.web_lab import WebLab
+from tests.integration.postgresql import tryton
+from tests.integration.postgresql.cluster import DATA_ROOT, GROUP
+from tests.integration.postgresql.crm import UNIT, WEB_GROUP, Crm
+from tests.soak.__main__ import log, run_fault
+from tests.soak.faults import KINDS, Fault, Step, sequence
+from tests.soak.postgresql import WAL_FILE_MB
+from tests.soak.run import Miss, Run
+
+OBSERVED = "n1"
+SECONDS = 3600.0
+WINDOWS = 6
+GROWTH = ("growth of memory (MiB)", "growth of descriptors", "growth of threads")
+"""The metrics for the fields of `Usage`."""
+RESTARTS, REPAIRS = "restarts", "repairs"
+LOST, TWO_PRIMARIES = "lost acknowledged writes", "writes acknowledged by a former primary"
+LIMITS = {**dict.fromkeys(GROWTH, 2), REPAIRS: 0, LOST: 0, TWO_PRIMARIES: 0}
+_SEED = 1
+_KINDS = tuple(kind for kind in KINDS if kind != "cold-start")
+_RESTARTING_KINDS = ("power-cut", "frozen-node", "frozen-agent")
+"""The faults that end processes. A worker that does not respond in time is replaced."""
+_FAULTS_PER_SWITCHOVER = 3
+_RECOVERED_WITHIN_S = 120.0
+_SAMPLE_INTERVAL_S = 2.0
+_OPPORTUNITIES_PER_SECOND = 2
+_DISK_MB = 800
+_WEB_PATHS = ("/metrics", "/api/v1/status", "/api/v1/history", "/")
+_LOGS = Path("build/endurance")
+_ERRORS = (Miss, LabError, AssertionError, OSError)
+
+
+class _CrmRun(Run):
+    """A soak run that includes Tryton and `hamgr web`, and keeps the observed node running."""
+
+    def __init__(self, crm: Crm) -> None:
+        super().__init__(crm.cluster, Mode.SYNCHRONOUS, _RECOVERED_WITHIN_S)
+        self.crm = crm
+        self.counts = Counter({"faults": 0, "switchovers": 0, REPAIRS: 0, "web responses": 0})
+        self._client = crm.write(per_second=_OPPORTUNITIES_PER_SECOND)
+        self._paths = itertools.cycle(_WEB_PATHS)
+        self._needs_repair = False
+
+    def target(self, step: Step) -> str:
+        node = super().target(step)
+        if node == OBSERVED and step.kind in _RESTARTING_KINDS:
+            others = [other for other in self.database.nodes if other != OBSERVED]
+            return others[self.counts["faults"] % len(others)]
+        return node
+
+    def recover(self) -> None:
+        for name, node in self.lab.nodes.items():
+            # A restart would hide that the observed web server has exited.
+            if name != OBSERVED:
+                node.start_web()
+        super().recover()
+        since = time.monotonic_ns()
+        self._wait(
+            lambda: "" if self._client.has_written_since(since) else "no writes through Tryton",
+            time.monotonic() + _RECOVERED_WITHIN_S,
+        )
+
+    def step(self, fault: Fault) -> None:
+        """Inject a fault and wait for the recovery, or else continue an unfinished repair."""
+        try:
+            if not self._needs_repair:
+                self.counts["faults"] += 1
+                run_fault(self, self.counts["faults"], fault, _LOGS)
+                if self.counts["faults"] % _FAULTS_PER_SWITCHOVER == 0:
+                    self._switch_over()
+                return
+        except _ERRORS as error:
+            self.counts[REPAIRS] += 1
+            logs = _LOGS / f"fault-{self.counts['faults']}"
+            log(f"repairing the cluster: {error}; see {logs}")
+            self.save_logs(logs)
+        try:
+            self._repair()
+            self._needs_repair = False
+        except _ERRORS as error:
+            log(f"the repair has not succeeded yet: {error}")
+            self._needs_repair = True
+            time.sleep(_SAMPLE_INTERVAL_S)
+
+    def query_web(self) -> None:
+        """Request the next page from the observed web server."""
+        with suppress(OSError, http.client.HTTPException):
+            reply = WebLab(self.lab, "").request(OBSERVED, next(self._paths))
+            self.counts["web responses"] += reply.status == http.client.OK
+
+    def count_lost(self) -> int:
+        """Return the number of acknowledged writes that a member or Tryton lacks. Raises Miss."""
+        self.check_all_members()
+        self._client.stop()
+        lost = set(self.lost)
+
+        def search() -> str:
+            try:
+                lost.update(self.crm.lost())
+            except tryton.ApiError as error:
+                return str(error)
+            return ""
+
+        self._wait(search, time.monotonic() + _RECOVERED_WITHIN_S)
+        return len(lost)
+
+    def _switch_over(self) -> None:
+        """Move each group to the observed node, or away from it if it is there."""
+        holders = {GROUP: self.crm.cluster.primary(), WEB_GROUP: self.crm.web_node()}
+        for group, holder in holders.items():
+            target = () if holder == OBSERVED else ("--to", OBSERVED)
+            result = self.lab.hamgr(OBSERVED, "switchover", group, *target, "--yes")
+            self.counts["switchovers"] += result.returncode == 0
+            if result.returncode:
+                log(f"the switchover of {group} failed: {result.stdout}{result.stderr}")
+        self.recover()
+
+    def _repair(self) -> None:
+        cluster = self.crm.cluster
+        for node in cluster.nodes:
+            (cluster.path(node, DATA_ROOT) / "ballast").unlink(missing_ok=True)
+        cluster.heal()
+        for node in cluster.nodes:
+            with suppress(LabError):  # systemctl fails if the unit is not loaded.
+                self.lab.output(node, ["systemctl", "reset-failed", UNIT])
+        for group in (*self.lab.spec.group_names, *self.lab.spec.clones):
+            self.lab.hamgr(OBSERVED, "clear", group, "--yes")
+        self.recover()
+
+
+@contextmanager
+def _repeating(action: Callable[[], None]) -> Iterator[None]:
+    """Repeat an action in a thread during the block. Its error is raised after the block."""
+    done = threading.Event()
+
+    def repeat() -> None:
+        action()
+        while not done.wait(_SAMPLE_INTERVAL_S):
+            action()
+
+    with ThreadPoolExecutor(1) as executor:
+        future = executor.submit(repeat)
+        try:
+            yield
+        finally:
+            done.set()
+        future.result()
+
+
+def _measure(options: Options) -> Iterator[Value]:
+    shutil.rmtree(_LOGS, ignore_errors=True)
+    with running_hamgr(
+        with_tryton=True,
+        secure=True,
+        durable=True,
+        disk_mb=_DISK_MB,
+        initdb=(f"--wal-segsize={WAL_FILE_MB}",),
+    ) as system:
+        assert system.crm is not None
+        system.lab.nodes[OBSERVED].start_web()
+        run = _CrmRun(system.crm)
+        try:
+            run.recover()
+            yield from _observe(run, options.seconds or SECONDS)
+            yield from (Value(metric, HAMGR, count) for metric, count in run.counts.items())
+            yield Value("acknowledged writes, SQL", HAMGR, len(run.commits()))
+            yield Value("acknowledged writes, Tryton", HAMGR, len(run.crm.commits()))
+            yield Value(LOST, HAMGR, run.count_lost())
+            yield Value(TWO_PRIMARIES, HAMGR, len(run.by_former_primaries))
+        except Miss as error:
+            raise LabError(f"the cluster has not recovered: {error}; see {_LOGS}") from error
+        finally:
+            run.save_logs(_LOGS / "end")
+
+
+def _observe(run: _CrmRun, seconds: float) -> Iterator[Value]:
+    """Inject faults for `seconds`. Yield each window when it has ended, and then the growth."""
+    samples: list[Sample] = []
+    faults, window_s, began = sequence(_SEED, _KINDS), seconds / WINDOWS, time.monotonic()
+
+    def take_sample() -> None:
+        samples.extend(list(usage.sample(run.lab.nodes[OBSERVED], time.monotonic() - began)))
+
+    with _repeating(take_sample), _repeating(run.query_web):
+        for end_s in (window_s * number for number in range(1, WINDOWS + 1)):
+            while time.monotonic() - began < end_s:
+                with redirect_stdout(sys.stderr):  # Standard output is for the report.
+                    run.step(next(faults))
+            window, minute = usage.medians(samples, end_s - window_s, end_s), round(end_s / 60, 2)
+            for name, used in window.items():
+                yield Value("memory (MiB)", name, used.memory_mib, minute)
+            descriptors = sum(used.descriptors for used in window.values())
+            yield Value("descriptors", "all processes", descriptors, minute)
+    yield from summarize(samples, seconds)
+
+
+def summarize(samples: Sequence[Sample], seconds: float) -> Iterator[Value]:
+    """Yield the restarts and the growth of each process. The agent and web server are required."""
+    window_s = seconds / WINDOWS
+    early = usage.medians(samples, window_s, 2 * window_s)
+    last = usage.medians(samples, seconds - window_s, seconds)
+    names = dict.fromkeys(each.name for each in samples)
+    for name in (AGENT, WEB):
+        if name not in names:
+            raise LabError(f"{OBSERVED}: {name} never ran; see its log in {_LOGS}")
+    for name in names:
+        yield Value(RESTARTS, name, usage.restarts(samples, name))
+        if name in early and name in last:
+            for metric, before, after in zip(GROWTH, early[name], last[name], strict=True):
+                yield Value(metric, name, after - before)
+
+
+def check_limits(figures: Sequence[Figure]) -> Iterator[LimitCheck]:
+    """Check the worst process for each metric, and that the agent and web server kept running."""
+    for metric, limit in LIMITS.items():
+        if matching := [figure for figure in figures if figure.metric == metric]:
+            worst = max(matching, key=lambda figure: figure.value)
+            yield LimitCheck(f"endurance, {metric}, {worst.system}", worst.value, limit)
+    for figure in figures:
+        if figure.metric == RESTARTS and figure.system in (AGENT, WEB):
+            yield LimitCheck(f"endurance, {RESTARTS}, {figure.system}", figure.value, 0)
+
+
+ENDURANCE = Measurement("endurance", 63, _measure, check_limits)
