@@ -13,7 +13,7 @@ from uuid import uuid4
 from hamgr.lab import booted, control, document, hook, own, responder, zookeeper
 from hamgr.lab.cgroup import Cgroup
 from hamgr.lab.private import PrivatePaths
-from hamgr.lab.spec import LabError, LabSpec, directory, namespace
+from hamgr.lab.spec import DISK_ROOT, LabError, LabSpec, directory, namespace
 
 AGENT, ZOOKEEPER, RESPONDER, EXEC = "agent", "zookeeper", "responder", "exec"
 SYSTEMD = "systemd"
@@ -53,13 +53,15 @@ class Node:
 
     @property
     def state_dir(self) -> Path:
-        """The agent's state directory, which survives a crash."""
+        """The agent's state directory, which survives a crash. A durable lab has it on a disk."""
+        if self.spec.durable:
+            return DISK_ROOT / self.spec.name / f"{self.name}-state"
         return self.directory / "state"
 
     @property
     def web_state_dir(self) -> Path:
         """The state directory of `hamgr web`."""
-        return self.state_dir.with_name("web")
+        return self.directory / "web"
 
     @property
     def local_dir(self) -> Path:

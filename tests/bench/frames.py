@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from hamgr.lab import netns, network
 from hamgr.lab.lab import Lab
-from hamgr.lab.spec import SWITCH, LabError, namespace
+from hamgr.lab.spec import CLIENT, SWITCH, LabError, namespace
 from hamgr.model.types import SECOND, Instant
 
 HeartbeatFilter = Callable[[bytes], bool]
@@ -18,6 +18,7 @@ HeartbeatFilter = Callable[[bytes], bool]
 _ETH_P_ALL, _ETH_P_IP = 3, 0x0800
 _ETHERNET = struct.Struct("!6s6sH")
 _TABLE = "bridge bench"
+_FORWARDED = "bridge forwarded"
 _BUFFER = 1 << 20
 """Receive buffer in bytes, large enough for the client traffic between two heartbeats."""
 
@@ -47,15 +48,36 @@ def count(lab: Lab) -> None:
 
 def counted(lab: Lab) -> dict[str, Counted]:
     """Return the frame counters by node."""
-    listed = json.loads(_nft(lab, "-j", "list", "counters", "table", *_TABLE.split()))
-    packets = {
-        entry["counter"]["name"]: entry["counter"]["packets"]
-        for entry in listed["nftables"]
-        if "counter" in entry
-    }
+    packets = _packets(lab, _TABLE)
     return {
         node: Counted(packets[f"{node}-heartbeats"], packets[f"{node}-all"])
         for node in lab.spec.node_names
+    }
+
+
+def count_forwarded(lab: Lab) -> None:
+    """Install counters for the frames between nodes, before and after the rules that drop them."""
+    client = network.port(CLIENT, 1)
+    chains = "".join(
+        f"counter {name} {{ }}\nchain {name} {{\ntype filter hook forward priority {priority};\n"
+        f'iifname != "{client}" oifname != "{client}" counter name {name}\n}}\n'
+        for name, priority in (("offered", -1), ("passed", 1))
+    )
+    _nft(lab, "-f", "-", script=f"table {_FORWARDED} {{\n{chains}}}\n")
+
+
+def forwarded(lab: Lab) -> tuple[int, int]:
+    """Return how many frames between nodes reached the switch, and how many it passed on."""
+    packets = _packets(lab, _FORWARDED)
+    return packets["offered"], packets["passed"]
+
+
+def _packets(lab: Lab, table: str) -> dict[str, int]:
+    listed = json.loads(_nft(lab, "-j", "list", "counters", "table", *table.split()))
+    return {
+        entry["counter"]["name"]: entry["counter"]["packets"]
+        for entry in listed["nftables"]
+        if "counter" in entry
     }
 
 

@@ -159,6 +159,13 @@ class Keepalived:
         """Return whether the packet is a VRRP advertisement."""
         return packet[_PROTOCOL_AT] == _VRRP
 
+    def reload(self, name: str, text: str) -> None:
+        """Replace a node's keepalived.conf and send SIGHUP to the parent, as systemd does."""
+        file = self.lab.nodes[name].directory / "keepalived.conf"
+        file.with_suffix(".new").write_text(text)
+        file.with_suffix(".new").replace(file)
+        self._signal(name, _PARENT, signal.SIGHUP)
+
     def switch_over(self, holder: str) -> Instant:
         """Put the master into the FAULT state through a tracked file."""
         at = time.monotonic_ns()
