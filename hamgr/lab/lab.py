@@ -49,7 +49,7 @@ from hamgr.lab.spec import (
 from hamgr.model.types import Instant
 
 _SETTLED_WITHIN_S = 30.0
-_POLL_INTERVAL_S = 0.02
+_POLL_INTERVAL_S, _POLL_INTERVAL_MAX_S = 0.02, 1.0
 Progress = Callable[[str], None]
 
 
@@ -397,13 +397,18 @@ class Lab:
         self, condition: Callable[[], bool], within_s: float, reason: Callable[[], str]
     ) -> None:
         deadline = time.monotonic() + within_s
-        while not condition():
+        while True:
+            began = time.monotonic()
+            if condition():
+                return
             if time.monotonic() > deadline:
                 tails = "\n".join(node.tail(AGENT) for node in self.nodes.values())
                 raise LabError(
                     f"lab {self.spec.name}: timed out after {within_s:g} s: {reason()}\n{tails}"
                 )
-            time.sleep(_POLL_INTERVAL_S)
+            # The status of a large cluster is expensive, and the agents need time for their work.
+            pause_s = min(4 * (time.monotonic() - began), _POLL_INTERVAL_MAX_S)
+            time.sleep(max(_POLL_INTERVAL_S, pause_s))
 
     def _unsettled(self) -> str:
         """Return the reason why the cluster has not settled, or "" if it has."""

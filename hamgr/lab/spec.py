@@ -27,6 +27,7 @@ _UNIT = re.compile(r"[\w:.@\\-]+\.(service|socket|target|mount|automount|path|ti
 """Valid unit file names (systemd.unit(5))."""
 SERVERS = 3
 """The number of ZooKeeper servers."""
+NODES_MAX = 32
 
 
 class LabError(Exception):
@@ -79,8 +80,8 @@ class LabSpec(Struct, frozen=True, kw_only=True):
                 f"invalid name {self.name!r}: use a lower-case letter followed by up to 15 "
                 "lower-case letters or digits"
             )
-        if not SERVERS <= self.nodes <= 16:
-            errors.append(f"nodes must be between {SERVERS} and 16, not {self.nodes}")
+        if not SERVERS <= self.nodes <= NODES_MAX:
+            errors.append(f"nodes must be between {SERVERS} and {NODES_MAX}, not {self.nodes}")
         if not 0 <= self.non_members <= self.nodes - 2:
             errors.append(
                 f"non_members must be between 0 and {self.nodes - 2}, not {self.non_members}"

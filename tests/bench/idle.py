@@ -25,7 +25,9 @@ _SETTLE_S = 3.0
 _KIB = 1024
 
 
-class _Sample(NamedTuple):
+class Sample(NamedTuple):
+    """Cumulative counters at one time. The dictionaries are keyed by node."""
+
     at: Instant
     cpu_us: dict[str, int]
     sent: dict[str, Counted]
@@ -45,11 +47,11 @@ def measure(system: SystemUnderTest, seconds: float) -> IdleUsage:
         system.lab.nodes[holder].cgroup.below(part) for part in (system.part, ZOOKEEPER)
     )
     time.sleep(_SETTLE_S)
-    before, busy = _sample(system), CpuTimes.now()
+    before, busy = sample(system), CpuTimes.now()
     server_us = _cpu_us(server)
     time.sleep(seconds)
     server_us = _cpu_us(server) - server_us
-    after = _sample(system)
+    after = sample(system)
     elapsed_s = (after.at - before.at) / SECOND
     cpu = {
         node: (after.cpu_us[node] - before.cpu_us[node]) / (elapsed_s * 1e6) * 100
@@ -72,15 +74,15 @@ def measure(system: SystemUnderTest, seconds: float) -> IdleUsage:
         seconds=round(elapsed_s, 1),
         cpu_percent=round(cpu[holder], 3),
         cpu_percent_others=round(sum(cpu[node] for node in others) / len(others), 3),
-        pss_mib=_memory(group, "smaps_rollup", "Pss"),
-        rss_mib=_memory(group, "smaps_rollup", "Rss"),
-        locked_mib=_memory(group, "status", "VmLck"),
+        pss_mib=memory_mib(group, "smaps_rollup", "Pss"),
+        rss_mib=memory_mib(group, "smaps_rollup", "Rss"),
+        locked_mib=memory_mib(group, "status", "VmLck"),
         packets_per_s=round(sent[holder], 1),
         packets_per_s_mean=round(sum(sent.values()) / len(sent), 1),
         all_packets_per_s=round(all_packets, 1),
         zookeeper_writes=writes,
         zookeeper_cpu_percent=round(server_us / (elapsed_s * 1e6) * 100, 3),
-        zookeeper_pss_mib=_memory(server, "smaps_rollup", "Pss"),
+        zookeeper_pss_mib=memory_mib(server, "smaps_rollup", "Pss"),
         busy_percent=CpuTimes.now().percent_since(busy),
     )
 
@@ -93,10 +95,11 @@ def _holder(system: SystemUnderTest) -> str:
     return owners[0]
 
 
-def _sample(system: SystemUnderTest) -> _Sample:
+def sample(system: SystemUnderTest) -> Sample:
+    """Read the counters of all nodes."""
     lab = system.lab
     cpu = {name: _cpu_us(node.cgroup.below(system.part)) for name, node in lab.nodes.items()}
-    return _Sample(time.monotonic_ns(), cpu, frames.counted(lab), _transactions(system))
+    return Sample(time.monotonic_ns(), cpu, frames.counted(lab), _transactions(system))
 
 
 def _transactions(system: SystemUnderTest) -> int | None:
@@ -115,7 +118,7 @@ def _cpu_us(group: Cgroup) -> int:
     return int(usage)
 
 
-def _memory(group: Cgroup, file: str, field: str) -> float:
+def memory_mib(group: Cgroup, file: str, field: str) -> float:
     """Return a memory field from /proc, summed over the processes of a cgroup, in MiB."""
     pattern = re.compile(rf"^{field}:\s+(\d+) kB$", re.MULTILINE)
     texts = []

@@ -36,13 +36,15 @@ _STABLE_S = 0.3
 _STATES = re.compile(r"\(app\) Entering (\w+) STATE")
 
 
-_CONFIGURATION = """global_defs {{
-    router_id {node}
+GLOBAL_SETTINGS = f"""\
     vrrp_version 3
-    vrrp_rt_priority {rt_priority}
+    vrrp_rt_priority {_RT_PRIORITY}
     vrrp_rlimit_rttime 0
     vrrp_no_swap
-    max_auto_priority -1
+    max_auto_priority -1"""
+_CONFIGURATION = """global_defs {{
+    router_id {node}
+{global_settings}
 }}
 track_file leave {{
     file "{leave}"
@@ -86,7 +88,7 @@ def configuration(setting: Setting, lab: Lab, node: str) -> str:
     )
     return _CONFIGURATION.format(
         node=node,
-        rt_priority=_RT_PRIORITY,
+        global_settings=GLOBAL_SETTINGS,
         leave=lab.nodes[node].directory / _LEAVE,
         interface=interface,
         vip=VIP,
@@ -111,12 +113,16 @@ class Keepalived:
         self._stopping: list[str] = []
         """Nodes that received SIGTERM. Shutdown takes about a second, longer than some faults."""
 
+    def configuration(self, node: str) -> str:
+        """Return the contents of keepalived.conf for a node."""
+        return configuration(self.setting, self.lab, node)
+
     def start(self) -> None:
         """Start Keepalived on each node where it is not running."""
         for name, node in self.lab.nodes.items():
             if not _group(node).populated:
                 file = node.directory / "keepalived.conf"
-                file.write_text(configuration(self.setting, self.lab, name))
+                file.write_text(self.configuration(name))
                 (node.directory / _LEAVE).write_text("0")
                 # Remove stale PID files as a reboot would. A killed parent can still be a zombie.
                 for pid_file in (_PARENT, _CHILD):

@@ -30,7 +30,7 @@ def execute_run(system: SystemUnderTest, scenario: Scenario, number: int) -> Run
     ):
         context = RunContext(system, client, watcher, client.wait_served(_SERVED_WITHIN_S))
         monitor.wait_started()
-        _wait_for_offset(context, number)
+        wait_for_offset(system, context.holder, number)
         observed = _observe(context, scenario)
         return analyze(
             system.setting, scenario.name, number, observed._replace(stalls=monitor.finish())
@@ -58,20 +58,16 @@ def _observe(context: RunContext, scenario: Scenario) -> Observed:
     )
 
 
-def _wait_for_offset(context: RunContext, number: int) -> None:
+def wait_for_offset(system: SystemUnderTest, holder: str, number: int) -> None:
     """Sleep until an offset after the holder's next heartbeat that depends on the run number.
 
     Failure detection counts from the last heartbeat, so the outage varies with this offset by up to
     one interval. Using the same evenly spread offsets for each system reduces the number of runs
     needed.
     """
-    setting = context.system.setting
+    setting = system.setting
     at = frames.wait_heartbeat(
-        context.system.lab,
-        context.holder,
-        setting.advert_ring,
-        context.system.heartbeat,
-        _HEARTBEAT_WITHIN_S,
+        system.lab, holder, setting.advert_ring, system.heartbeat, _HEARTBEAT_WITHIN_S
     )
     until = at + int((0.5 + number * _GOLDEN) % 1 * setting.interval)
     time.sleep(max(0, until - time.monotonic_ns()) / SECOND)
