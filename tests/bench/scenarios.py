@@ -348,6 +348,7 @@ SCENARIOS = (
         batch=7,
         fault=_crash,
         hold_s=0.2,
+        until_served=True,
         runs={(system, ns): 30 for system in (HAMGR, TUNED) for ns in (DEFAULT, SHORTEST)},
     ),
 )
