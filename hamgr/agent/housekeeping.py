@@ -40,8 +40,8 @@ FLUSH_INTERVAL: Duration = SECOND
 """Interval between writes of the flight recorder after a change."""
 STEADY_FLUSH_INTERVAL: Duration = 5 * SECOND
 """The same in the steady state. It is longer because each write wakes a thread and the disk."""
-STATUS_INTERVAL: Duration = SECOND
-"""Minimum interval between updates of the status line in systemd."""
+STATUS_INTERVAL: Duration = 5 * SECOND
+"""Interval between updates of the status line in systemd. A change causes an earlier update."""
 
 _STEADY_EFFECTS = (SendHeartbeat, SetDeadline, Write, Read, SaveClusterState)
 
@@ -104,7 +104,8 @@ class Housekeeping:
         has_time = due - now >= GC_HEADROOM or now - self._collected_at >= GC_INTERVAL_MAX
         if not has_time or now - self._changed_at < QUIET_PERIOD:
             return
-        if now - self._status_sent_at >= STATUS_INTERVAL:
+        is_outdated = self._status_sent_at <= self._changed_at
+        if is_outdated or now - self._status_sent_at >= STATUS_INTERVAL:
             self._status_sent_at = now
             self._send_status_line(now)
         if now - self._collected_at >= GC_INTERVAL:

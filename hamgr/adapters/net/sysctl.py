@@ -2,13 +2,15 @@
 
 from pathlib import Path
 
-_ROOT = Path("/proc/sys/net")
+_VALUE_BYTES_MAX = 32
 
 
 def read(version: int, interface: str, name: str) -> int | None:
     """Return a setting of an IP version, or None if the interface does not have it."""
     try:
-        return int(_path(version, interface, name).read_text())
+        # This runs with each renewal of the VIPs. Path.read_text takes several times as long.
+        with open(_path(version, interface, name), "rb", buffering=0) as file:
+            return int(file.read(_VALUE_BYTES_MAX))
     except OSError:
         return None
 
@@ -16,8 +18,8 @@ def read(version: int, interface: str, name: str) -> int | None:
 def write(version: int, interface: str, name: str, value: int) -> None:
     """Change a setting, unless it has that value or the interface lacks it. Raises OSError."""
     if read(version, interface, name) not in (None, value):
-        _path(version, interface, name).write_text(str(value))
+        Path(_path(version, interface, name)).write_text(str(value))
 
 
-def _path(version: int, interface: str, name: str) -> Path:
-    return _ROOT / f"ipv{version}/conf/{interface}/{name}"
+def _path(version: int, interface: str, name: str) -> str:
+    return f"/proc/sys/net/ipv{version}/conf/{interface}/{name}"

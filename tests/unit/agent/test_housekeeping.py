@@ -13,6 +13,7 @@ from hamgr.agent.housekeeping import (
     GC_INTERVAL,
     GC_INTERVAL_MAX,
     QUIET_PERIOD,
+    STATUS_INTERVAL,
     Housekeeping,
 )
 from hamgr.agent.recorder import Recorder, read
@@ -153,8 +154,17 @@ def test_status_line_is_sent_only_when_it_changes() -> None:
     harness = Harness()
     for line in ("online", "online", "expired"):
         harness.line = line
-        harness.tick(2 * SECOND)
+        harness.tick(STATUS_INTERVAL)
     assert harness.notifications == ["STATUS=online", "STATUS=expired"]
+
+
+def test_status_line_follows_a_change_after_the_quiet_period() -> None:
+    harness = Harness()
+    harness.tick(SECOND)
+    harness.line = "1 of 2 peers reachable"
+    harness.tick(MILLISECOND, SUSPECTED)
+    harness.tick(QUIET_PERIOD)
+    assert harness.notifications == ["STATUS=online", "STATUS=1 of 2 peers reachable"]
 
 
 def test_overlapping_flushes_lose_no_entries(tmp_path: Path) -> None:
