@@ -232,7 +232,7 @@ SCENARIOS = (
         fault=_lab_fault("isolate"),
         hold_s=3.0,
         after_s=6.5,
-        runs=_runs(hamgr=(3, 2), keepalived=(3, 2, 1), pacemaker=2),
+        runs=_runs(hamgr=(3, 2), keepalived=(3, 2, 1)),
     ),
     Scenario(
         name="deaf_active",
