@@ -13,6 +13,7 @@
 import asyncio
 import contextlib
 import functools
+import select
 import socket
 import ssl
 import struct
@@ -30,6 +31,8 @@ from kazoo.security import OPEN_ACL_UNSAFE
 from hamgr.adapters.zookeeper.access import OPEN, Access, HandshakeError
 from hamgr.adapters.zookeeper.connection import LoginConnection
 from hamgr.adapters.zookeeper.servers import Address, ServerList
+
+_Sockets = Sequence[socket.socket]
 
 
 class NotSent(ConnectionError):
@@ -94,16 +97,29 @@ class LoopHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo ha
         self._connection = self.dialed.result()
         return self._connection
 
-    def select(self, readable: Sequence[Any], *others: Any, **options: Any) -> Any:
-        """Wait until a socket is ready. A TLS socket with buffered data counts as readable."""
+    def select(
+        self, readable: _Sockets, writable: _Sockets, _: _Sockets, timeout_s: float | None = None
+    ) -> tuple[_Sockets, _Sockets, _Sockets]:
+        """Wait as select.select does. A TLS socket with buffered data counts as readable.
+
+        kazoo waits four times for each ping. Its own method creates an epoll instance each time.
+        """
         decrypted = [
             sock for sock in readable if isinstance(sock, ssl.SSLSocket) and sock.pending()
         ]
-        if not decrypted:
-            return super().select(readable, *others, **options)
-        rest = [sock for sock in readable if sock not in decrypted]
-        ready, *more = super().select(rest, [], [], 0)
-        return decrypted + ready, *more
+        poller = select.poll()
+        for sock in (*readable, *writable):
+            poller.register(
+                sock, select.POLLIN * (sock in readable) | select.POLLOUT * (sock in writable)
+            )
+        wait_ms = 0 if decrypted else None if timeout_s is None else max(timeout_s, 0) * 1000
+        events = dict(poller.poll(wait_ms))
+        # An error or a hang-up also counts as ready, so that the next call on the socket fails.
+        return (
+            [s for s in readable if s in decrypted or events.get(s.fileno(), 0) & ~select.POLLOUT],
+            [s for s in writable if events.get(s.fileno(), 0) & ~select.POLLIN],
+            [],
+        )
 
     def cut(self) -> None:
         """Shut the connection down, which unblocks kazoo's connection thread."""
