@@ -55,6 +55,8 @@ READ_AGAIN_S = 0.2
 """The delay before an unanswered read is retried on the same connection."""
 DENIED_AGAIN_S = 1.0
 """The delay before a denied read is retried. ZooKeeper does not report changes of an ACL."""
+CONTRADICTIONS_MAX = 5
+"""How often in a row a write may fail for versions that the server itself has reported."""
 
 _WATCHED = (ROOT, MEMBERS, REQUESTS)
 _CONFLICT = (BadVersionError, NoNodeError, NodeExistsError, NotEmptyError, FileExistsError)
@@ -135,6 +137,8 @@ class ZooKeeper:
         self._posted: dict[str, None] = {}
         self._denied: set[str] = set()
         self._creating: set[asyncio.Future[Any]] = set()
+        self._contradicted: tuple[list[tuple[str, int]], int] = ([], 0)
+        """The versions that the last contradicted write expected, and how often it has failed."""
 
     async def start(self) -> None:
         """Start connecting, and return without waiting."""
@@ -517,6 +521,32 @@ class ZooKeeper:
             if isinstance(error, NoNodeError) and self._usable:
                 self._permission.ask()
             self.read(tuple(op.path for op in write.ops))
+            if isinstance(error, BadVersionError):
+                self._leave_diverged_server(write.ops)
+
+    def _leave_diverged_server(self, ops: tuple[Op, ...]) -> None:
+        """Reconnect if a write keeps failing although it expects the versions that were read.
+
+        The connected server answers reads, but the ensemble's leader checks writes. The two can
+        disagree permanently after ZooKeeper has lost transactions (ZOOKEEPER-4785). Another server
+        shows the loss, which the engine then reports (rule 25.2).
+        """
+        expected = [(op.path, op.version) for op in ops if op.kind != "create"]
+        if not all(
+            path in self._known and self._known[path][0].version == version
+            for path, version in expected
+        ):
+            return
+        previous, count = self._contradicted
+        count = count % CONTRADICTIONS_MAX + 1 if previous == expected else 1
+        self._contradicted = (expected, count)
+        if count == CONTRADICTIONS_MAX:
+            log.error(
+                "ZooKeeper rejects writes that match the data of the connected server, so its "
+                "servers have diverged; trying another server. Empty the data directories of all "
+                "servers, and run `hamgr rebuild`"
+            )
+            self._replace()
 
 
 def _not_sent(reason: str) -> "asyncio.Future[Any]":

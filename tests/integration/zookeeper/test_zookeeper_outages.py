@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 from kazoo.client import KazooClient
 
+from hamgr.adapters.zookeeper.coordinator import CONTRADICTIONS_MAX
 from hamgr.adapters.zookeeper.servers import ServerList
 from hamgr.adapters.zookeeper.session import IN_FLIGHT_MAX, Session
 from hamgr.model.effects import Op
@@ -74,6 +75,30 @@ async def test_write_after_undetected_disconnect_is_refused(
         server.start()
         up = await n1.change(up=True, since=await n1.change(up=False))
         assert (await n1.read("leader", since=up)).version == 0
+
+
+@pytest.mark.sample
+@outage(1)
+async def test_only_conflicts_that_contradict_the_reads_end_the_session(
+    servers: list[Server],
+) -> None:
+    """The altered transaction stands in for an ensemble leader that has another version."""
+    async with nodes(servers) as (n1,):
+        await n1.write(create("leader", Leader(term=1)))
+        await n1.read("leader")
+        session = n1.zk._current()
+        for _ in range(2 * CONTRADICTIONS_MAX):
+            await n1.write(set_leader(2, 7))
+        assert n1.zk._current() is session
+        transaction = n1.zk._transaction
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(
+                n1.zk, "_transaction", lambda ops, *rest: transaction((set_leader(2, 7),), *rest)
+            )
+            for _ in range(CONTRADICTIONS_MAX):
+                await n1.write(set_leader(2, 0))
+        await n1.change(up=True, since=await n1.change(up=False))
+        assert n1.zk._current() is not session
 
 
 @outage(1)
