@@ -20,6 +20,7 @@ SCENARIOS ?=
 ROWS ?=
 RUNS ?= 0
 BENCH ?=
+RESULTS ?= build/bench.json
 DATAGRAMS ?= 100000
 DEMO ?=
 KEEP ?=
@@ -31,7 +32,7 @@ MODE ?= synchronous
 SOAK ?=
 
 .PHONY: help demo demo-vip demo-lab demo-vip-lab demo-simulated check format docs deb test test-integration test-vagrant test-all \
-	sim soak fuzz fence-soak crm-soak bench crm-bench database-bench web-bench balancer-bench clean
+	sim soak fuzz fence-soak crm-soak bench bench-plots crm-bench database-bench web-bench balancer-bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -127,6 +128,9 @@ crm-soak: $(VENV) ## inject FAULTS=100 random faults into a DATABASE=postgresql 
 bench: $(VENV) ## compare with Keepalived and Pacemaker; SCENARIOS=node_crash RUNS=5 for a part (needs root)
 	@.ci/setup --suites bench
 	@$(BIN)/python -m tests.bench --scenarios "$(SCENARIOS)" --runs $(RUNS) $(BENCH)
+
+bench-plots: $(VENV) ## redraw the plots in docs/images from RESULTS=build/bench.json
+	@$(BIN)/python -m tests.bench.plots $(RESULTS)
 
 crm-bench: $(VENV) ## compare with Patroni; ROWS=switchover RUNS=3 for a part (needs root)
 	@.ci/setup --suites postgresql
