@@ -50,6 +50,8 @@ from hamgr.model.types import Instant
 
 _SETTLED_WITHIN_S = 30.0
 _POLL_INTERVAL_S, _POLL_INTERVAL_MAX_S = 0.02, 1.0
+_AT_ONCE_MAX = 7
+"""If more agents start at once, their real-time priority leaves ZooKeeper no CPU time to start."""
 Progress = Callable[[str], None]
 
 
@@ -362,8 +364,17 @@ class Lab:
         document.write(self.spec, self.directory)
         for node in self.nodes.values():
             node.prepare()
+        if self.spec.agents and len(self.spec.members) > _AT_ONCE_MAX:
+            self._start_in_turn()
         self._start_nodes(*self.nodes)
         self._wait_up(progress)
+
+    def _start_in_turn(self) -> None:
+        """Start ZooKeeper, and then one agent after the other."""
+        self.zookeeper_up()
+        for name in self.spec.members:
+            self._start_nodes(name)
+            self._node(name).wait_agent()
 
     def _start_nodes(self, *names: str) -> None:
         for name in names:

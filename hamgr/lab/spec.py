@@ -27,7 +27,7 @@ _UNIT = re.compile(r"[\w:.@\\-]+\.(service|socket|target|mount|automount|path|ti
 """Valid unit file names (systemd.unit(5))."""
 SERVERS = 3
 """The number of ZooKeeper servers."""
-NODES_MAX = 32
+NODES_MAX = 32 + SERVERS
 
 
 class LabError(Exception):

@@ -1,8 +1,11 @@
 """Measure the failover of 1,000 VIPs, in one group (`many_vips`) or in 1,000 (`many_groups`).
 
-Three nodes send heartbeats every 100 ms. One node has all VIPs and loses power. The figures are the
-times from then until the first and the last VIP answer a ping from the client (tests.bench.pings),
-whose neighbour table still has the crashed node's MAC address for each VIP.
+One of three nodes has all VIPs and loses power. The figures are the times from then until the first
+and the last VIP answer a ping from the client (tests.bench.pings), whose neighbour table still has
+the crashed node's MAC address for each VIP.
+
+Both systems send heartbeats every 100 ms, except that hamgr needs 400 ms for `many_groups`. Starting
+or planning 1,000 groups occupies an agent for longer than a lease at 100 ms allows.
 
 No socket buffer of an agent exceeds the kernel's default of 212,992 bytes (see small_buffers).
 This is stricter than a default kernel, on which the agent enlarges some buffers with CAP_NET_ADMIN.
@@ -43,6 +46,7 @@ FIRST, LAST = "first VIP answers (ms)", "last VIP answers (ms)"
 BUFFER = "largest socket buffer (bytes)"
 _DEFAULT_BUFFER = 212_992
 _RUNS = 3
+_MANY_GROUPS_INTERVAL = 400 * MILLISECOND
 _NETWORK = "10.80.0.0/16"
 _ADDRESSES = tuple(f"10.80.{1 + at // 250}.{1 + at % 250}" for at in range(1000))
 _INTERFACE = network.interface(1)
@@ -97,7 +101,8 @@ def _hamgr_groups(groups: Groups) -> str:
 
 @contextmanager
 def _start(name: str, groups: Groups) -> Iterator[SystemUnderTest]:
-    setting = Setting(system=name, interval=DEFAULT)
+    is_slower = name == HAMGR and len(groups) > 1
+    setting = Setting(system=name, interval=_MANY_GROUPS_INTERVAL if is_slower else DEFAULT)
     if name == HAMGR:
         spec = replace(setting.spec(Topology()), custom_groups=_hamgr_groups(groups))
         small_buffers = str(Path(__file__).with_name("small_buffers"))
@@ -113,7 +118,8 @@ def _start(name: str, groups: Groups) -> Iterator[SystemUnderTest]:
 
 def _wait_holder(system: SystemUnderTest) -> str:
     """Wait until one node has had all VIPs for some time, and return it. Raises LabError."""
-    end, since, last = time.monotonic() + _READY_WITHIN_S, time.monotonic(), {}
+    end, since = time.monotonic() + _READY_WITHIN_S, time.monotonic()
+    last: dict[str, int] = {}
     while time.monotonic() < end:
         counts = {
             name: netns.run("ip", "-n", node.namespace, "-o", "-4", "address").count(" 10.80.")
@@ -164,6 +170,7 @@ def _crash_holder(system: SystemUnderTest, number: int) -> Iterator[Value]:
 def _measure(groups: Groups, options: Options) -> Iterator[Value]:
     for name in (HAMGR, KEEPALIVED):
         with _start(name, groups) as system:
+            yield Value("interval (ms)", name, system.setting.interval_ms)
             client = namespace(system.lab.spec.name, CLIENT)
             netns.run("ip", "-n", client, "route", "add", _NETWORK, "dev", _INTERFACE)
             for number in range(options.runs or _RUNS):

@@ -6,13 +6,16 @@ packets are counted at the switch; both are means over the voters or the non-vot
 cluster. PSS is the mean over all nodes. It understates the memory on separate machines, more so in
 large clusters, because the agents share the pages of their libraries. A needless failover is a move
 of the VIP during the idle observation. The crash outage is that of the scenario `node_crash`.
+
+ZooKeeper runs on three further nodes. If a server crashed with the holder, the real-time agents
+would all reconnect at once, and on one machine they can leave the servers no CPU time to answer.
 """
 
 import time
 from collections.abc import Iterator, Sequence
 from statistics import mean
 
-from hamgr.lab.spec import VIP
+from hamgr.lab.spec import SERVERS, VIP
 from hamgr.model.types import SECOND
 from tests.bench import idle
 from tests.bench.batches import start_system
@@ -46,13 +49,14 @@ def _idle_costs(system: SystemUnderTest, seconds: float) -> Iterator[tuple[str, 
             sent = mean(after.sent[n].heartbeats - before.sent[n].heartbeats for n in nodes)
             yield f"CPU of a {role} (%)", cpu_s / elapsed_s * 100
             yield f"packets per second of a {role}", sent / elapsed_s
-    groups = (node.cgroup.below(system.part) for node in system.lab.nodes.values())
+    groups = (system.lab.nodes[node].cgroup.below(system.part) for node in spec.members)
     yield "PSS (MiB)", mean(idle.memory_mib(group, "smaps_rollup", "Pss") for group in groups)
 
 
 def _measure(options: Options) -> Iterator[Value]:
     for nodes in NODES:
-        with start_system(_SETTING, Topology(nodes=nodes)) as system:
+        topology = Topology(nodes=nodes + SERVERS, non_members=SERVERS)
+        with start_system(_SETTING, topology) as system:
             yield Value("interval (ms)", HAMGR, _SETTING.interval_ms, nodes)
             for metric, value in _idle_costs(system, options.seconds or _SECONDS):
                 yield Value(metric, HAMGR, value, nodes)
