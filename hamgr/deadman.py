@@ -254,6 +254,8 @@ class Deadman:
         self._groups: dict[int, Group] = {}
         self._buffer = memoryview(bytearray(LARGEST))
         self._killed: dict[int, int] = {}
+        self._withdrawn: set[int] = set()
+        """The slots of the last removal that have not been loaded again."""
         self._agent_alive = True
         self._signal = 0
         self._reported: tuple[int, str] = (-1, "")
@@ -267,7 +269,7 @@ class Deadman:
     def run(self) -> int:
         """Run until the agent is gone or a signal arrives. Return the exit status."""
         pause = FIRST_PAUSE
-        give_up = 0
+        give_up = repeat_at = 0
         while True:
             self._receive()
             now = time.monotonic_ns()
@@ -277,6 +279,11 @@ class Deadman:
                 self._page[EXPIRED_AT] = due and (
                     self._page[DEADLINE] or self._page[EXPIRED_AT] or now
                 )
+            if due and now < repeat_at and self._has_acted():
+                # The agent sends a message for each group that it stops, and waits for a removal
+                # in progress. Repeating the removal each time would take quadratic time.
+                self._sleep((repeat_at - now) / 1e9)
+                continue
             remaining, to_kill_s = self._act() if due else ("", 0.0)
             ending = self._signal or not (self._agent_alive or to_kill_s)
             if ending and not remaining and (due or not self._armed()):
@@ -285,7 +292,9 @@ class Deadman:
                 give_up = give_up or time.monotonic_ns() + int(LAST_TRY * 1e9)
                 if time.monotonic_ns() >= give_up:
                     return 1
-            self._sleep(min(pause, to_kill_s or pause) if due else None)
+            wait_s = min(pause, to_kill_s or pause)
+            repeat_at = time.monotonic_ns() + int(wait_s * 1e9) if due else 0
+            self._sleep(wait_s if due else None)
             pause = min(2 * pause, LONGEST_PAUSE) if due else FIRST_PAUSE
 
     def report(self, *fields: str) -> None:
@@ -307,6 +316,15 @@ class Deadman:
 
     def _armed(self) -> list[int]:
         return [slot for slot in self._groups if self._page[ARMED + slot]]
+
+    def _has_acted(self) -> bool:
+        """Return whether the last removal succeeded, and groups have only been disarmed since."""
+        return (
+            self._agent_alive
+            and not self._signal
+            and self._reported == (self._page[DEADLINE], "")
+            and self._withdrawn.issuperset(self._armed())
+        )
 
     def _receive(self) -> None:
         """Process all pending messages from the agent."""
@@ -331,6 +349,7 @@ class Deadman:
         _, slot, after, length = LOAD_HEAD.unpack_from(message)
         body = message[LOAD_HEAD.size :]
         self._groups[slot] = Group(after, body[:length], body[length:])
+        self._withdrawn.discard(slot)
 
     def _act(self) -> tuple[str, float]:
         """Remove the VIPs of all armed groups, and kill processes that are overdue.
@@ -346,6 +365,7 @@ class Deadman:
             slots = self._armed()
             deadline = self._page[DEADLINE]
             remaining = self._withdraw(slots)
+            self._withdrawn = set(slots)
             done = time.monotonic_ns()
             to_kill_s = self._kill(slots, done)
         finally:

@@ -165,6 +165,25 @@ def test_delayed_agent_keeps_deadman_that_has_answered(armed):
     assert (facts["process"], facts["deaths"]) == (armed.deadman_pid, 0)
 
 
+def test_removal_is_not_repeated_for_each_group_that_is_disarmed(node, agents):
+    """The large group makes a removal much more expensive than reading a message."""
+    groups = [f"g{at}" for at in range(50)]
+    many = [f"crm=10.99.{1 + at // 250}.{1 + at % 250}/16@eth0" for at in range(2000)]
+    agent = agents(f"crm={V4}@eth0", *many, *(f"{g}=10.98.0.{g[1:]}/16@eth0" for g in groups))
+    agent.call("deadline", 60_000, False)
+    for group in ("crm", *groups):
+        agent.call("arm", group)
+    node.add(V4)
+    began = cpu_usage(agent.deadman_pid)[0]
+    agent.call("deadline", 0, False)
+    node.removed_at(V4)
+    agent.call("disarm", groups.pop())  # This waits for the first removal.
+    first_ns = cpu_usage(agent.deadman_pid)[0] - began
+    for group in groups:
+        agent.call("disarm", group)
+    assert cpu_usage(agent.deadman_pid)[0] - began < 20 * first_ns
+
+
 def test_deadman_removes_vips_again_at_next_deadline(node, armed):
     node.removed_at(V4)
     wait_until_removal_finished(armed)
