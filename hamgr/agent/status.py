@@ -136,12 +136,15 @@ def _protection_layers(
     """
     if snapshot is None:
         return {}
-    present = [address for address in addresses if address.present]
+    present: dict[GroupName, list[KernelAddress]] = {}
+    for address in addresses:
+        if address.present:
+            present.setdefault(address.group, []).append(address)
 
     def layers(group: GroupView) -> tuple[str, ...]:
         if group.maintenance:
             return ()
-        vips = [vip for vip in present if vip.group == group.name]
+        vips = present.get(group.name, [])
         deadman = DEADMAN_CHILD if adapters.deadman_shares_cgroup else DEADMAN
         candidates = (
             ("deadline", True),

@@ -58,11 +58,6 @@ class ActionDeadlines:
         self.wake: Instant = NEVER
         """No action is overdue before this time."""
 
-    @property
-    def in_progress(self) -> int:
-        """The number of actions without a result."""
-        return len(self._pending)
-
     def track(self, effects: list[fx.Effect], now: Instant) -> list[fx.Effect]:
         """Start the deadlines of new actions, and return the effects to perform now."""
         allowed = [effect for effect in effects if self._track(effect, now)]

@@ -47,10 +47,13 @@ from hamgr.model.types import (
 )
 
 BATCH_ABOVE = 32
-"""With more actions in progress than this, the results of address actions are evaluated together.
+"""With more groups than this, events that are not urgent are evaluated together (rule 27.4).
 
-An evaluation visits every group, so one for each result would take quadratic time (rule 27.4)."""
-BATCH_DELAY: Duration = 20 * MILLISECOND
+An evaluation visits every group, and the number of results and heartbeat fragments also grows with
+the groups. One evaluation for each event would therefore take quadratic time."""
+BATCH_DELAY_PER_GROUP: Duration = MILLISECOND // 4
+"""Several times the cost of evaluating a group, so that most of the time is left for heartbeats."""
+BATCH_DELAY_MAX: Duration = 250 * MILLISECOND
 LOSSY_HEARTBEATS = 3
 """Heartbeats per interval while packets are being lost (rule 1.8). About ten then fit into
 `failure_timeout`. At 20% loss, the probability of losing all ten is 10^-7.
@@ -127,6 +130,10 @@ class Engine:
         """The earliest timer of any component."""
         self._evaluate_by: Instant = now
         """When the state is evaluated again even if nothing has changed."""
+        self._batch_until: Instant = now
+        """Until when only urgent events cause an evaluation."""
+        self._is_postponed = False
+        """An evaluation is due at `_batch_until`."""
         self._plan_by: Instant = now
         """When the leader logic runs again even if nothing has changed."""
         self._deadline_sent: Instant = -1
@@ -143,7 +150,7 @@ class Engine:
             return []
         self._now = max(self._now, now)
         effects: list[fx.Effect] = []
-        due, steady = now >= self._wake_at or now >= self._evaluate_by, self._steady
+        is_timer_due = now >= self._wake_at
         self._check_lease(now, effects)
         if isinstance(event, ev.HeartbeatReceived):
             is_new = self._receive(event.heartbeat, event.ring, now, effects)
@@ -153,22 +160,26 @@ class Engine:
             self._changed = True
             self._deadlines.note_result(event)
             self._dispatch(event, now, effects)
-            if not due and self._may_batch(event):
-                self._wake_at = min(self._wake_at, now + BATCH_DELAY)
-                return self._deadlines.track(effects, now)
         if now >= self._deadlines.wake:
             self._fail_overdue_actions(now, effects)
-        must_evaluate = due or not steady or self._changed or self._send_now
-        if must_evaluate:
+        is_urgent = is_timer_due or self._send_now
+        is_needed = self._changed or not self._steady or now >= self._evaluate_by
+        must_evaluate = is_urgent or (is_needed and self._now >= self._batch_until)
+        self._is_postponed = is_needed and not must_evaluate
+        if self._is_postponed:
+            effects = self._deadlines.track(effects, now)
+        elif must_evaluate:
             self.heartbeats.invalidate()
             self._decide(now, effects)
             effects = self._deadlines.track(effects, now)
             self._steady = self._is_steady()
             self._evaluate_by = now + self.view.detector.evaluation_interval()
+            self._batch_until = now + self._batch_delay()
         if not self._ended:
             self._send_heartbeats(now, effects)
+        may_move_timers = isinstance(event, ev.HeartbeatReceived | ev.Tick)
         # Heartbeats only postpone timers, so an outdated value matters only if it is the next due.
-        if must_evaluate or self._wake_at <= self._timer.next:
+        if must_evaluate or (self._wake_at <= self._timer.next and may_move_timers):
             self._wake_at = self._wake()
         self._update_deadman(effects)
         return effects
@@ -177,14 +188,13 @@ class Engine:
         """Return when the engine next needs a timer event, or NEVER once it has finished."""
         if self._ended:
             return NEVER
-        return min(self._timer.next, self._next_extra, self._wake_at, self._deadlines.wake)
+        wake = min(self._wake_at, self._batch_until) if self._is_postponed else self._wake_at
+        return min(self._timer.next, self._next_extra, wake, self._deadlines.wake)
 
-    def _may_batch(self, event: ev.ChangeEvent) -> bool:
-        return (
-            isinstance(event, ev.AddressesAdded | ev.AddressesRemoved)
-            and self._deadlines.in_progress > BATCH_ABOVE
-            and not self._send_now
-        )
+    def _batch_delay(self) -> Duration:
+        """Return for how long after an evaluation only urgent events cause another."""
+        groups = len(self.view.spec.groups)
+        return min(groups * BATCH_DELAY_PER_GROUP, BATCH_DELAY_MAX) if groups > BATCH_ABOVE else 0
 
     def _wake(self) -> Instant:
         """Return the earliest future timer of any component."""
@@ -393,6 +403,8 @@ class Engine:
         if revision := superseding_revision(view, heartbeat):
             self._yield_to_recovery(peer.node, revision, now, effects)
         known = before.suspicions if before is not None else ()
+        if heartbeat.suspicions != known:
+            self._batch_until = now  # A takeover may be waiting for this suspicion.
         effects += [
             self._report(
                 Code.PEER_SUSPECTS(
@@ -461,7 +473,9 @@ class Engine:
             and self._timer.synchronize(now, view.timing.interval)
         ):
             return  # The regular heartbeat is now due and serves as the reply.
-        if not self._steady or self._changed or self._send_now:
+        if self._send_now or (
+            (self._changed or not self._steady) and self._now >= self._batch_until
+        ):
             self.heartbeats.invalidate()
         effects += self.heartbeats.build([sender], now, is_reply=True)
 

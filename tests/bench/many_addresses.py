@@ -4,8 +4,8 @@ One of three nodes has all VIPs and loses power. The figures are the times from 
 and the last VIP answer a ping from the client (tests.bench.pings), whose neighbour table still has
 the crashed node's MAC address for each VIP.
 
-Both systems send heartbeats every 100 ms, except that hamgr needs 400 ms for `many_groups`. Starting
-or planning 1,000 groups occupies an agent for longer than a lease at 100 ms allows.
+Both systems send heartbeats every 100 ms, except that hamgr needs 400 ms for `many_groups`.
+Starting or planning 1,000 groups occupies an agent for longer than a lease at 100 ms allows.
 
 No socket buffer of an agent exceeds the kernel's default of 212,992 bytes (see small_buffers).
 This is stricter than a default kernel, on which the agent enlarges some buffers with CAP_NET_ADMIN.

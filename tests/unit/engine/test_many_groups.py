@@ -6,10 +6,10 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from hamgr.engine.engine import Engine
+from hamgr.engine.engine import BATCH_DELAY_PER_GROUP, Engine
 from hamgr.engine.inspect import snapshot
 from hamgr.model.effects import AddAddresses, Effect, SendHeartbeat
-from hamgr.model.events import ConfigurationApplied, HeartbeatReceived
+from hamgr.model.events import ConditionChanged, ConfigurationApplied, HeartbeatReceived, Tick
 from hamgr.model.heartbeat import (
     BODY_MAX,
     ROOM_MIN,
@@ -164,10 +164,29 @@ def test_successor_acts_when_an_unchanged_fragment_completes_the_payload() -> No
             sequence=fragment.sequence + 1,
             groups=fragment.groups if number else stopped,
         )
-        effects = cluster.engines[second].handle(HeartbeatReceived(heartbeat=changed), cluster.now)
+        at = cluster.now + (number + 1) * len(GROUPS) * BATCH_DELAY_PER_GROUP
+        effects = cluster.engines[second].handle(HeartbeatReceived(heartbeat=changed), at)
         started.append([item.group for item in effects if isinstance(item, AddAddresses)])
     assert started[:-1] == [[]] * (len(fragments) - 1)
     assert started[-1] == [report.group for report in stopped]
+
+
+def test_rule_27_a_burst_of_events_is_evaluated_together() -> None:
+    """Each evaluation would announce one more ineligible group with a complete heartbeat."""
+    cluster = _cluster(3, 40)
+    engine = cluster.engines[NODES[2]]
+
+    def announced(effects: list[Effect]) -> set[str]:
+        sent = (effect.heartbeat for effect in effects if isinstance(effect, SendHeartbeat))
+        return {report.group for each in sent for report in each.groups if not report.eligible}
+
+    burst = (ConditionChanged(group=group, ok=False) for group in GROUPS)
+    effects = [effect for event in burst for effect in engine.handle(event, cluster.now)]
+    assert len(announced(effects)) <= 1
+    end = cluster.now + len(GROUPS) * BATCH_DELAY_PER_GROUP
+    while (due := engine.deadline()) <= end:
+        effects += engine.handle(Tick(), due)
+    assert announced(effects) == set(GROUPS)
 
 
 def _acks(cluster: Cluster, voter: str, node: str) -> bool:
