@@ -255,7 +255,7 @@ class Deadman:
         self._buffer = memoryview(bytearray(LARGEST))
         self._killed: dict[int, int] = {}
         self._withdrawn: set[int] = set()
-        """The slots of the last removal that have not been loaded again."""
+        """The slots of the last removal that have not been disarmed or loaded again."""
         self._agent_alive = True
         self._signal = 0
         self._reported: tuple[int, str] = (-1, "")
@@ -279,6 +279,7 @@ class Deadman:
                 self._page[EXPIRED_AT] = due and (
                     self._page[DEADLINE] or self._page[EXPIRED_AT] or now
                 )
+            self._withdrawn.intersection_update(self._armed() if due else ())
             if due and now < repeat_at and self._has_acted():
                 # The agent sends a message for each group that it stops, and waits for a removal
                 # in progress. Repeating the removal each time would take quadratic time.

@@ -763,6 +763,8 @@ def _stop_within_too_short(
 
 INTERVAL_MAX, FAILURE_TIMEOUT_MAX = 10 * SECOND, 600 * SECOND
 """Upper limits. They also keep the derived lease_ttl within the longest duration, one day."""
+INTERVAL_PER_GROUP = MILLISECOND // 2
+"""About the time that an agent needs to start one group (measured by `make bench`)."""
 SESSION_MIN = 1 * SECOND
 """A ZooKeeper server raises any shorter session timeout to two ticks."""
 
@@ -904,6 +906,7 @@ def _times(config: Config, issues: Issues) -> None:
             )
     if known.issuperset(_TIMES):
         _warn_of_tight_timeout(config.timing, issues)
+        _warn_of_many_groups(config, issues)
     if not 1 <= config.heartbeat.port <= 65535:
         issues.error(
             ("heartbeat", "port"),
@@ -944,6 +947,18 @@ def _warn_of_tight_timeout(timing: Timing, issues: Issues) -> None:
             ("heartbeat", "failure_timeout"),
             f"failure_timeout is almost exactly {whole} intervals, so a slightly late heartbeat "
             f'counts as lost; write "{better}ms", which adds half an interval',
+        )
+
+
+def _warn_of_many_groups(config: Config, issues: Issues) -> None:
+    """Warn if starting all groups at once can occupy an agent until its lease expires."""
+    needed = len(config.group) * INTERVAL_PER_GROUP
+    if config.timing.interval < needed:
+        issues.warn(
+            ("heartbeat", "interval"),
+            f"taking over {len(config.group)} groups can delay an agent's heartbeats until its "
+            f'lease expires; write interval = "{-(-needed // MILLISECOND)}ms", or put more VIPs '
+            "into each group",
         )
 
 

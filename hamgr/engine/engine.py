@@ -54,6 +54,8 @@ the groups. One evaluation for each event would therefore take quadratic time.""
 BATCH_DELAY_PER_GROUP: Duration = MILLISECOND // 4
 """Several times the cost of evaluating a group, so that most of the time is left for heartbeats."""
 BATCH_DELAY_MAX: Duration = 250 * MILLISECOND
+BATCH_CREDIT: Duration = 250 * MILLISECOND
+"""The delays that a quiet node may skip, so that the few events of one switchover do not wait."""
 LOSSY_HEARTBEATS = 3
 """Heartbeats per interval while packets are being lost (rule 1.8). About ten then fit into
 `failure_timeout`. At 20% loss, the probability of losing all ten is 10^-7.
@@ -174,7 +176,9 @@ class Engine:
             effects = self._deadlines.track(effects, now)
             self._steady = self._is_steady()
             self._evaluate_by = now + self.view.detector.evaluation_interval()
-            self._batch_until = now + self._batch_delay()
+            self._batch_until = (
+                min(max(self._batch_until, now - BATCH_CREDIT), now) + self._batch_delay()
+            )
         if not self._ended:
             self._send_heartbeats(now, effects)
         may_move_timers = isinstance(event, ev.HeartbeatReceived | ev.Tick)
@@ -192,7 +196,7 @@ class Engine:
         return min(self._timer.next, self._next_extra, wake, self._deadlines.wake)
 
     def _batch_delay(self) -> Duration:
-        """Return for how long after an evaluation only urgent events cause another."""
+        """Return the minimum spacing of evaluations that are not urgent, without credit."""
         groups = len(self.view.spec.groups)
         return min(groups * BATCH_DELAY_PER_GROUP, BATCH_DELAY_MAX) if groups > BATCH_ABOVE else 0
 
@@ -404,7 +408,8 @@ class Engine:
             self._yield_to_recovery(peer.node, revision, now, effects)
         known = before.suspicions if before is not None else ()
         if heartbeat.suspicions != known:
-            self._batch_until = now  # A takeover may be waiting for this suspicion.
+            # A takeover may be waiting for this suspicion.
+            self._batch_until = min(self._batch_until, now)
         effects += [
             self._report(
                 Code.PEER_SUSPECTS(
@@ -520,6 +525,7 @@ class Engine:
         timing = self.view.timing
         if timing.lease != self.lease_manager.lease.length:
             self.lease_manager.lease.set_length(timing.lease, now)
+            self.heartbeats.invalidate()  # The next evaluation may be postponed (rule 27.4).
         plan = self.view.plan
         self._send_now |= isinstance(plan, Plan) and any(
             grant.node == self.node for group in plan.groups.values() for grant in group.grants

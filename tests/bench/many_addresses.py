@@ -4,15 +4,16 @@ One of three nodes has all VIPs and loses power. The figures are the times from 
 and the last VIP answer a ping from the client (tests.bench.pings), whose neighbour table still has
 the crashed node's MAC address for each VIP.
 
-Both systems send heartbeats every 100 ms, except that hamgr needs 400 ms for `many_groups`.
+Both systems send heartbeats every 100 ms, except that hamgr needs 500 ms for `many_groups`.
 Starting or planning 1,000 groups occupies an agent for longer than a lease at 100 ms allows.
 
 No socket buffer of an agent exceeds the kernel's default of 212,992 bytes (see small_buffers).
 This is stricter than a default kernel, on which the agent enlarges some buffers with CAP_NET_ADMIN.
 Keepalived keeps the default sizes. The largest buffer on the holder is read from the kernel.
 
-Keepalived has ordinary priorities and sends one gratuitous ARP packet per address instead of five,
-which would delay its later addresses. For `many_vips` it has one instance, with all addresses but
+Keepalived has the VRRP priorities 110, 100 and 90. It sends one gratuitous ARP packet per address
+instead of five, which would delay its later addresses.
+For `many_vips` it has one instance, with all addresses but
 one in virtual_ipaddress_excluded. For `many_groups` it has 1,000 instances. A network allows 255
 virtual router IDs, so they advertise by multicast on four networks.
 """
@@ -20,7 +21,7 @@ virtual router IDs, so they advertise by multicast on four networks.
 import os
 import re
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
@@ -30,6 +31,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from hamgr.config.validate import INTERVAL_PER_GROUP
 from hamgr.lab import netns, network
 from hamgr.lab.lab import Lab
 from hamgr.lab.spec import CLIENT, LabError, namespace
@@ -43,10 +45,11 @@ from tests.bench.settings import DEFAULT, HAMGR, KEEPALIVED, Setting, Topology
 from tests.bench.system import Hamgr, SystemUnderTest
 
 FIRST, LAST = "first VIP answers (ms)", "last VIP answers (ms)"
+UNSTABLE = "VIPs lost or duplicated after the takeover"
 BUFFER = "largest socket buffer (bytes)"
 _DEFAULT_BUFFER = 212_992
 _RUNS = 3
-_MANY_GROUPS_INTERVAL = 400 * MILLISECOND
+_NEIGHBOUR_LIMIT = Path("/proc/sys/net/ipv4/neigh/default/gc_thresh2")
 _NETWORK = "10.80.0.0/16"
 _ADDRESSES = tuple(f"10.80.{1 + at // 250}.{1 + at % 250}" for at in range(1000))
 _INTERFACE = network.interface(1)
@@ -101,8 +104,8 @@ def _hamgr_groups(groups: Groups) -> str:
 
 @contextmanager
 def _start(name: str, groups: Groups) -> Iterator[SystemUnderTest]:
-    is_slower = name == HAMGR and len(groups) > 1
-    setting = Setting(system=name, interval=_MANY_GROUPS_INTERVAL if is_slower else DEFAULT)
+    needed = len(groups) * INTERVAL_PER_GROUP if name == HAMGR else 0
+    setting = Setting(system=name, interval=max(DEFAULT, needed))
     if name == HAMGR:
         spec = replace(setting.spec(Topology()), custom_groups=_hamgr_groups(groups))
         small_buffers = str(Path(__file__).with_name("small_buffers"))
@@ -116,15 +119,30 @@ def _start(name: str, groups: Groups) -> Iterator[SystemUnderTest]:
             yield system
 
 
+def _counts(system: SystemUnderTest, nodes: Iterable[str]) -> dict[str, int]:
+    """Return the number of VIPs on each node."""
+    namespaces = {name: system.lab.nodes[name].namespace for name in nodes}
+    return {
+        name: netns.run("ip", "-n", space, "-o", "-4", "address").count(" 10.80.")
+        for name, space in namespaces.items()
+    }
+
+
+def _worst_deviation(system: SystemUnderTest, survivors: Iterable[str]) -> int:
+    """Watch the nodes for some time, and return by how much their VIPs differed from the total."""
+    end, worst = time.monotonic() + _STABLE_S, 0
+    while time.monotonic() < end:
+        worst = max(worst, abs(sum(_counts(system, survivors).values()) - len(_ADDRESSES)))
+        time.sleep(_STEP_S / 5)
+    return worst
+
+
 def _wait_holder(system: SystemUnderTest) -> str:
     """Wait until one node has had all VIPs for some time, and return it. Raises LabError."""
     end, since = time.monotonic() + _READY_WITHIN_S, time.monotonic()
     last: dict[str, int] = {}
     while time.monotonic() < end:
-        counts = {
-            name: netns.run("ip", "-n", node.namespace, "-o", "-4", "address").count(" 10.80.")
-            for name, node in system.lab.nodes.items()
-        }
+        counts = _counts(system, system.lab.nodes)
         if counts != last:
             last, since = counts, time.monotonic()
         holder = max(counts, key=counts.__getitem__)
@@ -165,9 +183,15 @@ def _crash_holder(system: SystemUnderTest, number: int) -> Iterator[Value]:
         raise LabError(f"{system.setting}: a VIP answered before {holder} had lost power")
     yield Value(FIRST, name, (answers[0] - began) / MILLISECOND)
     yield Value(LAST, name, (answers[-1] - began) / MILLISECOND)
+    yield Value(UNSTABLE, name, _worst_deviation(system, lab.nodes.keys() - {holder}))
 
 
 def _measure(groups: Groups, options: Options) -> Iterator[Value]:
+    if int(_NEIGHBOUR_LIMIT.read_text()) < 2 * len(_ADDRESSES):
+        raise LabError(
+            "the client's neighbours would fill the table that all namespaces share; raise "
+            "net.ipv4.neigh.default.gc_thresh2 to 2048 and gc_thresh3 to 4096"
+        )
     for name in (HAMGR, KEEPALIVED):
         with _start(name, groups) as system:
             yield Value("interval (ms)", name, system.setting.interval_ms)
@@ -184,6 +208,8 @@ def _limits(name: str, figures: Sequence[Figure]) -> Iterator[LimitCheck]:
     if ours and theirs:
         ratio = median(ours) / median(theirs)
         yield LimitCheck(f"{name}: time until the last VIP answers, hamgr / Keepalived", ratio, 1.0)
+    if unstable := values(figures, UNSTABLE, HAMGR):
+        yield LimitCheck(f"{name}: {UNSTABLE}", max(unstable), 0)
     if buffers := values(figures, BUFFER, HAMGR):
         ratio = max(buffers) / _DEFAULT_BUFFER
         yield LimitCheck(f"{name}: largest socket buffer / the kernel's default", ratio, 1.0)

@@ -125,6 +125,10 @@ def main(files: tuple[Path, ...], directory: Path) -> None:
             results = Results.load(file)
         except msgspec.DecodeError as error:
             raise click.ClickException(f"{file} is not from `make bench`: {error}") from error
+        if results.failures:
+            raise click.ClickException(
+                f"{file} has failed runs, which a plot would hide; repeat the benchmark"
+            )
         for name, draw in (("comparison", comparison), ("cluster-size", cluster_size)):
             if canvas := draw(results):
                 path = directory / f"{name}.svg"

@@ -1,6 +1,7 @@
 """Import submodules of a package without running the package's `__init__.py`."""
 
 import sys
+from importlib import import_module
 from importlib.util import find_spec, module_from_spec
 
 
@@ -19,9 +20,8 @@ def defer_package_init(name: str) -> None:
     package = module_from_spec(spec)
 
     def missing_attribute(attribute: str) -> object:
-        # `from package import submodule` imports the submodule after this error.
         if find_spec(f"{name}.{attribute}") is not None:
-            raise AttributeError(f"{name}.{attribute} has not been imported")
+            return import_module(f"{name}.{attribute}")
         del vars(package)["__getattr__"]
         loader.exec_module(package)
         return getattr(package, attribute)

@@ -10,6 +10,7 @@ session begins with a write that its server has seen (ZooKeeper's single system 
 import asyncio
 import functools
 import logging
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -137,8 +138,8 @@ class ZooKeeper:
         self._posted: dict[str, None] = {}
         self._denied: set[str] = set()
         self._creating: set[asyncio.Future[Any]] = set()
-        self._contradicted: tuple[list[tuple[str, int]], int] = ([], 0)
-        """The versions that the last contradicted write expected, and how often it has failed."""
+        self._contradictions: Counter[tuple[tuple[str, int], ...]] = Counter()
+        """The contradicted writes since the last successful one, by their paths and versions."""
 
     async def start(self) -> None:
         """Start connecting, and return without waiting."""
@@ -288,6 +289,7 @@ class ZooKeeper:
             return
         self._connected = True
         self._known.clear()
+        self._contradictions.clear()
         self._refusals.clear()
         self._logged.clear()
         self._post_usable()
@@ -515,6 +517,8 @@ class ZooKeeper:
             if error is None and isinstance(op.record, Root):
                 self._tree.codec.adopt(op.record)  # The engine may write again before it is read.
         self._post(WriteAnswered(write=write.write, outcome=outcome, versions=versions))
+        if error is None:
+            self._contradictions.clear()
         if isinstance(error, DENIED):
             self._permission.denied(error)
         if outcome in (Outcome.CONFLICT, Outcome.UNKNOWN) and self._connected:
@@ -531,20 +535,18 @@ class ZooKeeper:
         disagree permanently after ZooKeeper has lost transactions (ZOOKEEPER-4785). Another server
         shows the loss, which the engine then reports (rule 25.2).
         """
-        expected = [(op.path, op.version) for op in ops if op.kind != "create"]
+        expected = tuple((op.path, op.version) for op in ops if op.kind != "create")
         if not all(
             path in self._known and self._known[path][0].version == version
             for path, version in expected
         ):
             return
-        previous, count = self._contradicted
-        count = count % CONTRADICTIONS_MAX + 1 if previous == expected else 1
-        self._contradicted = (expected, count)
-        if count == CONTRADICTIONS_MAX:
+        self._contradictions[expected] += 1
+        if self._contradictions[expected] == CONTRADICTIONS_MAX:
             log.error(
                 "ZooKeeper rejects writes that match the data of the connected server, so its "
-                "servers have diverged; trying another server. Empty the data directories of all "
-                "servers, and run `hamgr rebuild`"
+                'servers have diverged; trying another server. See "If ZooKeeper has lost recent '
+                'writes" in the manual'
             )
             self._replace()
 

@@ -52,9 +52,10 @@ SECONDS = 3600.0
 WINDOWS = 6
 GROWTH = ("growth of memory (MiB)", "growth of descriptors", "growth of threads")
 """The metrics for the fields of `Usage`."""
-RESTARTS, REPAIRS = "restarts", "repairs"
+RESTARTS, REPAIRS, FAILED_SWITCHOVERS = "restarts", "repairs", "failed switchovers"
 LOST, TWO_PRIMARIES = "lost acknowledged writes", "writes acknowledged by a former primary"
-LIMITS = {**dict.fromkeys(GROWTH, 2), REPAIRS: 0, LOST: 0, TWO_PRIMARIES: 0}
+LIMITS = {**dict.fromkeys(GROWTH, 2), REPAIRS: 0, FAILED_SWITCHOVERS: 0, LOST: 0, TWO_PRIMARIES: 0}
+_ACTIVITY = ("faults", "switchovers", "web responses")
 _SEED = 1
 _KINDS = tuple(kind for kind in KINDS if kind != "cold-start")
 _RESTARTING_KINDS = ("power-cut", "frozen-node", "frozen-agent")
@@ -75,7 +76,7 @@ class _CrmRun(Run):
     def __init__(self, crm: Crm) -> None:
         super().__init__(crm.cluster, Mode.SYNCHRONOUS, _RECOVERED_WITHIN_S)
         self.crm = crm
-        self.counts = Counter({"faults": 0, "switchovers": 0, REPAIRS: 0, "web responses": 0})
+        self.counts = Counter(dict.fromkeys((*_ACTIVITY, REPAIRS, FAILED_SWITCHOVERS), 0))
         self._client = crm.write(per_second=_OPPORTUNITIES_PER_SECOND)
         self._paths = itertools.cycle(_WEB_PATHS)
         self._needs_repair = False
@@ -149,7 +150,7 @@ class _CrmRun(Run):
         for group, holder in holders.items():
             target = () if holder == OBSERVED else ("--to", OBSERVED)
             result = self.lab.hamgr(OBSERVED, "switchover", group, *target, "--yes")
-            self.counts["switchovers"] += result.returncode == 0
+            self.counts[FAILED_SWITCHOVERS if result.returncode else "switchovers"] += 1
             if result.returncode:
                 log(f"the switchover of {group} failed: {result.stdout}{result.stderr}")
         self.recover()
@@ -250,14 +251,16 @@ def summarize(samples: Sequence[Sample], seconds: float) -> Iterator[Value]:
 
 
 def check_limits(figures: Sequence[Figure]) -> Iterator[LimitCheck]:
-    """Check the worst process for each metric, and that the agent and web server kept running."""
+    """Check the worst process for each metric, and that the observed processes kept working."""
     for metric, limit in LIMITS.items():
         if matching := [figure for figure in figures if figure.metric == metric]:
             worst = max(matching, key=lambda figure: figure.value)
             yield LimitCheck(f"endurance, {metric}, {worst.system}", worst.value, limit)
     for figure in figures:
-        if figure.metric == RESTARTS and figure.system in (AGENT, WEB):
+        if figure.metric == RESTARTS and figure.system in (AGENT, "deadman", WEB):
             yield LimitCheck(f"endurance, {RESTARTS}, {figure.system}", figure.value, 0)
+        elif figure.metric in _ACTIVITY:
+            yield LimitCheck(f"endurance, no {figure.metric}", float(not figure.value), 0)
 
 
 ENDURANCE = Measurement("endurance", 63, _measure, check_limits)

@@ -26,3 +26,13 @@ def test_oversized_plan_is_refused_with_a_group_count_that_fits() -> None:
     fit = int(found[0].text.partition("; use ")[2].split()[0])
     assert 1000 < fit < 2000
     assert parse(changed() + groups(fit - 1)).errors == ()
+
+
+def test_many_groups_get_a_warning_with_an_interval_that_suffices() -> None:
+    def warnings(text: str) -> list[str]:
+        return [each.text for each in parse(text).warnings if each.key == "heartbeat.interval"]
+
+    assert warnings(changed() + groups(199)) == []
+    (warning,) = warnings(changed() + groups(999))
+    interval = warning.split('"')[1]
+    assert warnings(changed(("100ms", interval)) + groups(999)) == []

@@ -19,9 +19,10 @@ from hamgr.model.heartbeat import (
     Reassembler,
     fixed_bytes,
 )
+from hamgr.model.records import Request
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.types import MILLISECOND, SECOND
-from tests.unit.engine.cluster import Cluster
+from tests.unit.engine.cluster import Cluster, active
 
 NODES = tuple(f"a-node-whose-name-is-as-long-as-{number}"[-32:] for number in range(1, 8))
 GROUPS = tuple(f"a-group-whose-name-is-as-long-{number:02}"[-32:] for number in range(1, 41))
@@ -182,11 +183,25 @@ def test_rule_27_a_burst_of_events_is_evaluated_together() -> None:
 
     burst = (ConditionChanged(group=group, ok=False) for group in GROUPS)
     effects = [effect for event in burst for effect in engine.handle(event, cluster.now)]
-    assert len(announced(effects)) <= 1
+    assert 1 < len(announced(effects)) < len(GROUPS)
     end = cluster.now + len(GROUPS) * BATCH_DELAY_PER_GROUP
     while (due := engine.deadline()) <= end:
         effects += engine.handle(Tick(), due)
     assert announced(effects) == set(GROUPS)
+
+
+def test_rule_27_a_single_switchover_is_not_delayed() -> None:
+    def duration_ms(groups: int) -> int:
+        cluster = _cluster(3, groups)
+        cluster.submit(Request(id="r1", kind="switchover", group=GROUPS[0], node=NODES[1]))
+        holders = []
+        for _ in range(300):
+            cluster.advance(MILLISECOND)
+            holders.append(active(cluster))
+        assert holders[-1] == [NODES[1]]
+        return holders.index([NODES[1]])
+
+    assert duration_ms(40) - duration_ms(2) < len(GROUPS) * BATCH_DELAY_PER_GROUP / MILLISECOND / 2
 
 
 def _acks(cluster: Cluster, voter: str, node: str) -> bool:
