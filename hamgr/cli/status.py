@@ -1,6 +1,8 @@
 """`hamgr status`: show the state of the cluster and its problems."""
 
+import atexit
 import contextlib
+import gc
 import signal
 import sys
 import time
@@ -34,6 +36,7 @@ def status(watch: bool, as_json: bool, config: Path, run_dir: Path) -> None:
     misplaced); 3 unknown.
     """
     if not watch:
+        atexit.register(gc.freeze)  # The collections at exit would take a tenth of the time.
         current = read_status(run_dir, config, lambda: None if as_json else _load_renderer())
         _echo(current, as_json)
         sys.exit(EXIT[current.health])

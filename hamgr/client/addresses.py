@@ -27,23 +27,26 @@ if TYPE_CHECKING:  # `hamgr status` normally does without the configuration's mo
     from hamgr.config.schema import Config
 
 PROBE_TIMEOUT_S = 0.2
+QUICK_PROBE_S = 0.03
+"""Kernels answer ARP and ND without involving a process, normally within a millisecond."""
 INTERFACES = Path("/sys/class/net")
 NO_INTERFACE = "this node has no interface in the VIP's subnet"
 
 
 def probe_vips(
     status: AgentStatus,
-    timeout_s: float = PROBE_TIMEOUT_S,
+    quick: bool = False,
     meanwhile: Callable[[], object] = lambda: None,
 ) -> dict[str, ProbeResult]:
     """Probe all VIPs known to the agent and return the results by address.
 
-    If there is anything to probe, `meanwhile` is called while the probes wait for replies.
+    With `quick`, a probe waits for the full timeout only if the VIP has not been found after
+    QUICK_PROBE_S. If there is anything to probe, `meanwhile` is called while the probes wait.
     """
     if Path("/proc/self/ns/net").stat().st_ino != status.process.network_namespace:
         skipped = ProbeResult(sent=False, reason="the agent runs in another network namespace")
         return {vip.address: skipped for vip in status.addresses}
-    probes = _probe_all(status.addresses, timeout_s, meanwhile)
+    probes = _probe_all(status.addresses, quick, meanwhile)
     if not any(probe.replies for probe in probes.values()):
         return probes
     macs = known_macs(status.node, status.rings)
@@ -132,23 +135,26 @@ def _kernel_addresses(config: "Config", node: NodeName) -> tuple[KernelAddress, 
 
 def _probe_all(
     vips: Sequence[KernelAddress],
-    timeout_s: float = PROBE_TIMEOUT_S,
+    quick: bool = False,
     meanwhile: Callable[[], object] = lambda: None,
 ) -> dict[str, ProbeResult]:
     """Probe the VIPs in parallel, because every probe waits for its full timeout."""
     if not vips:
         return {}
     with ThreadPoolExecutor(len(vips)) as threads:
-        results = threads.map(lambda vip: _probe(vip, timeout_s), vips)
+        results = threads.map(lambda vip: _probe(vip, quick), vips)
         meanwhile()
         return {vip.address: result for vip, result in zip(vips, results, strict=True)}
 
 
-def _probe(vip: KernelAddress, timeout_s: float) -> ProbeResult:
+def _probe(vip: KernelAddress, quick: bool) -> ProbeResult:
     if not vip.interface:
         return ProbeResult(sent=False, reason=NO_INTERFACE)
+    address = vip.address.partition("/")[0]
     try:
-        macs = tuple(probe_address(vip.address.partition("/")[0], vip.interface, timeout_s))
+        macs = tuple(probe_address(address, vip.interface, QUICK_PROBE_S)) if quick else ()
+        if not (quick and (macs or vip.present)):
+            macs = tuple(probe_address(address, vip.interface, PROBE_TIMEOUT_S))
     except OSError as error:
         if error.errno == errno.EPERM and os.geteuid():
             return ProbeResult(sent=False, reason="only root can probe", needs_root=True)

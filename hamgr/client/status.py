@@ -22,7 +22,6 @@ from hamgr.control import AgentStatus, ProcessStatus, text_hash
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ClusterStatus
 
-PROBE_TIMEOUT_S = 0.1
 RECONNECT_S = 0.1
 POLL_S = 1.0
 
@@ -67,7 +66,7 @@ def _with_agent(
     status: AgentStatus, meanwhile: Callable[[], object] = lambda: None
 ) -> ClusterStatus:
     probes = probe_vips(
-        status, PROBE_TIMEOUT_S, lambda: (import_module("hamgr.status.build"), meanwhile())
+        status, quick=True, meanwhile=lambda: (import_module("hamgr.status.build"), meanwhile())
     )
     from hamgr.status.build import build_status
 

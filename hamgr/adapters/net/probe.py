@@ -26,6 +26,8 @@ SOLICITATION_TEMPLATE = bytes.fromhex(
 
 ATTEMPTS = 2
 """Number of probes sent within the timeout, in case a frame is lost."""
+_LATE_MAX = 256
+"""Limits the packets that are read after a deadline, so that a flood cannot prolong a probe."""
 _ICMP6_FILTER = 1
 _ADVERTISEMENT = 136
 _SOLICITED_NODE_PREFIX = ipaddress.IPv6Address("ff02::1:ff00:0").packed[:13]
@@ -111,8 +113,10 @@ def _exchange(
     for attempt in range(1, ATTEMPTS + 1):
         send()
         deadline = started + timeout_s * attempt / ATTEMPTS
-        while (remaining_s := deadline - time.monotonic()) > 0:
-            if poll.poll(remaining_s * 1000):
-                mac = parse(sock.recv(2048))
-                if mac is not None:
-                    yield mac
+        # Replies that arrived in time count even if this thread resumes after the deadline.
+        late = 0
+        while late < _LATE_MAX and poll.poll(max(0, deadline - time.monotonic()) * 1000):
+            late += time.monotonic() > deadline
+            mac = parse(sock.recv(2048))
+            if mac is not None:
+                yield mac
