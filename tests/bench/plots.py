@@ -52,21 +52,21 @@ def comparison(results: Results) -> Canvas | None:
     for axes, (scenario, title) in zip(
         canvas.subplots(1, 2, sharex=True, sharey=True), _SCENARIOS.items(), strict=True
     ):
-        for side, label in reversed(labels.items()):
-            _outage_row(axes, label, select_runs(results, scenario, side))
+        for row, side in enumerate(reversed(labels)):
+            _outage_row(axes, row, select_runs(results, scenario, side))
+        axes.set_yticks(range(len(labels)), list(reversed(labels.values())))
         axes.set(title=title, xscale="log", xlim=(1, 60_000), ymargin=0.1)
         axes.xaxis.set_major_formatter(StrMethodFormatter("{x:,.0f}"))
         axes.xaxis.set_minor_locator(NullLocator())
     return canvas
 
 
-def _outage_row(axes: Axes, label: str, runs: Sequence[Run]) -> None:
+def _outage_row(axes: Axes, row: int, runs: Sequence[Run]) -> None:
     colour = _OURS if runs[0].system == HAMGR else _OTHERS
     times, middle = [run.outage_ms for run in runs], outage(runs)
-    axes.plot([min(times), max(times)], [label, label], color=colour, linewidth=2)
-    axes.plot([middle], [label], "o", color=colour, markersize=8)
+    axes.plot([min(times), max(times)], [row, row], color=colour, linewidth=2)
+    axes.plot([middle], [row], "o", color=colour, markersize=8)
     text = f"{middle:,.0f}" if middle >= 10 else f"{middle:.1f}"
-    row = axes.convert_yunits(label)
     axes.annotate(text, (max(times), row), (8, 0), textcoords="offset points", va="center")
 
 
