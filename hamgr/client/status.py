@@ -35,7 +35,7 @@ def read_status(
     problems in the result. `meanwhile` may be called while the probes of the VIPs wait.
     """
     try:
-        return _with_agent(agent.status(run_dir, peers=True), meanwhile)
+        return _with_agent(agent.status(run_dir, peers=True), meanwhile, quick=True)
     except (AgentDown, AgentRefused) as error:
         return _without_agent(error, run_dir, config_file)
 
@@ -63,11 +63,9 @@ def watch_status(run_dir: Path, config_file: Path) -> Iterator[ClusterStatus | E
 
 
 def _with_agent(
-    status: AgentStatus, meanwhile: Callable[[], object] = lambda: None
+    status: AgentStatus, meanwhile: Callable[[], object] = lambda: None, quick: bool = False
 ) -> ClusterStatus:
-    probes = probe_vips(
-        status, quick=True, meanwhile=lambda: (import_module("hamgr.status.build"), meanwhile())
-    )
+    probes = probe_vips(status, quick, lambda: (import_module("hamgr.status.build"), meanwhile()))
     from hamgr.status.build import build_status
 
     result = build_status(StatusInputs.from_agent(status, probes))

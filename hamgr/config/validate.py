@@ -764,7 +764,7 @@ def _stop_within_too_short(
 INTERVAL_MAX, FAILURE_TIMEOUT_MAX = 10 * SECOND, 600 * SECOND
 """Upper limits. They also keep the derived lease_ttl within the longest duration, one day."""
 INTERVAL_PER_GROUP = MILLISECOND // 2
-"""About the time that an agent needs to start one group (measured by `make bench`)."""
+"""With this share of the interval, 1,000 groups fail over reliably (`many_groups` benchmark)."""
 SESSION_MIN = 1 * SECOND
 """A ZooKeeper server raises any shorter session timeout to two ticks."""
 

@@ -129,11 +129,12 @@ def _counts(system: SystemUnderTest, nodes: Iterable[str]) -> dict[str, int]:
 
 
 def _worst_deviation(system: SystemUnderTest, survivors: Iterable[str]) -> int:
-    """Watch the nodes for some time, and return by how much their VIPs differed from the total."""
-    end, worst = time.monotonic() + _STABLE_S, 0
+    """Watch the nodes for some time, and return the most VIPs that were lost, doubled or moved."""
+    first = _counts(system, survivors)
+    end, worst = time.monotonic() + _STABLE_S, abs(sum(first.values()) - len(_ADDRESSES))
     while time.monotonic() < end:
-        worst = max(worst, abs(sum(_counts(system, survivors).values()) - len(_ADDRESSES)))
         time.sleep(_STEP_S / 5)
+        worst = max(worst, *(abs(n - first[node]) for node, n in _counts(system, first).items()))
     return worst
 
 

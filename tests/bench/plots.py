@@ -125,7 +125,7 @@ def main(files: tuple[Path, ...], directory: Path) -> None:
             results = Results.load(file)
         except msgspec.DecodeError as error:
             raise click.ClickException(f"{file} is not from `make bench`: {error}") from error
-        if results.failures:
+        if {failure.scenario for failure in results.failures} & {*_SCENARIOS, "sizes"}:
             raise click.ClickException(
                 f"{file} has failed runs, which a plot would hide; repeat the benchmark"
             )

@@ -38,7 +38,7 @@ from tests.bench.settings import DEFAULT, HAMGR, KEEPALIVED, Setting, Topology
 from tests.bench.stalls import Stall, StallMonitor
 
 EVIDENCE = Path("build/load")
-FAILOVERS, OVERLAP, LOST = "failovers", "VIP on two nodes (ms)", "daemons that exited"
+FAILOVERS, OVERLAP, LOST = "needless failovers", "VIP on two nodes (ms)", "daemons that exited"
 _SECONDS = 600.0
 _STEP_S = 2.0
 _AFTER_S = 2.0

@@ -109,10 +109,9 @@ def _exchange(
     """Send probes at even intervals and yield the MAC address in each reply until the timeout."""
     poll = select.poll()
     poll.register(sock, select.POLLIN)
-    started = time.monotonic()
-    for attempt in range(1, ATTEMPTS + 1):
+    for _ in range(ATTEMPTS):
         send()
-        deadline = started + timeout_s * attempt / ATTEMPTS
+        deadline = time.monotonic() + timeout_s / ATTEMPTS
         # Replies that arrived in time count even if this thread resumes after the deadline.
         late = 0
         while late < _LATE_MAX and poll.poll(max(0, deadline - time.monotonic()) * 1000):

@@ -57,7 +57,7 @@ READ_AGAIN_S = 0.2
 DENIED_AGAIN_S = 1.0
 """The delay before a denied read is retried. ZooKeeper does not report changes of an ACL."""
 CONTRADICTIONS_MAX = 5
-"""How often in a row a write may fail for versions that the server itself has reported."""
+"""How often a write may fail for versions that the server itself has reported."""
 
 _WATCHED = (ROOT, MEMBERS, REQUESTS)
 _CONFLICT = (BadVersionError, NoNodeError, NodeExistsError, NotEmptyError, FileExistsError)
@@ -139,7 +139,7 @@ class ZooKeeper:
         self._denied: set[str] = set()
         self._creating: set[asyncio.Future[Any]] = set()
         self._contradictions: Counter[tuple[tuple[str, int], ...]] = Counter()
-        """The contradicted writes since the last successful one, by their paths and versions."""
+        """How often writes have failed although they expected the paths and versions last read."""
 
     async def start(self) -> None:
         """Start connecting, and return without waiting."""
@@ -517,8 +517,6 @@ class ZooKeeper:
             if error is None and isinstance(op.record, Root):
                 self._tree.codec.adopt(op.record)  # The engine may write again before it is read.
         self._post(WriteAnswered(write=write.write, outcome=outcome, versions=versions))
-        if error is None:
-            self._contradictions.clear()
         if isinstance(error, DENIED):
             self._permission.denied(error)
         if outcome in (Outcome.CONFLICT, Outcome.UNKNOWN) and self._connected:
@@ -536,12 +534,10 @@ class ZooKeeper:
         shows the loss, which the engine then reports (rule 25.2).
         """
         expected = tuple((op.path, op.version) for op in ops if op.kind != "create")
-        if not all(
-            path in self._known and self._known[path][0].version == version
-            for path, version in expected
-        ):
-            return
         self._contradictions[expected] += 1
+        for versions in list(self._contradictions):
+            if not all(self._was_read(path, version) for path, version in versions):
+                del self._contradictions[versions]
         if self._contradictions[expected] == CONTRADICTIONS_MAX:
             log.error(
                 "ZooKeeper rejects writes that match the data of the connected server, so its "
@@ -549,6 +545,10 @@ class ZooKeeper:
                 'writes" in the manual'
             )
             self._replace()
+
+    def _was_read(self, path: str, version: int) -> bool:
+        """Return whether the server's latest answer for a path had this version."""
+        return path in self._known and self._known[path][0].version == version
 
 
 def _not_sent(reason: str) -> "asyncio.Future[Any]":

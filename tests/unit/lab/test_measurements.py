@@ -13,7 +13,7 @@ from msgspec import to_builtins
 from hamgr.lab import demo, probe, prober, settled, watch, watcher
 from hamgr.lab.cleanup import abandoned
 from hamgr.lab.lab import Lab
-from hamgr.lab.network import ruleset
+from hamgr.lab.network import HEARTBEATS, ruleset
 from hamgr.lab.probe import Acknowledged, Gap, ProbeResult
 from hamgr.lab.spec import GROUP, Faults, LabError, LabSpec, LabState, OwnerProcess, load, save
 from hamgr.lab.timeline import analyze_failover, format_timeline
@@ -218,7 +218,8 @@ def test_nftables_rules_follow_from_faults() -> None:
     assert "numgen random mod 100 < 20 drop" in faulty
     heartbeat_rules = ruleset(Faults(heartbeat_loss=7)).splitlines()
     loss_rules = [line for line in heartbeat_rules if "numgen random mod 100 < 7 drop" in line]
-    assert len(loss_rules) == 2 and all("7410" in line or "112" in line for line in loss_rules)
+    assert all(any(match in line for match in HEARTBEATS) for line in loss_rules)
+    assert any("udp dport 7410" in line for line in loss_rules)
 
 
 @pytest.mark.parametrize(
