@@ -217,6 +217,8 @@ class LocalGroup:
         self._next_id = next_id
         self._run: tuple[int, LocalService] | None = None
         """The run ID and the service of the action in progress."""
+        self._early_change: tuple[int, ServiceChanged] | None = None
+        """A notification that overtook the result of the action with this run ID (rule 12.20)."""
         self._monitors = MonitorSchedule()
         self._retry_at: Instant = NEVER
         self._probe = ProbeMode.BEFORE
@@ -512,12 +514,21 @@ class LocalGroup:
         if self._run is None or self._run[0] != event.run:
             return []
         service, self._run = self._run[1], None
-        return self._action_returned(service, event, now)
+        early, self._early_change = self._early_change, None
+        effects = self._action_returned(service, event, now)
+        if event.ok and early is not None and early[0] == event.run:
+            return [*effects, *self.service_changed(early[1], now)]
+        return effects
 
     def service_changed(self, event: ServiceChanged, now: Instant) -> list[fx.Effect]:
         """Handle a driver's notification that a service stopped or started by itself."""
         service = next((each for each in self.services if each.spec.name == event.service), None)
-        if service is None or not service.is_probed or service.action or service.is_orphan:
+        if service is None or not service.is_probed or service.is_orphan:
+            return []
+        if service.action:
+            # Without a monitor, nothing else would reveal an exit right after the start.
+            if self._run and service.action in UP_ACTIONS and not service.spec.monitor_interval:
+                self._early_change = (self._run[0], event)
             return []
         if event.found not in (ObservedState.STARTED, ObservedState.PROMOTED):
             was_running = service.is_confirmed and service.role is not Role.STOPPED

@@ -1,8 +1,8 @@
 """The functions that inject and undo each kind of fault, listed by name in `KINDS`."""
 
-from hamgr.model.events import AttributeChanged, ServiceChanged, ServiceScored
+from hamgr.model.events import AttributeChanged, ServiceScored
 from hamgr.model.spec import ServiceSpec
-from hamgr.model.types import MILLISECOND, SECOND, GroupName, NodeName, ObservedState
+from hamgr.model.types import MILLISECOND, SECOND, GroupName, NodeName
 from hamgr.simulation.disk import Disk
 from hamgr.simulation.duplicates import start_duplicate
 from hamgr.simulation.fault_context import FaultContext, Inject, Undo
@@ -320,11 +320,7 @@ def crash_service(
     """Make a service exit. Without a monitor, the driver reports the exit."""
     host = _host(context, node)
     host.services.die(group, service.name)
-    if host.agent is not None and not service.monitor_interval:
-        event = ServiceChanged(
-            group=group, service=service.name, found=ObservedState.STOPPED, reason="it ended"
-        )
-        host.agent.in_process(host.agent.post, event)
+    host.report_exit(group, service.name)
 
 
 def _device_failure(name: str) -> Inject:

@@ -6,8 +6,18 @@ VIPs and services survive the death of both processes. Only the disk survives a 
 from typing import Any
 
 from hamgr.engine.cleanup import kill_delay, may_be_in_place
+from hamgr.model.events import ServiceChanged
 from hamgr.model.spec import GroupSpec
-from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, NodeName
+from hamgr.model.types import (
+    MILLISECOND,
+    SECOND,
+    Duration,
+    GroupName,
+    Instant,
+    NodeName,
+    ObservedState,
+    ServiceName,
+)
 from hamgr.simulation.agent import SimulatedAgent
 from hamgr.simulation.clock import Action, Clock
 from hamgr.simulation.deadman import SimulatedDeadman
@@ -72,7 +82,11 @@ class Host:
         )
         self.kernel = Kernel(self.clock, world.rng(f"kernel/{name}"), self._changed)
         self.services = Services(
-            world.scheduler, world.rng(f"services/{name}"), self._changed, self.when_awake
+            world.scheduler,
+            world.rng(f"services/{name}"),
+            self._changed,
+            self.when_awake,
+            self.report_exit,
         )
         for group in world.known_groups.values():
             self.services.register(group)
@@ -165,6 +179,16 @@ class Host:
         if self.deadman is not None:
             self.deadman.fed = False
         self.observer.on_host_change(self.name)
+
+    def report_exit(self, group: GroupName, service: ServiceName) -> None:
+        """Notify the agent that a service has exited, as its driver does if it has no monitor."""
+        services = self.world.known_groups[group].services
+        is_monitored = any(each.name == service and each.monitor_interval for each in services)
+        if self.agent is not None and not is_monitored:
+            event = ServiceChanged(
+                group=group, service=service, found=ObservedState.STOPPED, reason="it ended"
+            )
+            self.agent.in_process(self.agent.post, event)
 
     def kill_agent(self) -> None:
         """Kill the agent, as SIGKILL does."""

@@ -65,7 +65,9 @@ class Services:
         rng: random.Random,
         changed: Callable[[GroupName], None],
         when_awake: Callable[..., None],
+        exited: Callable[[GroupName, ServiceName], None] = lambda group, service: None,
     ) -> None:
+        """`exited` is called when a service exits right after a successful start."""
         self.failure_rates = FailureRates()
         self.takes: dict[tuple[GroupName, ServiceName, str], Duration] = {}
         """Fixed durations by (group, service, action). Other actions take a random time."""
@@ -83,6 +85,7 @@ class Services:
         self._rng = rng
         self._changed = changed
         self._when_awake = when_awake
+        self._exited = exited
         self._roles: dict[Key, Role] = {}
         """The highest role that each service may be in."""
         self._indeterminate: dict[Key, None] = {}
@@ -258,3 +261,4 @@ class Services:
             and (self._rng.random() < self.failure_rates.false_success)
         ):
             self.die(*key)
+            self._exited(*key)
