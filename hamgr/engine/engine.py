@@ -54,7 +54,7 @@ the groups. One evaluation for each event would therefore take quadratic time.""
 BATCH_DELAY_PER_GROUP: Duration = MILLISECOND // 4
 """Several times the cost of evaluating a group, so that most of the time is left for heartbeats."""
 BATCH_DELAY_MAX: Duration = 250 * MILLISECOND
-BATCH_CREDIT: Duration = 250 * MILLISECOND
+BATCH_BURST: Duration = 250 * MILLISECOND
 """The delays that a quiet node may skip, so that the few events of one switchover do not wait."""
 LOSSY_HEARTBEATS = 3
 """Heartbeats per interval while packets are being lost (rule 1.8). About ten then fit into
@@ -177,7 +177,7 @@ class Engine:
             self._steady = self._is_steady()
             self._evaluate_by = now + self.view.detector.evaluation_interval()
             self._batch_until = (
-                min(max(self._batch_until, now - BATCH_CREDIT), now) + self._batch_delay()
+                min(max(self._batch_until, now - BATCH_BURST), now) + self._batch_delay()
             )
         if not self._ended:
             self._send_heartbeats(now, effects)
@@ -196,7 +196,7 @@ class Engine:
         return min(self._timer.next, self._next_extra, wake, self._deadlines.wake)
 
     def _batch_delay(self) -> Duration:
-        """Return the minimum spacing of evaluations that are not urgent, without credit."""
+        """Return the minimum spacing of evaluations that are not urgent, after a burst."""
         groups = len(self.view.spec.groups)
         return min(groups * BATCH_DELAY_PER_GROUP, BATCH_DELAY_MAX) if groups > BATCH_ABOVE else 0
 

@@ -21,7 +21,7 @@ _QUICK, _ALL = 4, 100
 def test_postponed_evaluations_are_safe(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     delay = engine.BATCH_DELAY_MAX if seed % 2 else 25 * MILLISECOND
     monkeypatch.setattr(engine.Engine, "_batch_delay", lambda self: delay)
-    monkeypatch.setattr(engine, "BATCH_CREDIT", 0)
+    monkeypatch.setattr(engine, "BATCH_BURST", 0)
     result = World(scenario_for(seed)).run()
     assert result.activations
     assert [each for each in result.violations if each.kind in SAFETY_VIOLATIONS] == []
