@@ -52,10 +52,10 @@ BATCH_ABOVE = 32
 An evaluation visits every group, and the number of results and heartbeat fragments also grows with
 the groups. One evaluation for each event would therefore take quadratic time."""
 BATCH_DELAY_PER_GROUP: Duration = MILLISECOND // 4
-"""Several times the cost of evaluating a group, so that most of the time is left for heartbeats."""
+"""The batch delay per group. It exceeds a group's evaluation time, to leave CPU for heartbeats."""
 BATCH_DELAY_MAX: Duration = 250 * MILLISECOND
 BATCH_BURST: Duration = 250 * MILLISECOND
-"""The delays that a quiet node may skip, so that the few events of one switchover do not wait."""
+"""The total batch delay that is waived after an idle period, so that a switchover is prompt."""
 LOSSY_HEARTBEATS = 3
 """Heartbeats per interval while packets are being lost (rule 1.8). About ten then fit into
 `failure_timeout`. At 20% loss, the probability of losing all ten is 10^-7.
@@ -133,7 +133,7 @@ class Engine:
         self._evaluate_by: Instant = now
         """When the state is evaluated again even if nothing has changed."""
         self._batch_until: Instant = now
-        """Until when only urgent events cause an evaluation."""
+        """Before this time, the engine postpones the evaluation of events that are not urgent."""
         self._is_postponed = False
         """An evaluation is due at `_batch_until`."""
         self._plan_by: Instant = now
