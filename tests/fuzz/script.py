@@ -23,6 +23,7 @@ from hamgr.model.heartbeat import (
 from hamgr.model.reasons import Code
 from hamgr.model.records import EPOCHS_SKIPPED
 from hamgr.model.types import MILLISECOND, NEVER, SECOND, Duration, Instant, LeaseId, LeaseState
+from tests.support.heartbeats import heartbeat
 
 WIRE = HeartbeatCodec("t", [b"k" * 32])
 NODES = ("n1", "n2", "n3")
@@ -61,22 +62,7 @@ WAITS = (
     3 * SECOND,
 )
 FIELDS = Heartbeat.__struct_fields__
-FIRST = Heartbeat(
-    cluster="c1",
-    sender="n9",
-    incarnation=1,
-    generation=1,
-    sequence=0,
-    sent=0,
-    is_reply=False,
-    lease_state="online",
-    expired=False,
-    lease=280 * MILLISECOND,
-    revision=1,
-    voters=1,
-    lateness=0,
-    echo=None,
-)
+FIRST = heartbeat("n9", 0, cluster="c1", sent=0, lease=280 * MILLISECOND)
 _ENCODE = msgspec.msgpack.Encoder().encode
 
 

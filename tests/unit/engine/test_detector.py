@@ -11,36 +11,13 @@ from hamgr.engine.sender import current_suspicions
 from hamgr.model.heartbeat import Echo, Heartbeat, Suspicion
 from hamgr.model.timing import Timing
 from hamgr.model.types import SECOND, LeaseId, majority
+from tests.support import heartbeats
 
 TIMING = Timing()
 
 
-def heartbeat(
-    sender: str,
-    sequence: int,
-    *,
-    incarnation: int = 1,
-    generation: int = 1,
-    echo: Echo | None = None,
-    suspicions: tuple[Suspicion, ...] = (),
-) -> Heartbeat:
-    return Heartbeat(
-        cluster="c1",
-        sender=sender,
-        incarnation=incarnation,
-        generation=generation,
-        sequence=sequence,
-        sent=sequence,
-        is_reply=False,
-        lease_state="online",
-        expired=False,
-        lease=TIMING.lease,
-        revision=1,
-        voters=1,
-        lateness=0,
-        echo=echo,
-        suspicions=suspicions,
-    )
+def heartbeat(sender: str, sequence: int, **changes: object) -> Heartbeat:
+    return heartbeats.heartbeat(sender, sequence, sent=sequence, lease=TIMING.lease, **changes)
 
 
 @pytest.mark.parametrize("count", range(1, 8))

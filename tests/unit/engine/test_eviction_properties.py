@@ -16,6 +16,7 @@ from hamgr.engine.sender import current_suspicions
 from hamgr.model.heartbeat import Echo, Heartbeat, Suspicion
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, NO_LEASE_ID, SECOND, Duration, Instant, LeaseId
+from tests.support import heartbeats
 
 TIMING = Timing()
 STEP = 10 * MILLISECOND
@@ -48,20 +49,11 @@ class Node:
             echo = echo._replace(
                 acked=not peer.suspected >= LeaseId(echo.incarnation, echo.generation)
             )
-        return Heartbeat(
-            cluster="c1",
-            sender=self.name,
-            incarnation=1,
-            generation=1,
-            sequence=self.sequence,
+        return heartbeats.heartbeat(
+            self.name,
+            self.sequence,
             sent=self.clock(now),
-            is_reply=False,
-            lease_state="online",
-            expired=False,
             lease=TIMING.lease,
-            revision=1,
-            voters=1,
-            lateness=0,
             echo=echo,
             suspicions=current_suspicions(self.detector),
         )
@@ -186,20 +178,14 @@ def test_rule_8_suspicion_is_never_early_and_never_withdrawn(
         elif kind == "times":
             detector.set_timing(Timing(failure_timeout=TIMING.failure_timeout + amount), now)
         else:
-            heartbeat = Heartbeat(
-                cluster="c1",
-                sender="n2",
+            heartbeat = heartbeats.heartbeat(
+                "n2",
+                number,
                 incarnation=lease_id.incarnation,
                 generation=lease_id.generation,
-                sequence=number,
                 sent=0,
                 is_reply=kind == "reply",
-                lease_state="online",
-                expired=False,
                 lease=TIMING.lease,
-                revision=1,
-                voters=1,
-                lateness=0,
                 echo=Echo(1, 1, 0, True),
             )
             detector.receive(heartbeat, 0, now)

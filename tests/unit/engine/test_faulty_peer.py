@@ -1,5 +1,7 @@
 """Implausible reports from a faulty peer that has the cluster key do no harm (rule 3.4)."""
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from hamgr.engine.detector import FailureDetector
@@ -8,27 +10,19 @@ from hamgr.model.events import HeartbeatReceived
 from hamgr.model.heartbeat import GroupReport, Handshake, Heartbeat, Relay
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, SECOND, LeaseId
+from tests.support import heartbeats
 from tests.unit.engine.cluster import SPEC, Cluster, settled
 
-
-def heartbeat(**changes: object) -> Heartbeat:
-    fields = dict(
-        cluster="c1",
-        sender="n3",
-        incarnation=9,
-        generation=1,
-        sequence=1,
-        sent=0,
-        is_reply=False,
-        lease_state="online",
-        expired=False,
-        lease=Timing().lease,
-        revision=0,
-        voters=0,
-        lateness=0,
-        echo=None,
-    )
-    return Heartbeat(**(fields | changes))
+heartbeat = partial(
+    heartbeats.heartbeat,
+    sender="n3",
+    cluster="c1",
+    incarnation=9,
+    sent=0,
+    lease=Timing().lease,
+    revision=0,
+    voters=0,
+)
 
 
 def receive(cluster: Cluster, node: str, message: Heartbeat) -> None:

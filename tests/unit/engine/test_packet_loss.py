@@ -9,6 +9,7 @@ from hamgr.engine.engine import LOSSY_HEARTBEATS, Engine
 from hamgr.model import effects as fx
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.types import MILLISECOND, SECOND, LeaseId
+from tests.support.heartbeats import heartbeat
 from tests.unit.engine.cluster import NODES, SPEC, Cluster
 
 INTERVAL = SPEC.timing.interval
@@ -129,22 +130,7 @@ class SingleLossCluster(Cluster):
 
 
 def _heartbeat(sequence: int, sent: int, *, is_reply: bool) -> Heartbeat:
-    return Heartbeat(
-        cluster="c",
-        sender="n1",
-        incarnation=1,
-        generation=1,
-        sequence=sequence,
-        sent=sent,
-        is_reply=is_reply,
-        lease_state="online",
-        expired=False,
-        lease=SPEC.timing.lease,
-        revision=1,
-        voters=1,
-        lateness=0,
-        echo=None,
-    )
+    return heartbeat("n1", sequence, sent=sent, is_reply=is_reply, lease=SPEC.timing.lease)
 
 
 def test_rule_3_heartbeat_overtaken_by_a_reply_still_counts_for_the_echo() -> None:
