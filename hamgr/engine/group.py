@@ -388,7 +388,7 @@ class LocalGroup:
         if mode is previous:
             return
         if mode.is_frozen and not previous.is_frozen:
-            self._monitors.repeat_running()
+            self._discard_observations()
         # An operator may have started or stopped services during maintenance.
         resumes = previous.is_frozen and not mode.is_frozen
         verifies = mode.is_end_requested and not previous.is_end_requested
@@ -413,8 +413,13 @@ class LocalGroup:
         This is done after a stop and for maintenance. Results of running monitors are discarded.
         """
         self.armed = False
-        self._monitors.repeat_running()
+        self._discard_observations()
         return [fx.DisarmDeadman(group=self.spec.name)]
+
+    def _discard_observations(self) -> None:
+        """Keep what was observed before maintenance from causing a recovery (rule 22.5)."""
+        self._monitors.repeat_running()
+        self._early_change = None
 
     def clear(self, in_maintenance: bool, now: Instant) -> list[fx.Effect]:
         """Forget all failures (`hamgr clear`), and restart the services that were blocked.

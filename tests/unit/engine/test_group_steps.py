@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from itertools import count, product
 
 import pytest
+from msgspec.structs import replace
 
 from hamgr.engine.group import LocalGroup
 from hamgr.model.effects import (
@@ -18,7 +19,7 @@ from hamgr.model.effects import (
     RemoveAddresses,
     RunService,
 )
-from hamgr.model.events import AddressesAdded, AddressesRemoved, ServiceAnswered
+from hamgr.model.events import AddressesAdded, AddressesRemoved, ServiceAnswered, ServiceChanged
 from hamgr.model.spec import GroupSpec, ServiceSpec
 from hamgr.model.types import NEVER, SECOND, Cause, ObservedState, Phase, ProbeMode
 
@@ -241,3 +242,23 @@ def test_cancelled_start_does_not_forget_that_service_is_not_installed() -> None
     stops = answer(starts, ObservedState.UNKNOWN, "cancelled")
     answer(stops, ObservedState.ABSENT, "not installed")
     assert group.phase is Phase.INACTIVE and group.stop_failure is None
+
+
+@pytest.mark.parametrize("maintenance", [False, True])
+def test_rule_12_20_maintenance_discards_an_exit_reported_during_a_start(maintenance: bool) -> None:
+    spec = GroupSpec(name="crm", nodes=("n1",), has_addresses=True)
+    group = LocalGroup(spec, count(1).__next__)
+    group.adopt(1, 0)
+    group.arm()
+    service = ServiceSpec(name="app", actions=("start", "stop"))
+    group.configure(replace(spec, services=(service,)), 0)
+    [start] = [effect for effect in group.tick(0) if isinstance(effect, RunService)]
+    group.service_changed(ServiceChanged(group="crm", service="app", found=ObservedState.FAILED), 0)
+    if maintenance:
+        group.disarm()
+
+    effects = group.service_answered(
+        ServiceAnswered(run=start.run, group="crm", service="app", action="start", ok=True), 0
+    )
+
+    assert any(isinstance(effect, RemoveAddresses) for effect in effects) is not maintenance
