@@ -56,27 +56,35 @@ def server(cluster, connection):
     return None
 
 
-def servers(cluster, proxy, port):
-    found = set()
-    for _ in range(4):
+def assert_served_by(cluster, proxy, port, expected):
+    """Check that new connections reach each of the expected nodes, and no other.
+
+    HAProxy's rotation need not start with a server that has just entered the pool.
+    """
+    found = []
+
+    def has_reached_all():
         with connect(cluster, proxy, port) as connection:
-            found.add(server(cluster, connection))
-    return found
+            found.append(server(cluster, connection))
+        assert found[-1] in expected
+        return len(found) >= 2 * len(cluster.nodes) and set(found) == expected
+
+    cluster.wait(has_reached_all, f"connections to each of {sorted(expected)}")
 
 
 def test_lagging_replica_leaves_the_pool_and_returns(cluster):
     primary, (slow, other) = cluster.primary(), cluster.replicas()
-    assert servers(cluster, other, WRITES) == {primary}
-    assert servers(cluster, other, READS) == {slow, other}
+    assert_served_by(cluster, other, WRITES, {primary})
+    assert_served_by(cluster, other, READS, {slow, other})
     cluster.sql(slow, "SELECT pg_wal_replay_pause()")
     try:
         cluster.sql(primary, "SELECT pg_logical_emit_message(true, 'test', repeat('x', 4 << 20))")
         wait_pool(cluster.lab, other, "reads", other)
-        assert servers(cluster, other, READS) == {other}
+        assert_served_by(cluster, other, READS, {other})
     finally:
         cluster.sql(slow, "SELECT pg_wal_replay_resume()")
     wait_pool(cluster.lab, other, "reads", slow, other)
-    assert servers(cluster, other, READS) == {slow, other}
+    assert_served_by(cluster, other, READS, {slow, other})
 
 
 @pytest.mark.parametrize("how", ["switchover", "power cut"])
@@ -96,4 +104,4 @@ def test_writes_follow_the_primary(cluster, how):
         assert connection.execute("SELECT * FROM ledger WHERE writer = %s", (how,)).rowcount == 2
     replicas = set(cluster.nodes) - {primary, former if how == "power cut" else ""}
     wait_pool(cluster.lab, proxy, "reads", *replicas)
-    assert servers(cluster, proxy, READS) == replicas
+    assert_served_by(cluster, proxy, READS, replicas)

@@ -481,6 +481,8 @@ def test_pending_wal_is_archived_or_kept_before_a_rewind(
             machine.sql("CREATE TABLE a (); SELECT pg_switch_wal()")
             fork = int(machine.sql("SELECT pg_current_wal_lsn() - '0/0'"))
             machine.sql("CREATE TABLE b ()")
+            # Without this file, the data might have been opened by hand, and would be cloned.
+            await machine.wait(lambda own: (machine.data / "standby.signal").exists())
         machine.crash()
         pending = {file.stem for file in machine.data.glob("pg_wal/archive_status/*.ready")}
         assert pending
