@@ -197,7 +197,8 @@ class Engine:
 
     def _batch_delay(self) -> Duration:
         """Return the minimum spacing of evaluations that are not urgent, after a burst."""
-        groups = len(self.view.spec.groups)
+        # The controller also has the removed groups, which cause a burst when they stop.
+        groups = max(len(self.view.spec.groups), len(self.controller.groups))
         return min(groups * BATCH_DELAY_PER_GROUP, BATCH_DELAY_MAX) if groups > BATCH_ABOVE else 0
 
     def _wake(self) -> Instant:

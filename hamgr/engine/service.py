@@ -17,6 +17,8 @@ from hamgr.engine.transitions import next_state
 from hamgr.model.spec import GroupSpec, ServiceSpec
 from hamgr.model.types import (
     NEVER,
+    SECOND,
+    Duration,
     Instant,
     ObservedState,
     OnFailure,
@@ -27,6 +29,8 @@ from hamgr.model.types import (
 
 UP_ACTIONS = (ServiceAction.START, ServiceAction.PROMOTE)
 DOWN_ACTIONS = (ServiceAction.DEMOTE, ServiceAction.STOP)
+NEW_SERVICE_PERIOD: Duration = 10 * SECOND
+"""An exit within this time of a new service's start counts as a failed start (rule 12.12)."""
 
 
 class ServiceState(Enum):
@@ -174,7 +178,7 @@ class RequirementEvent(Enum):
     WORKED = auto()
     GROUP_STARTED = auto()
     FAILED_IN_RUNNING_GROUP = auto()
-    """A start or promotion failed while the rest of the group was working."""
+    """A new service failed to start or to keep running while the rest of the group was working."""
 
 
 # A configuration change must not take down a working group. A new service is therefore optional
@@ -274,6 +278,7 @@ class LocalService:
         """When to retry a failed stop, or a failed start of an optional service; 0 if none."""
         self.start_at: Instant = 0
         """When a service that is no longer restarted immediately may start again; otherwise 0."""
+        self._new_until: Instant = 0
         self._demote_failed = False
         self._not_installed_for: ServiceAction | None = None
         """The start or promote action that reported that the service is not installed."""
@@ -304,6 +309,10 @@ class LocalService:
     def is_optional(self) -> bool:
         """Whether the group can run without this service: it is new or no longer configured."""
         return self.requirement is not Requirement.REQUIRED
+
+    def is_new(self, now: Instant) -> bool:
+        """Return whether the service is optional, or has only just come up after being added."""
+        return self.is_optional or now < self._new_until
 
     @property
     def may_be_running(self) -> bool:
@@ -635,10 +644,19 @@ class LocalService:
         """Let a service whose restart was postponed after failures start now."""
         self.start_at = min(self.start_at, now)
 
+    def begin_new_period(self, now: Instant) -> None:
+        """Let the service count as new for long enough that its monitor would notice an exit.
+
+        A promotable service is exempt, because a failed primary must not be restarted (rule 12.18).
+        """
+        spec = self.spec
+        if not spec.promotable:
+            self._new_until = now + NEW_SERVICE_PERIOD + spec.monitor_fall * spec.monitor_interval
+
     def on_group_start(self) -> None:
         """Include the service in a start of its group, even if it was blocked (rule 10.7)."""
         self.blocked = False
-        self.start_at = 0
+        self.start_at = self._new_until = 0
         self.update_requirement(RequirementEvent.GROUP_STARTED)
 
     def on_group_stopped(self) -> None:

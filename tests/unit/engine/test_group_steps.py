@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.engine.group import LocalGroup
+from hamgr.engine.service import NEW_SERVICE_PERIOD
 from hamgr.model.effects import (
     AddAddresses,
     ArmDeadman,
@@ -244,21 +245,53 @@ def test_cancelled_start_does_not_forget_that_service_is_not_installed() -> None
     assert group.phase is Phase.INACTIVE and group.stop_failure is None
 
 
-@pytest.mark.parametrize("maintenance", [False, True])
-def test_rule_12_20_maintenance_discards_an_exit_reported_during_a_start(maintenance: bool) -> None:
+def _add_service_to_active_group() -> tuple[LocalGroup, RunService]:
+    """Return a group with VIPs, and the start of a service that has been added at time 0."""
     spec = GroupSpec(name="crm", nodes=("n1",), has_addresses=True)
     group = LocalGroup(spec, count(1).__next__)
     group.adopt(1, 0)
     group.arm()
     service = ServiceSpec(name="app", actions=("start", "stop"))
     group.configure(replace(spec, services=(service,)), 0)
-    [start] = [effect for effect in group.tick(0) if isinstance(effect, RunService)]
-    group.service_changed(ServiceChanged(group="crm", service="app", found=ObservedState.FAILED), 0)
+    [start] = group.tick(0)
+    assert isinstance(start, RunService)
+    return group, start
+
+
+def _succeed(group: LocalGroup, effects: list[Effect], now: int) -> list[Effect]:
+    [run] = [effect for effect in effects if isinstance(effect, RunService)]
+    answer = ServiceAnswered(run=run.run, group="crm", service="app", action=run.action, ok=True)
+    return group.service_answered(answer, now)
+
+
+EXIT = ServiceChanged(group="crm", service="app", found=ObservedState.FAILED)
+
+
+@pytest.mark.parametrize("maintenance", [False, True])
+def test_rule_12_20_maintenance_discards_an_exit_reported_during_a_start(maintenance: bool) -> None:
+    group, start = _add_service_to_active_group()
+    group.service_changed(EXIT, 0)
     if maintenance:
         group.disarm()
+    _succeed(group, [start], 0)
+    assert group.services[0].failures(0) == (0 if maintenance else 1)
 
-    effects = group.service_answered(
-        ServiceAnswered(run=start.run, group="crm", service="app", action="start", ok=True), 0
-    )
 
-    assert any(isinstance(effect, RemoveAddresses) for effect in effects) is not maintenance
+def test_rule_12_12_new_service_that_keeps_exiting_leaves_the_group_running() -> None:
+    group, start = _add_service_to_active_group()
+    now, effects = 0, [start]
+    for _ in range(5):
+        _succeed(group, effects, now)
+        now += SECOND
+        effects = group.service_changed(EXIT, now)
+        while not any(getattr(effect, "action", "") == "start" for effect in effects):
+            assert group.is_up() and not group.failure_reason
+            if any(isinstance(effect, RunService) for effect in effects):
+                effects = _succeed(group, effects, now)
+            else:
+                now = group.wake()
+                effects = group.tick(now)
+
+    _succeed(group, effects, now)
+    effects = group.service_changed(EXIT, now + NEW_SERVICE_PERIOD)
+    assert any(isinstance(effect, RemoveAddresses) for effect in effects)

@@ -190,6 +190,17 @@ def test_rule_27_a_burst_of_events_is_evaluated_together() -> None:
     assert announced(effects) == set(GROUPS)
 
 
+def test_rule_27_removed_groups_are_released_together() -> None:
+    """One heartbeat for each release would overflow the peers' receive buffers."""
+    cluster = _cluster(3, 40)
+    cluster.sent.clear()
+    cluster.configure(replace(cluster.spec, groups=cluster.spec.groups[:1]), NODES[:3])
+    cluster.advance(SECOND)
+    assert _active_on(cluster, NODES[0]) == {GROUPS[0]}
+    payloads = {sent.payload_id for to, sent in cluster.sent if (sent.sender, to) == NODES[:2]}
+    assert len(payloads) < len(GROUPS) / 2
+
+
 def test_rule_27_a_single_switchover_is_not_delayed() -> None:
     def duration_ms(groups: int) -> int:
         cluster = _cluster(3, groups)
