@@ -262,8 +262,7 @@ def connected(agent: AgentStatus) -> Iterator[Finding]:
         yield fault(
             agent.node,
             f"the agent cannot use ZooKeeper: {reason}",
-            "check the servers and the journal; groups keep running meanwhile, and each can "
-            "fail over once to its successor",
+            "run `hamgr status` for the remedy, and check the servers and the journal",
         )
 
 

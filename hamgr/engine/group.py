@@ -750,7 +750,7 @@ class LocalGroup:
         self, service: LocalService, event: ServiceAnswered, now: Instant
     ) -> list[fx.Effect]:
         action = service.action
-        if service.is_optional and action in UP_ACTIONS and self.state is Lifecycle.ACTIVE:
+        if service.is_optional and action in UP_ACTIONS and self.state in _UPWARD:
             service.begin_new_period(now)
         ok = service.end(event.ok, event.reason, event.found)
         if not ok and not (action in UP_ACTIONS and self.state in _DOWNWARD):
@@ -848,8 +848,9 @@ class LocalGroup:
             service.ignore_failure(detail)
             return [log, *self._advance(now)]
         service.mark_failed(detail, event.found)
-        if service.is_new(now) and self.state is Lifecycle.ACTIVE:
+        if service.is_new(now) and self.state in _UPWARD:
             service.suspend(now)  # A configuration change must not take down a working group.
+            self._monitors.drop(service)
             return [log, *self._retry_later(service, now)]
         # Blocking preserves a working group. If the group never came up, it moves instead.
         if service.is_over_limit and (self.active_since or not self.is_active):

@@ -662,6 +662,7 @@ class LocalService:
     def on_group_stopped(self) -> None:
         """Let the recorded failures expire, since the service is no longer being restarted."""
         self.has_worked = True
+        self.start_at = 0
 
     def clear(self) -> None:
         """Forget all failures and delays, and unblock the service (`hamgr clear`)."""

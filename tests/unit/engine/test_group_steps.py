@@ -295,3 +295,14 @@ def test_rule_12_12_new_service_that_keeps_exiting_leaves_the_group_running() ->
     _succeed(group, effects, now)
     effects = group.service_changed(EXIT, now + NEW_SERVICE_PERIOD)
     assert any(isinstance(effect, RemoveAddresses) for effect in effects)
+
+
+def test_stop_cancels_the_retry_of_a_new_service() -> None:
+    """A timer in the past would hide the timers of all other groups."""
+    group, start = _add_service_to_active_group()
+    _succeed(group, [start], SECOND)
+    group.service_changed(EXIT, 2 * SECOND)
+    group.stop(CAUSE, 3 * SECOND)
+    effects = group.addresses_removed(AddressesRemoved(group="crm", epoch=1, ok=True), 3 * SECOND)
+    _succeed(group, effects, 3 * SECOND)
+    assert group.phase is Phase.INACTIVE and group.wake() == NEVER
