@@ -145,6 +145,7 @@ def test_each_notice_arrives_once_although_the_sender_failed(failover: Failover)
 
 
 def test_failover_can_be_traced_in_opensearch(failover: Failover, tmp_path: Path) -> None:
+    servers.installed("opensearch")  # The private network has no access to the packages.
     with servers.private_network(), servers.opensearch(tmp_path):
         servers.index_logs(list(failover.logs), tmp_path)
         suspicions = servers.search(
