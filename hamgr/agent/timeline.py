@@ -184,7 +184,8 @@ class TimelineRecorder:
             # The node failed at some time between its last heartbeat and the next one.
             failed_at = self._last_seen.get(origin, now) + self._timing().interval // 2
             return replace(outage, cause=OutageCause.NODE_FAILURE, began=min(now, failed_at))
-        if heartbeat.expired:
+        # A node that shuts down ends its lease just after it has stopped its groups.
+        if heartbeat.expired and not heartbeat.shutting_down:
             return replace(outage, cause=OutageCause.LEASE_EXPIRED)
         report = heartbeat.report(group)
         if report is not None and report.reason is not None:

@@ -1,0 +1,46 @@
+"""The cause of an outage does not depend on how late a busy agent evaluates it."""
+
+from collections.abc import Callable
+
+import pytest
+
+from hamgr.agent.timeline import TimelineRecorder
+from hamgr.control import OutageCause
+from hamgr.model.effects import Effect
+from hamgr.model.events import Event
+from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant
+from tests.unit.engine.cluster import SPEC, Cluster, active, settled
+
+
+def _record(cluster: Cluster, node: str, delay: Duration) -> TimelineRecorder:
+    engine = cluster.engines[node]
+    recorder = TimelineRecorder(
+        lambda: engine, lambda: SPEC.timing, lambda evaluate: cluster.after(delay, evaluate)
+    )
+    handle = engine.handle
+
+    def handle_and_observe(event: Event, now: Instant) -> list[Effect]:
+        effects = handle(event, now)
+        recorder.observe(now, event, effects)
+        return effects
+
+    engine.handle = handle_and_observe  # type: ignore[method-assign]
+    cluster.advance(SECOND)
+    return recorder
+
+
+@pytest.mark.parametrize("delay_ms", [2, 200])
+@pytest.mark.parametrize(
+    ("fault", "cause"),
+    [(Cluster.stop, OutageCause.PLANNED), (Cluster.crash, OutageCause.NODE_FAILURE)],
+)
+def test_cause_of_an_outage(
+    fault: Callable[[Cluster, str], None], cause: OutageCause, delay_ms: int
+) -> None:
+    cluster = settled(Cluster(SPEC))
+    assert active(cluster) == ["n1"]
+    recorder = _record(cluster, "n3", delay_ms * MILLISECOND)
+    fault(cluster, "n1")
+    cluster.advance(3 * SECOND)
+    outages = recorder.timeline(cluster.now).outages
+    assert [(outage.origin, outage.cause) for outage in outages] == [("n1", cause)]
