@@ -15,8 +15,11 @@ def test_cleanup_completes_before_the_first_heartbeat(machine: Machine) -> None:
     machine.wait_for_notification(
         "STATUS=cannot clean up leftover VIPs and services: crm/app failed to stop"
     )
-    machine.wait_for_notification("EXTEND_TIMEOUT_USEC=")
-    machine.wait_for_notification("WATCHDOG=1")
+    for _ in range(2):
+        machine.clear_notifications()
+        machine.wait_for_notification("WATCHDOG=1")
+        # `systemctl start` must fail in the end if a step keeps failing.
+        assert not any(line.startswith("EXTEND_TIMEOUT") for line in machine.notifications)
     assert not machine.has_vip()
     status = machine.status()
     assert status["snapshot"] is None
