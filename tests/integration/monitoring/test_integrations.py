@@ -61,6 +61,7 @@ def failover(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Failover]:
         [log]
         ecs_address = "{HOST}:{servers.SHIPPER}"
     """
+    servers.installed("opensearch")  # The tests run in namespaces without access to the packages.
     consul = servers.consul_command(directory, CLIENT, HOST, HOST)
     with ExitStack() as stack:
         web = stack.enter_context(web_lab(directory, tables))
@@ -145,7 +146,6 @@ def test_each_notice_arrives_once_although_the_sender_failed(failover: Failover)
 
 
 def test_failover_can_be_traced_in_opensearch(failover: Failover, tmp_path: Path) -> None:
-    servers.installed("opensearch")  # The private network has no access to the packages.
     with servers.private_network(), servers.opensearch(tmp_path):
         servers.index_logs(list(failover.logs), tmp_path)
         suspicions = servers.search(

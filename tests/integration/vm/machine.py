@@ -128,7 +128,7 @@ class Guest:
         """Repeat a shell command until it succeeds."""
         return self.run(f"until {command}; do sleep 0.2; done", within_s)
 
-    def wait_for_notification(self, event: str, within_s: float) -> dict[str, Any]:
+    def wait_for_event(self, event: str, within_s: float) -> dict[str, Any]:
         """Wait for a QMP event with this name, consume it and return it."""
         seen = len(self.events)
         deadline = time.monotonic() + within_s

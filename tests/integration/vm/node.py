@@ -28,7 +28,7 @@ timeout = "{{timeout}}s"
 
 [node.n1]
 addresses = ["{GUEST}"]
-{{another}}
+{{extra_config}}
 
 [group.crm]
 nodes = ["n1"]

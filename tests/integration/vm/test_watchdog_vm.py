@@ -49,7 +49,7 @@ def nodes(boot_files, server, tmp_path):
 
 def reset(node: Node) -> str:
     """Wait until the VM has been reset and has booted again. Return the new boot ID."""
-    node.guest.wait_for_notification("RESET", RESET_S)
+    node.guest.wait_for_event("RESET", RESET_S)
     node.log("the machine is reset")
     return node.booted()
 
@@ -95,14 +95,14 @@ def test_hardware(nodes) -> None:
     node.log("hamgr status:\n" + node.status())
     node.signal("STOP", deadman=True)
     node.wait_vip_expired()
-    assert node.guest.wait_for_notification("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
+    assert node.guest.wait_for_event("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
     second = reset(node)
     assert second != boot
 
     node.start()
     node.guest.send("echo c >/proc/sysrq-trigger")
     node.log("kernel panic triggered, with automatic reboot disabled")
-    assert node.guest.wait_for_notification("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
+    assert node.guest.wait_for_event("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
     assert reset(node) not in (boot, second)
 
 
@@ -116,5 +116,5 @@ def test_watchdog_resets_the_node_if_a_stop_hangs_after_lease_expiry(nodes, serv
     node.log("ZooKeeper killed; the lease will expire and the stop will hang")
     node.guest.until("grep -q 'lease ended' /run/log")
     node.log("the lease is lost")
-    assert node.guest.wait_for_notification("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
+    assert node.guest.wait_for_event("WATCHDOG", RESET_S)["data"] == {"action": "reset"}
     assert reset(node) != boot

@@ -98,18 +98,15 @@ def next_step(
         return Transactions(((rng.choice(here), _transaction(rng, versions)),))
     if kind < 0.75:
         senders = [rng.choice(here) for _ in range(rng.randint(2, 5))]
-        return Transactions(
-            tuple((client_name, _transaction(rng, versions)) for client_name in senders)
-        )
+        return Transactions(_concurrent_writes(rng, versions, senders))
     if kind < 0.83:
         paths = tuple(rng.sample(sorted(set(PATHS)), rng.randint(0, 3)))
         return Reread(rng.choice(here), paths)
     if kind < 0.88:
         client_name = rng.choice(here)
         count = rng.randint(1, 4)
-        return Transactions(
-            tuple((client_name, _transaction(rng, versions)) for _ in range(count)), cut=client_name
-        )
+        writes = _concurrent_writes(rng, versions, [client_name] * count)
+        return Transactions(writes, cut=client_name)
     what = rng.choice(
         (
             "moved",
@@ -124,6 +121,26 @@ def next_step(
         # at least one client must remain
         return SessionChange(here[-1], what if len(here) > 1 else "moved")
     return SessionChange(rng.choice(here), what)
+
+
+def _concurrent_writes(
+    rng: random.Random, versions: Versions, senders: list[str]
+) -> tuple[tuple[str, tuple[Op, ...]], ...]:
+    """Return a transaction for each sender. None sets a znode that may be created again meanwhile.
+
+    That record would be signed for the deleted znode, and readers would reject it (rule 29.3). The
+    model has no signatures.
+    """
+    writes = [(sender, _transaction(rng, versions)) for sender in senders]
+    kinds = {(op.path, op.kind) for _, ops in writes for op in ops}
+
+    def without_set(op: Op) -> Op:
+        is_recreated = {(op.path, OpKind.DELETE), (op.path, OpKind.CREATE)} <= kinds
+        if op.kind is OpKind.SET and is_recreated:
+            return Op(kind=OpKind.CHECK, path=op.path, version=op.version)
+        return op
+
+    return tuple((sender, tuple(map(without_set, ops))) for sender, ops in writes)
 
 
 def _transaction(rng: random.Random, versions: Versions) -> tuple[Op, ...]:
