@@ -81,6 +81,14 @@ class MemberServices(Services):
                 self._roles[KEY] = min(self._roles[KEY], Role.STARTED)
         super()._finish(number, ok, reason)
 
+    def kill(self, group: GroupName) -> None:
+        """Spare the member's actions. Its worker is not in the group's control group."""
+        spared = {
+            n: self._runs.pop(n) for n in [*self._runs] if self._runs[n][0].service == SERVICE
+        }
+        super().kill(group)
+        self._runs |= spared
+
     def _end(self, group: GroupName, everything: bool) -> None:
         was_up = self.is_member_up
         super()._end(group, everything)

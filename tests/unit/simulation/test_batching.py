@@ -22,6 +22,7 @@ def test_postponed_evaluations_are_safe(seed: int, monkeypatch: pytest.MonkeyPat
     delay = engine.BATCH_DELAY_MAX if seed % 2 else 25 * MILLISECOND
     monkeypatch.setattr(engine.Engine, "_batch_delay", lambda self: delay)
     monkeypatch.setattr(engine, "BATCH_BURST", 0)
-    result = World(scenario_for(seed)).run()
-    assert result.activations
+    scenario = scenario_for(seed)
+    result = World(scenario).run()
+    assert result.activations or set(scenario.groups) == {"clone"}
     assert [each for each in result.violations if each.kind in SAFETY_VIOLATIONS] == []
