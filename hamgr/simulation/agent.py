@@ -207,8 +207,8 @@ class SimulatedAgent:
             self._tick()
 
     def _tick(self) -> None:
-        now = max(self._due, self.host.clock.now())
-        lateness = self.host.clock.now() - self._due
+        now = self.host.clock.now()
+        lateness = now - self._due
         if lateness > LATE:
             self._handle(LoopDelayed(lateness=lateness), now)
         if self.engine is None:

@@ -5,11 +5,15 @@ import json
 import os
 import subprocess
 import sys
+from collections import defaultdict
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from hamgr.engine.engine import Engine
+from hamgr.model.effects import Effect
+from hamgr.model.events import Event
 from hamgr.model.types import SECOND
 from hamgr.simulation.scenario import Fault, Scenario
 from hamgr.simulation.world import World
@@ -134,3 +138,18 @@ def test_scenario_round_trips_through_json() -> None:
     text = msgspec.json.encode(scenario)
     assert json.loads(text)["seed"] == 8
     assert msgspec.json.decode(text, type=Scenario) == scenario
+
+
+def test_engine_time_never_goes_back_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A resumed node would otherwise refuse a handshake that names one of its own heartbeats."""
+    times: defaultdict[Engine, list[int]] = defaultdict(list)
+    handle = Engine.handle
+
+    def record_time(engine: Engine, event: Event, now: int) -> list[Effect]:
+        times[engine].append(now)
+        return handle(engine, event, now)
+
+    monkeypatch.setattr(Engine, "handle", record_time)
+    pause = Fault(at=5 * SECOND, kind="pause", target="holder", duration=SECOND)
+    World(Scenario(seed=1, faults=(pause,), fault_period=3 * SECOND)).run()
+    assert times and all(each == sorted(each) for each in times.values())
