@@ -55,7 +55,7 @@ BATCH_DELAY_PER_GROUP: Duration = MILLISECOND // 4
 """The batch delay per group. It exceeds a group's evaluation time, to leave CPU for heartbeats."""
 BATCH_DELAY_MAX: Duration = 250 * MILLISECOND
 BATCH_BURST: Duration = 250 * MILLISECOND
-"""The total batch delay that is waived after an idle period, so that a switchover is prompt."""
+"""How much batch delay an idle engine may skip, so that a single switchover is not slowed."""
 LOSSY_HEARTBEATS = 3
 """Heartbeats per interval while packets are being lost (rule 1.8). About ten then fit into
 `failure_timeout`. At 20% loss, the probability of losing all ten is 10^-7.

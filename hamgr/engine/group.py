@@ -218,7 +218,7 @@ class LocalGroup:
         self._run: tuple[int, LocalService] | None = None
         """The run ID and the service of the action in progress."""
         self._early_change: tuple[int, ServiceChanged] | None = None
-        """A notification that overtook the result of the action with this run ID (rule 12.20)."""
+        """A start's run ID, and a state change that arrived before its result (rule 12.20)."""
         self._monitors = MonitorSchedule()
         self._retry_at: Instant = NEVER
         self._probe = ProbeMode.BEFORE
@@ -417,7 +417,7 @@ class LocalGroup:
         return [fx.DisarmDeadman(group=self.spec.name)]
 
     def _discard_observations(self) -> None:
-        """Keep what was observed before maintenance from causing a recovery (rule 22.5)."""
+        """Drop pending monitor results and exit reports, which maintenance ignores (rule 22.5)."""
         self._monitors.repeat_running()
         self._early_change = None
 

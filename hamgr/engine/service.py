@@ -311,7 +311,7 @@ class LocalService:
         return self.requirement is not Requirement.REQUIRED
 
     def is_new(self, now: Instant) -> bool:
-        """Return whether the service is optional, or has only just come up after being added."""
+        """Return whether a failure of this service must leave the rest of the group running."""
         return self.is_optional or now < self._new_until
 
     @property
@@ -645,7 +645,7 @@ class LocalService:
         self.start_at = min(self.start_at, now)
 
     def begin_new_period(self, now: Instant) -> None:
-        """Let the service count as new for long enough that its monitor would notice an exit.
+        """Make `is_new` true for NEW_SERVICE_PERIOD plus the monitor's detection time.
 
         A promotable service is exempt, because a failed primary must not be restarted (rule 12.18).
         """
