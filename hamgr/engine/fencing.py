@@ -112,6 +112,8 @@ class Fencing:
         self._turns: dict[NodeName, FenceTurn] = {}
         self._obstacles: dict[NodeName, Code] = {}
         """The obstacle that was last logged for each target."""
+        self._targeted_until: Instant = 0
+        """Until when a peer's device may still power this node off (rule 13.9)."""
         self._power_on = PowerOn(view, self._next_run)
         self._results: list[DeviceAnswered] = []
         self._changed = False
@@ -242,6 +244,8 @@ class Fencing:
         """
         view = self._view
         self.wake = NEVER
+        if view.spec.devices and self._other_fencer(view.node, now):
+            self._targeted_until = now + DEVICE_SETTLE_TIME
         intents = {
             node: intent
             for node, intent in intents.items()
@@ -272,7 +276,7 @@ class Fencing:
         if not self.devices(node):
             return self._log_obstacle(node, Code.FENCE_NO_DEVICE(peer=node))
         urgency = intent.is_first, intent.is_manual
-        turn = self._turns.setdefault(node, FenceTurn(urgency, now))
+        turn = self._turns.setdefault(node, FenceTurn(urgency, max(now, self._targeted_until)))
         if turn.urgency != urgency:
             turn.urgency = urgency
             turn.since = max(turn.since, now)
