@@ -190,8 +190,13 @@ class ConvergenceChecker:
             for snapshot in self._snapshots()
             for view in snapshot.groups
         )
+        occupied = [
+            self._served_by.get(other) for other in self._world.spec.anti_colocated.get(group, ())
+        ]
         nodes = [
-            node for node in spec.nodes if self._world.hosts[node].powered and node not in standby
+            node
+            for node in spec.nodes
+            if self._world.hosts[node].powered and node not in standby and node not in occupied
         ]
         return bool(nodes) and not blocked
 
