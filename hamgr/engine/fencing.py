@@ -113,7 +113,7 @@ class Fencing:
         self._obstacles: dict[NodeName, Code] = {}
         """The obstacle that was last logged for each target."""
         self._targeted_until: Instant = 0
-        """Until when a peer's device may still power this node off (rule 13.9)."""
+        """Until when the device of a peer that reported fencing this node may still act."""
         self._power_on = PowerOn(view, self._next_run)
         self._results: list[DeviceAnswered] = []
         self._changed = False
@@ -276,7 +276,7 @@ class Fencing:
         if not self.devices(node):
             return self._log_obstacle(node, Code.FENCE_NO_DEVICE(peer=node))
         urgency = intent.is_first, intent.is_manual
-        turn = self._turns.setdefault(node, FenceTurn(urgency, max(now, self._targeted_until)))
+        turn = self._turns.setdefault(node, FenceTurn(urgency, now))
         if turn.urgency != urgency:
             turn.urgency = urgency
             turn.since = max(turn.since, now)
@@ -334,7 +334,16 @@ class Fencing:
         else:
             ahead = 1 + fencing_rank(node, self._view, now)
         due = turn.since + intent.delay + ahead * self._view.timing.failure_timeout
+        due = max(due, self._may_be_powered_off_until())
         return max(due, self.jobs[node].retry_at) if node in self.jobs else due
+
+    def _may_be_powered_off_until(self) -> Instant:
+        """Return until when a peer's device may still power this node off (rule 13.9).
+
+        A node that was declared dead has probably missed the heartbeats that announced its fence.
+        """
+        death = self._view.deaths.get(self._view.node)
+        return max(self._targeted_until, death[1] + DEVICE_SETTLE_TIME if death else 0)
 
     def _next_level(
         self, node: NodeName, job: FenceJob, now: Instant, reason: Reason
