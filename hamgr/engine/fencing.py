@@ -333,8 +333,8 @@ class Fencing:
             ahead = 0
         else:
             ahead = 1 + fencing_rank(node, self._view, now)
-        due = turn.since + intent.delay + ahead * self._view.timing.failure_timeout
-        due = max(due, self._may_be_powered_off_until())
+        since = max(turn.since, self._may_be_powered_off_until())
+        due = since + intent.delay + ahead * self._view.timing.failure_timeout
         return max(due, self.jobs[node].retry_at) if node in self.jobs else due
 
     def _may_be_powered_off_until(self) -> Instant:

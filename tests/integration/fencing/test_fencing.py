@@ -127,13 +127,10 @@ def test_node_that_fails_to_stop_a_group_is_fenced_and_rejoins(cluster: FencedCl
     target = cluster.wait_elsewhere("app", holder)
     assert_fenced_before_start(cluster, holder, since, "app")
     reason = cluster.logged(since, Code.FENCING)[0].facts["cause"]
-    assert reason.startswith(
-        str(
-            Code.STOP_FAILED_THERE(
-                group="app", cause=Code.NO_STOP(service="apps", detail="exit status 1")
-            )
-        )
-    )
+    failure = Code.NO_STOP(service="apps", detail="exit status 1")
+    by_next_holder = Code.STOP_FAILED_THERE(group="app", cause=failure)
+    by_other_voter = Code.MAY_STILL_RUN(group="app")  # if the next holder has just rebooted
+    assert reason.startswith((str(by_next_holder), str(by_other_voter)))
     wait_for_output(cluster.lab, target, f"app: {holder} failed to stop the group", "history")
     cluster.lab.heal_hooks()
     wait_rejoined(cluster, holder, since)
