@@ -26,6 +26,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from hamgr.adapters.runtime.allocator import use_one_arena
 from hamgr.model.types import Duration, Instant
 
 PRIORITY = 40
@@ -56,8 +57,9 @@ class RealTime(Struct, frozen=True, kw_only=True):
 def become_realtime() -> RealTime:
     """Request real-time priority, lock all memory and lower the OOM score.
 
-    Call this before starting any thread, because it sets the thread stack size.
+    Call this before starting any thread, because it sets the stack size and heap of threads.
     """
+    use_one_arena()
     scheduling = _schedule()
     if os.sched_getparam(0).sched_priority:
         threading.setprofile(_raise_thread_priority)
@@ -141,12 +143,16 @@ class ManualCollector:
         """The start and end times of the most recent collections."""
 
     def settle(self) -> None:
-        """Freeze the objects created during startup, and disable automatic collection."""
+        """Freeze the objects created during startup, and disable automatic collection.
+
+        Later calls only collect. Frozen cycles are never freed, so freezing after each rejoin
+        would keep every former engine and ZooKeeper client.
+        """
+        gc.collect()
         if self._watch not in gc.callbacks:
             gc.callbacks.append(self._watch)
-        gc.collect()
-        gc.freeze()
-        gc.disable()
+            gc.freeze()
+            gc.disable()
 
     def collect(self) -> None:
         """Run a collection. Call this only when no deadline is near."""

@@ -3,6 +3,7 @@
 import gc
 import threading
 import time
+import weakref
 
 import pytest
 
@@ -59,3 +60,13 @@ def test_cycles_are_freed_when_asked(garbage):
     before = len(gc.get_objects())
     garbage.collect()
     assert len(gc.get_objects()) <= before - 10_000
+
+
+def test_cycle_that_survives_a_rejoin_is_freed_later(garbage):
+    engine = threading.Event()
+    engine.cycle = engine
+    reference = weakref.ref(engine)
+    garbage.settle()
+    del engine
+    garbage.collect()
+    assert reference() is None
