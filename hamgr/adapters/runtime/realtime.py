@@ -148,11 +148,13 @@ class ManualCollector:
         Later calls only collect. Frozen cycles are never freed, so freezing after each rejoin
         would keep every former engine and ZooKeeper client.
         """
-        gc.collect()
-        if self._watch not in gc.callbacks:
-            gc.callbacks.append(self._watch)
-            gc.freeze()
-            gc.disable()
+        if self._watch in gc.callbacks:
+            self.collect()
+            return
+        gc.callbacks.append(self._watch)
+        self.collect()
+        gc.freeze()
+        gc.disable()
 
     def collect(self) -> None:
         """Run a collection. Call this only when no deadline is near."""
