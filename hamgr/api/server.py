@@ -8,7 +8,6 @@ import time
 from pathlib import Path
 
 from hamgr.adapters.ecs_log import add_ecs_handler
-from hamgr.adapters.runtime.allocator import release_free_memory, use_one_arena
 from hamgr.api.app import full_app, probe_app
 from hamgr.api.listener import Endpoint, Listener, ListenError
 from hamgr.client.agent import AgentDown, AgentRefused
@@ -22,8 +21,6 @@ from hamgr.monitoring.integration_tasks import IntegrationTasks
 from hamgr.monitoring.source import AgentSource
 
 log = logging.getLogger(__name__)
-
-_RELEASE_MEMORY_S = 60.0
 
 
 class WebServer:
@@ -116,7 +113,6 @@ async def serve(config_file: Path, run_dir: Path, state_dir: Path) -> bool:
     The settings come from the agent, or from `config_file` while the agent is down. Raises
     ConfigError, and ListenError if no listener can be opened at the start.
     """
-    use_one_arena()
     source = AgentSource(run_dir)
     config = await _applied_config(source) or load(config_file)
     collector = Collector(source, state_dir, config.web.retention_days)
@@ -133,7 +129,6 @@ async def serve(config_file: Path, run_dir: Path, state_dir: Path) -> bool:
             background = [
                 tasks.create_task(collector.run()),
                 tasks.create_task(server.follow_agent(digest(config))),
-                tasks.create_task(_release_memory_periodically()),
             ]
             restart = await ended.get()
             for task in background:
@@ -160,13 +155,6 @@ async def send_test_alert(config_file: Path, run_dir: Path) -> dict[str, str]:
         text="This is a test of the alerts of hamgr.",
     )
     return {receiver.name: await receiver.send(notice) for receiver in receivers(config.alerts)}
-
-
-async def _release_memory_periodically() -> None:
-    """Reports and status replies leave gaps in the heap, which would otherwise stay resident."""
-    while True:
-        await asyncio.sleep(_RELEASE_MEMORY_S)
-        release_free_memory()
 
 
 async def _applied_config(source: AgentSource) -> Config | None:

@@ -1,1 +1,1 @@
-"""Timers, scheduling priority, memory settings and the run-directory lock of the agent process."""
+"""Timers, scheduling priority and the run-directory lock of the agent process."""

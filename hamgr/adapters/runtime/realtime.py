@@ -26,7 +26,6 @@ from typing import Any
 
 from msgspec import Struct
 
-from hamgr.adapters.runtime.allocator import use_one_arena
 from hamgr.model.types import Duration, Instant
 
 PRIORITY = 40
@@ -39,6 +38,7 @@ THREAD_STACK = 512 * 1024
 """Thread stack size in bytes. Locking would keep the whole default of 8 MiB in memory."""
 
 _MCL_CURRENT, _MCL_FUTURE = 1, 2
+_M_ARENA_MAX = -8
 _CAP_IPC_LOCK = 14
 
 
@@ -59,7 +59,7 @@ def become_realtime() -> RealTime:
 
     Call this before starting any thread, because it sets the stack size and heap of threads.
     """
-    use_one_arena()
+    _use_one_arena()
     scheduling = _schedule()
     if os.sched_getparam(0).sched_priority:
         threading.setprofile(_raise_thread_priority)
@@ -96,6 +96,14 @@ def _raise_thread_priority(*_: object) -> None:
     sys.setprofile(None)
     with contextlib.suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(THREAD_PRIORITY))
+
+
+def _use_one_arena() -> None:
+    """Make all threads allocate from one heap (mallopt(3)).
+
+    By default, threads get heaps of their own, and each keeps its largest size in locked memory.
+    """
+    ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
 
 
 def _lock_memory() -> str:
