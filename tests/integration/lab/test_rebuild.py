@@ -41,6 +41,17 @@ def problems(lab: Lab, node: str) -> str:
     return "\n".join(problem["text"] for problem in status(lab, node)["problems"])
 
 
+def wait_rejected(lab: Lab, node: str, code: Code) -> None:
+    """Wait until the node's own agent rejects the data. `problems` can show the fault earlier."""
+
+    def has_rejected() -> bool:
+        agent = lab.nodes[node].status()
+        reason = agent and agent["snapshot"] and agent["snapshot"]["zookeeper_reason"]
+        return bool(reason and reason[0] == code.name)
+
+    wait(has_rejected)
+
+
 def data_dir(lab: Lab, node: str) -> Path:
     (folder,) = lab.nodes[node].directory.glob("**/version-2")
     return folder
@@ -72,6 +83,7 @@ def test_rebuild_after_data_loss_moves_nothing(lab: Lab) -> None:
     with settled_harness(lab) as harness:
         holder, since = harness.client.served_by, time.monotonic_ns()
         change_zookeeper_data(lab, shutil.rmtree)
+        wait_rejected(lab, LOCAL, Code.ZK_ROOT_MISSING)
         assert "the cluster's root record is missing" in problems(lab, LOCAL)
         assert "run `hamgr rebuild` on one node" in problems(lab, LOCAL)
         rebuild_and_verify(lab, harness)
@@ -108,7 +120,8 @@ def test_rebuild_after_restore_requires_confirmation_of_crashed_node(
         for folder in folders:
             restore(folder)
         lab.zookeeper_up(*(node for node in lab.nodes if node != third))
-        wait(lambda: "the stored plan has revision" in problems(lab, successor))
+        wait_rejected(lab, successor, Code.ZK_PLAN_OUTDATED)
+        assert "the stored plan has revision" in problems(lab, successor)
         refused = lab.hamgr(successor, "rebuild", "--yes")
         assert refused.returncode == 1
         assert f"then add `--down {third}`" in (refused.stdout)

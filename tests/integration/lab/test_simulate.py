@@ -21,6 +21,11 @@ def test_predicted_failover_matches_real_failover() -> None:
     with running_lab("simu") as lab, settled_harness(lab) as harness:
         holder = harness.client.served_by
         host = other_node(harness, holder)
+        # A node that joins a moment later replaces the first successor after some seconds.
+        preferred = min(node for node in lab.nodes if node != holder)
+        lab.wait_status(
+            lambda snapshot: successor(snapshot) == preferred, "do not name the preferred successor"
+        )
         result = lab.hamgr(host, "simulate", "--crash", holder, "--json")
         prediction = json.loads(result.stdout)
         assert result.returncode == 1, result.stderr
