@@ -103,8 +103,10 @@ class SimulatedAddresses:
     def end(self) -> None:
         """Discard pending VIP operations and stop renewing VIPs, as the agent's run has ended."""
         self._ended = True
-        self._adding.clear()
         self._renewed.clear()
+        adding, self._adding = self._adding, {}
+        for group in adding:
+            self._kernel.recheck(group)
 
     def _later(
         self, group: GroupName, takes: Duration, action: Callable[..., None], *args: object
