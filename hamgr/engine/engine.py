@@ -55,7 +55,10 @@ BATCH_DELAY_PER_GROUP: Duration = MILLISECOND // 4
 """The batch delay per group. It exceeds a group's evaluation time, to leave CPU for heartbeats."""
 BATCH_DELAY_MAX: Duration = 250 * MILLISECOND
 BATCH_BURST: Duration = 250 * MILLISECOND
-"""How much batch delay an idle engine may skip, so that a single switchover is not slowed."""
+"""The batch delays after an idle period that may add up before the engine begins to apply them.
+
+The few evaluations of a single switchover therefore run without delay.
+"""
 LOSSY_HEARTBEATS = 3
 """Heartbeats per interval while packets are being lost (rule 1.8). About ten then fit into
 `failure_timeout`. At 20% loss, the probability of losing all ten is 10^-7.

@@ -113,7 +113,8 @@ class Fencing:
         self._obstacles: dict[NodeName, Code] = {}
         """The obstacle that was last logged for each target."""
         self._targeted_until: Instant = 0
-        """Until when the device of a peer that reported fencing this node may still act."""
+        """A peer reported that it was fencing this node. Its device may cut the power until this
+        time (rule 13.9)."""
         self._power_on = PowerOn(view, self._next_run)
         self._results: list[DeviceAnswered] = []
         self._changed = False

@@ -218,7 +218,8 @@ class LocalGroup:
         self._run: tuple[int, LocalService] | None = None
         """The run ID and the service of the action in progress."""
         self._early_change: tuple[int, ServiceChanged] | None = None
-        """A start's run ID, and a state change that arrived before its result (rule 12.20)."""
+        """A state change that was reported while a start or promotion was running, with that
+        action's run ID. The change is applied if the action succeeds (rule 12.20)."""
         self._monitors = MonitorSchedule()
         self._retry_at: Instant = NEVER
         self._probe = ProbeMode.BEFORE

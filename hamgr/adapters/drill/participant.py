@@ -135,8 +135,8 @@ class DrillParticipant:
             return await self._reserve(step)
         reservation = self._reservation
         if reservation is None or reservation.token != step.token:
-            is_over = isinstance(step, Release)
-            return DrillReply(error="" if is_over else "the reservation of the drill has ended")
+            is_release = isinstance(step, Release)
+            return DrillReply(error="" if is_release else "the reservation of the drill has ended")
         if isinstance(step, Inject):
             return self._inject(reservation)
         reservation.action = None

@@ -29,7 +29,7 @@ def is_eligible(lab: Lab, node: str) -> bool:
     return bool(lab.nodes[node].status()["snapshot"]["groups"][0]["eligible"])
 
 
-def test_holder_that_is_cut_off_from_the_ring_of_the_vip_steps_down(lab: Lab):
+def test_holder_that_is_isolated_on_the_ring_of_the_vip_steps_down(lab: Lab):
     (holder,) = active_nodes(lab, "app")
     with lab.probe() as client:
         client.wait_served(WAIT_S)

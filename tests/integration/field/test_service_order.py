@@ -149,7 +149,7 @@ def test_status_shows_another_nodes_error_in_full(lab: Lab, holder: str) -> None
     assert LONG_ERROR in " ".join(lab.hamgr(other(lab, holder), "status").stdout.split())
 
 
-def test_an_isolated_holder_says_so_and_keeps_its_own_routes(lab: Lab, holder: str) -> None:
+def test_isolated_holder_reports_isolation_and_keeps_its_routes(lab: Lab, holder: str) -> None:
     def codes() -> list[str]:
         return [problem["code"] for problem in cluster_status(lab, holder)["problems"]]
 

@@ -310,6 +310,6 @@ def test_result_without_zookeeper_can_be_checked_before_init(run, tmp_path):
         return CliRunner().invoke(main, ["config", "check", "--before-init", str(file)])
 
     assert check(text).exit_code == 0
-    mistake, line = check(text + "colour = 1\n"), text.count("\n") + 1
-    assert mistake.exit_code == 1 and f"{file}:{line}:" in mistake.stdout
+    invalid, line = check(text + "colour = 1\n"), text.count("\n") + 1
+    assert invalid.exit_code == 1 and f"{file}:{line}:" in invalid.stdout
     assert check("[").exit_code == 1
