@@ -4,6 +4,7 @@ These are invalid datagrams, a plan in a newer format, an agent start without Zo
 disk, and a wall clock that is set back.
 """
 
+import errno
 import glob
 import json
 import os
@@ -187,7 +188,8 @@ def test_full_state_disk_is_logged_and_moves_nothing() -> None:
             while True:
                 filler.write(bytes(4096))
         assert os.statvfs(disk).f_bfree == 0
-        wait(lambda: "write the flight recorder: [Errno 28]" in agent_log(lab, holder))
+        # The first write to fail may be that of the flight recorder or of a new plan revision.
+        wait(lambda: os.strerror(errno.ENOSPC) in agent_log(lab, holder))
         harness.keep_writing(3)
         assert_no_suspicion(harness)
         wait(lambda: cli_status(lab, holder)["health"] == "degraded")

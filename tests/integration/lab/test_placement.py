@@ -222,7 +222,9 @@ def test_standby_and_resume_move_only_necessary_groups_and_keep_constraints(pair
 def test_stickiness_above_preference_prevents_failback(pair: Pair) -> None:
     lab = pair.lab
     run_operation(pair.app, "n1", "standby", "n2")
-    wait(lambda: planned_node(pair.app, "batch") == "n3", lambda: actual_nodes(pair.app))
+    # `standby` returns when the groups have left n2, which may be before they start elsewhere.
+    drained = [{**INITIAL, "app2": node, "batch": "n3"} for node in ("n1", "n3")]
+    wait(lambda: actual_nodes(pair.app) in drained, lambda: actual_nodes(pair.app))
     resumed = time.monotonic_ns()
     run_operation(pair.app, "n1", "resume", "n2")
     wait_for_output(
