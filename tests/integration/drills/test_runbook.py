@@ -44,6 +44,7 @@ def test_whole_site_restarts(crm):
 
 
 def test_zookeeper_data_is_lost(crm):
+    crm.wait_online()
     holder = crm.holder()
     crm.site.each(lambda node: node.run("systemctl stop hamgr-zookeeper"))
     crm.site.each(lambda node: node.run("rm -r /var/lib/private/hamgr-zookeeper/version-2"))

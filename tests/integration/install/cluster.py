@@ -78,6 +78,14 @@ class Cluster:
                 error.add_note(node.attempt("hamgr status").stdout)
                 raise
 
+    def wait_online(self) -> None:
+        """Wait until heartbeats renew the lease of every node, so that none needs ZooKeeper."""
+        first = self.site.nodes[0]
+        wait_for(
+            lambda: {node["state"] for node in status(first)["nodes"]} == {"online"},
+            "all nodes to be online",
+        )
+
     def holder(self, *, other_than: Node | None = None) -> Node:
         """Wait until a node has the VIP, and return it."""
         nodes = [node for node in self.site.nodes if node != other_than]

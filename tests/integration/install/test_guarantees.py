@@ -50,6 +50,7 @@ def test_partition(cluster):
 
 
 def test_failover_while_zookeeper_is_down(cluster):
+    cluster.wait_online()
     cluster.site.each(lambda node: node.run("systemctl stop hamgr-zookeeper"))
     try:
         with cluster.failover() as old:
