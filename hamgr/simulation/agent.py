@@ -25,6 +25,7 @@ from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import (
     MICROSECOND,
     MILLISECOND,
+    NEVER,
     Duration,
     GroupName,
     Instant,
@@ -67,6 +68,10 @@ class SimulatedAgent:
         self.host = host
         self.alive = True
         self.frozen = False
+        self.frozen_at: Instant = -NEVER
+        """The world time at which the last freeze began."""
+        self.thawed_at: Instant = -NEVER
+        """The world time at which the last freeze ended."""
         self.incarnation = 0
         self.started_at: Instant = host.world.now
         self.engine: Any = None
@@ -118,13 +123,14 @@ class SimulatedAgent:
 
     def freeze(self) -> None:
         """Suspend the process, as SIGSTOP does."""
-        self.frozen = True
+        if not self.frozen:
+            self.frozen, self.frozen_at = True, self._world.now
 
     def thaw(self) -> None:
         """Resume the frozen process: deliver the overdue timer event, then the queued input in
         order.
         """
-        self.frozen = False
+        self.frozen, self.thawed_at = False, self._world.now
         self._datagrams = 0
         if self.engine is not None:
             self._tick()

@@ -62,9 +62,12 @@ class ConstraintChecker:
 
     def _check_required(self, host: Host, group: GroupSpec) -> None:
         assert host.agent is not None
+        now, lifetime = self._world.now, REPORT_LIFETIME
+        if now - host.agent.thawed_at < REPORT_LIFETIME:
+            # An agent extends the timeouts of its peers by its own delay (rule 8.4).
+            lifetime += host.agent.thawed_at - host.agent.frozen_at
         for name in group.start_after:
-            last_report = self._reported_up.get(name, -REPORT_LIFETIME)
-            reported_up = self._world.now - last_report < REPORT_LIFETIME
+            reported_up = name in self._reported_up and now - self._reported_up[name] < lifetime
             managed = host.agent.engine.controller.groups.get(name)
             if not reported_up and (managed is None or not managed.local.is_up()):
                 self._violate(
