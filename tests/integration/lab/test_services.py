@@ -117,21 +117,19 @@ def wait_exclusion_reason(harness: Harness, node: str, host: str) -> str:
     return why_not(harness.lab, host, "app", node)
 
 
-def wait_for_successor(harness: Harness, lasting: bool = False) -> str:
-    """Wait for a successor and return it. The plan briefly has none while it is being replaced.
+def wait_for_successor(harness: Harness) -> str:
+    """Wait until the best candidate is the successor, and return it.
 
-    With `lasting`, wait until the successor is the best candidate and so will not be replaced.
+    A node that has just become eligible replaces a worse successor only after some seconds, which
+    could be in the middle of a test.
     """
-    holder, successor = harness.client.served_by, [""]
+    holder = harness.client.served_by
     best = next(node for node in harness.lab.nodes if node != holder)
-
-    def has_successor() -> bool:
-        successor[0] = (harness.plan["successor"] or {"node": ""})["node"]
-        # A node that has just rejoined replaces a worse successor only after some seconds.
-        return successor[0] == best if lasting else successor[0] != ""
-
-    wait(has_successor, lambda: cli_output(harness.lab, holder, "explain", "app"))
-    return successor[0]
+    wait(
+        lambda: (harness.plan["successor"] or {}).get("node") == best,
+        lambda: cli_output(harness.lab, holder, "explain", "app"),
+    )
+    return best
 
 
 def running(harness: Harness, node: str) -> set[str]:
@@ -247,7 +245,7 @@ def test_failed_service_restarts_with_later_services_until_limit_moves_group(
         "start cache",
         "start work",
     ]
-    successor, again = wait_for_successor(harness, lasting=True), time.monotonic_ns()
+    successor, again = wait_for_successor(harness), time.monotonic_ns()
     (node_dir(harness.lab, holder) / "app-queue").unlink()
     target = harness.wait_moved_from(holder)
     wait_for_output(
@@ -378,7 +376,7 @@ def test_killed_unit_restarts_once_then_group_moves(
 ) -> None:
     holder, successor, since = (
         harness.client.served_by,
-        wait_for_successor(harness, lasting=True),
+        wait_for_successor(harness),
         time.monotonic_ns(),
     )
     kill_main(harness, holder)
