@@ -589,6 +589,7 @@ def parse_blocks(text: str) -> list[tuple[str, str]]:
     return blocks
 
 
+@pytest.mark.timeout(600)  # The longest script needs 30 s of CPU, on a machine that may be busy.
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_script(path: Path) -> None:
     runner, written, differ = ScriptRunner(), [], False

@@ -128,6 +128,7 @@ def test_incident_violates_no_invariant(name: str) -> None:
 
 
 @pytest.mark.parametrize("path", REGRESSIONS, ids=lambda path: path.stem)
+@pytest.mark.timeout(600)  # A long scenario has taken a minute on a busy machine.
 def test_regression_scenario_violates_no_invariant(path: Path) -> None:
     world = World(msgspec.json.decode(path.read_bytes(), type=Scenario), record=True)
     assert world.run().violations == (), "\n".join(format_timeline(world))
