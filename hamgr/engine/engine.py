@@ -55,9 +55,10 @@ BATCH_DELAY_PER_GROUP: Duration = MILLISECOND // 4
 """The batch delay per group. It exceeds a group's evaluation time, to leave CPU for heartbeats."""
 BATCH_DELAY_MAX: Duration = 250 * MILLISECOND
 BATCH_BURST: Duration = 250 * MILLISECOND
-"""The batch delays after an idle period that may add up before the engine begins to apply them.
+"""The burst allowance of the rate limit on evaluations, as in a token bucket.
 
-The few evaluations of a single switchover therefore run without delay.
+Each evaluation uses up one batch delay. An idle engine has the full allowance, so the few
+evaluations of a single switchover are not delayed.
 """
 LOSSY_HEARTBEATS = 3
 """Heartbeats per interval while packets are being lost (rule 1.8). About ten then fit into

@@ -69,9 +69,9 @@ class SimulatedAgent:
         self.alive = True
         self.frozen = False
         self.frozen_at: Instant = -NEVER
-        """The world time at which the last freeze began."""
+        """The simulated time at which the process was last suspended, as by SIGSTOP."""
         self.thawed_at: Instant = -NEVER
-        """The world time at which the last freeze ended."""
+        """The simulated time at which the process last resumed."""
         self.incarnation = 0
         self.started_at: Instant = host.world.now
         self.engine: Any = None
