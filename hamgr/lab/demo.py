@@ -138,7 +138,8 @@ def _wait_for_takeover(
     lab: Lab, client: Probe, origin: str, cause: tuple[Instant, str]
 ) -> _Scenario:
     target = client.wait_served(_SERVED_WITHIN_S, other_than=[origin])
-    return _Scenario(cause, origin, target, lab.recorders())
+    # The outage can begin shortly before the recorded time of its cause.
+    return _Scenario(cause, origin, target, lab.recorders(cause[0] - SECOND))
 
 
 def _summarize(

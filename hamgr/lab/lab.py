@@ -148,9 +148,9 @@ class Lab:
         """Run a `hamgr` command on a node and return the completed process."""
         return self._captured(host, [sys.executable, "-m", "hamgr", *arguments])
 
-    def recorders(self) -> dict[str, list[dict[str, Any]]]:
-        """Return the newest flight recorder entries by node; empty for unresponsive agents."""
-        return {name: node.recorder() for name, node in self.nodes.items()}
+    def recorders(self, since: Instant) -> dict[str, list[dict[str, Any]]]:
+        """Return the flight recorder entries after `since` by node. See `Node.recorder`."""
+        return {name: node.recorder(since) for name, node in self.nodes.items()}
 
     def probe(self, address: str = VIP, host: str = CLIENT) -> probe.Probe:
         """Start a client on `host` that writes to `address` every millisecond."""

@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from hamgr.lab import booted, control, document, hook, own, responder, zookeeper
+from hamgr.lab import booted, control, document, hook, own, recording, responder, zookeeper
 from hamgr.lab.cgroup import Cgroup
 from hamgr.lab.private import PrivatePaths
 from hamgr.lab.spec import DISK_ROOT, LabError, LabSpec, directory, namespace
+from hamgr.model.types import Instant
 
 AGENT, ZOOKEEPER, RESPONDER, EXEC = "agent", "zookeeper", "responder", "exec"
 SYSTEMD = "systemd"
@@ -24,7 +25,6 @@ _ZOOKEEPER_WITHIN_S = 60.0
 _AGENT_WITHIN_S = 60.0
 _BOOTED_WITHIN_S = 60.0
 _LOG_LINES = 25
-_RECORDER_ENTRIES = 500
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _BIND_MOUNT_SCRIPT = (
     'while [ "$1" != -- ]; do mount --bind "$1" "$2" || exit 70; shift 2; done; shift; exec "$@"'
@@ -234,13 +234,23 @@ class Node:
         group.kill()
         group.wait_empty()
 
-    def recorder(self) -> list[dict[str, Any]]:
-        """Return the agent's newest flight recorder entries, or [] if it does not respond."""
-        response = control.send_request(
-            self.run_dir, {"do": "recorder", "count": _RECORDER_ENTRIES}
-        )
-        entries: list[dict[str, Any]] = response.get("entries", [])
-        return entries
+    def recorder(self, since: Instant) -> list[recording.Entry]:
+        """Return the flight recorder entries of the running agent after `since`, oldest first.
+
+        The list is empty if the agent is down, stopped or frozen. Raises LabError if a running
+        agent does not respond.
+        """
+        deadline = time.monotonic() + _AGENT_WITHIN_S
+        while (pid := self.agent_pid()) is not None and self._state_of(pid) == "running":
+            if (entries := recording.read(pid, self.run_dir, self.state_dir, since)) is not None:
+                return entries
+            if time.monotonic() > deadline:
+                raise LabError(
+                    f"{self.name}: the agent did not respond within {_AGENT_WITHIN_S:g} s\n"
+                    f"{self.tail(AGENT)}"
+                )
+            time.sleep(_POLL_INTERVAL_S)
+        return []
 
     def wait_zookeeper(self) -> None:
         """Wait until this node's ZooKeeper server accepts clients. Raises LabError with its log."""

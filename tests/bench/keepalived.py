@@ -157,7 +157,7 @@ class Keepalived:
         self.start()
         self.wait_ready()
 
-    def recorders(self) -> dict[str, list[dict[str, Any]]]:
+    def recorders(self, since: Instant) -> dict[str, list[dict[str, Any]]]:
         """Return {}, because Keepalived's log has no monotonic timestamps."""
         return {}
 

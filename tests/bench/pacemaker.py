@@ -179,7 +179,7 @@ class Pacemaker:
         self.start()
         self.wait_ready()
 
-    def recorders(self) -> dict[str, list[dict[str, Any]]]:
+    def recorders(self, since: Instant) -> dict[str, list[dict[str, Any]]]:
         """Return {}, because Pacemaker's log has no monotonic timestamps."""
         return {}
 

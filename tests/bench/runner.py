@@ -90,7 +90,8 @@ def _hold_fault(context: RunContext, scenario: Scenario, injection: Injection) -
             max(timeout_s, _SERVED_WITHIN_S) if scenario.until_served else timeout_s,
             other_than=set(injection.dead) or {context.holder},
         )
-        recorders = context.system.recorders()
+        # The outage can begin shortly before the recorded time of the fault.
+        recorders = context.system.recorders(injection.at - SECOND)
     except LabError:
         if scenario.until_served:
             raise

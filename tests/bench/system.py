@@ -32,8 +32,8 @@ class SystemUnderTest(Protocol):
     def restore(self) -> None:
         """Remove all faults and wait until the system is ready."""
 
-    def recorders(self) -> dict[str, list[dict[str, Any]]]:
-        """Return recent flight recorder entries by node, or {} if the system has no recorder."""
+    def recorders(self, since: Instant) -> dict[str, list[dict[str, Any]]]:
+        """Return the flight recorder entries after `since` by node; {} without a recorder."""
 
     def heartbeat(self, packet: bytes) -> bool:
         """Return whether an IPv4 packet is a periodic heartbeat of this system."""
@@ -77,9 +77,9 @@ class Hamgr:
         """Remove all faults from the lab."""
         self.lab.heal()
 
-    def recorders(self) -> dict[str, list[dict[str, Any]]]:
-        """Return the newest entries of the flight recorders."""
-        return self.lab.recorders()
+    def recorders(self, since: Instant) -> dict[str, list[dict[str, Any]]]:
+        """Return the entries of the flight recorders after `since`."""
+        return self.lab.recorders(since)
 
     def heartbeat(self, packet: bytes) -> bool:
         """Return whether the packet is a periodic heartbeat. Replies are not periodic."""

@@ -171,11 +171,12 @@ def _command(lab: Lab, folder: Path, device: str) -> list[str]:
 
 
 class EventCollector:
-    """Collects the agents' log events in a thread, because flight recorders keep only seconds."""
+    """Collects the agents' log events in a thread, so that they outlast a fenced agent."""
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
-        self._events: dict[str, AgentLog] = {}
+        self._events: list[AgentLog] = []
+        self._read_until = dict.fromkeys(lab.nodes, 0)
         self._end, self._reading = threading.Event(), threading.Lock()
         self._thread = threading.Thread(target=self._follow, daemon=True)
         self._thread.start()
@@ -184,7 +185,7 @@ class EventCollector:
         """Return the events after `since` that have one of the given codes, in order."""
         self._read()
         with self._reading:
-            events = list(self._events.values())
+            events = list(self._events)
         return sorted(
             (event for event in events if event.at > since and event.reason in reasons),
             key=lambda event: event.at,
@@ -201,7 +202,10 @@ class EventCollector:
 
     def _read(self) -> None:
         with self._reading:
-            self._events |= {f"{event}": event for event in agent_logs(self._lab.recorders())}
+            for name, node in self._lab.nodes.items():
+                if entries := node.recorder(self._read_until[name]):
+                    self._read_until[name] = entries[-1]["at"]
+                    self._events += agent_logs({name: entries})
 
 
 class FencedCluster(NamedTuple):

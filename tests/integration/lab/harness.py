@@ -57,6 +57,8 @@ class Harness(NamedTuple):
     lab: Lab
     client: Probe
     watcher: AddressWatch
+    began: Instant
+    """The time at which the cluster had settled."""
     group: str = GROUP
     """The group whose VIP the client writes to."""
 
@@ -76,12 +78,8 @@ class Harness(NamedTuple):
         return target
 
     def logged(self, since: Instant, *codes: Code) -> list[AgentLog]:
-        """Return the log entries with these codes after `since`, from all agents that respond."""
-        return [
-            entry
-            for entry in agent_logs(self.lab.recorders())
-            if entry.at > since and entry.reason in codes
-        ]
+        """Return the log entries with these codes after `since`, from all running agents."""
+        return [entry for entry in agent_logs(self.lab.recorders(since)) if entry.reason in codes]
 
     def tenures(self, node: str = "") -> list[Tenure]:
         """Return the periods in which the group's VIPs were on `node`, or on any node."""
@@ -114,9 +112,10 @@ class Harness(NamedTuple):
 def settled_harness(lab: Lab) -> Iterator[Harness]:
     """Wait until the cluster has settled, then yield a harness whose client is being served."""
     lab.wait_settled()
+    began = time.monotonic_ns()
     with lab.watch() as watcher, lab.probe() as client:
         client.wait_served(WAIT_S)
-        yield Harness(lab, client, watcher)
+        yield Harness(lab, client, watcher, began)
 
 
 @contextmanager

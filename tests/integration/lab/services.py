@@ -110,15 +110,14 @@ class ServiceAction(NamedTuple):
 
 
 def service_actions(lab: Lab, since: Instant, group: str = "app") -> list[ServiceAction]:
-    """Return the actions of all responding agents in time order, without monitors and probes."""
+    """Return the actions of all running agents in time order, without monitors and probes."""
     return sorted(
         ServiceAction(entry["at"], node, fields["service"], fields["action"])
-        for node, entries in lab.recorders().items()
+        for node, entries in lab.recorders(since).items()
         for entry in entries
         for name, fields in entry["effects"]
         if name == "RunService"
         and fields["group"] == group
-        and entry["at"] > since
         and fields["action"] not in ("monitor", "probe")
     )
 
@@ -127,10 +126,8 @@ def service_changes(lab: Lab, node: str, service: str, since: Instant) -> list[s
     """Return the state changes that a driver reported unasked, each as "state: reason"."""
     return [
         f"{entry['fields']['found']}: {entry['fields']['reason']}"
-        for entry in lab.nodes[node].recorder()
-        if entry["event"] == "ServiceChanged"
-        and entry["at"] > since
-        and entry["fields"]["service"] == service
+        for entry in lab.nodes[node].recorder(since)
+        if entry["event"] == "ServiceChanged" and entry["fields"]["service"] == service
     ]
 
 

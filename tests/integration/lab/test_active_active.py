@@ -128,7 +128,7 @@ def test_both_groups_survive_two_successive_crashes(pair: Pair, first: str, seco
 
 def action_duration(lab: Lab, node: str, action: str, since: Instant) -> Duration:
     """Return the duration of an action of app as the agent saw it, including process startup."""
-    entries = [entry for entry in lab.nodes[node].recorder() if entry["at"] > since]
+    entries = lab.nodes[node].recorder(since)
     [(run, begin)] = [
         (fields["run"], entry["at"])
         for entry in entries

@@ -82,7 +82,7 @@ def agent_log(lab: Lab, node: str) -> str:
 
 
 def assert_no_suspicion(harness: Harness) -> None:
-    assert harness.logged(0, Code.SUSPECTED, Code.LEASE_EXPIRED) == []
+    assert harness.logged(harness.began, Code.SUSPECTED, Code.LEASE_EXPIRED) == []
 
 
 def test_invalid_datagrams_are_counted_and_reported(lab: Lab, harness: Harness) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from hamgr.agent.recorder import TAIL_ENTRIES
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.lab.spec import GROUP, VIP, VIP6
@@ -32,6 +33,7 @@ from tests.integration.lab.harness import (
     settled_harness,
 )
 from tests.integration.lab.leftovers import leftovers
+from tests.integration.lab.services import wait
 
 KERNEL_LIFETIME = 2 * SECOND + 1250 * MILLISECOND
 FOREVER = 2**32 - 1
@@ -65,6 +67,23 @@ def collected_while_taking_over(harness: Harness, node: str, since: Instant) -> 
     return any(
         began < address and ended > evidence_at for began, ended in status["process"]["collections"]
     )
+
+
+def test_lab_reads_recorder_entries_that_have_left_the_agents_memory(harness: Harness) -> None:
+    holder, since = harness.client.served_by, time.monotonic_ns()
+    switch_over(harness, holder)
+    harness.wait_moved_from(holder)
+    node = harness.lab.nodes[holder]
+    early = node.recorder(since)
+    later = early[-1]["at"]
+    wait(lambda: len(node.recorder(later)) > TAIL_ENTRIES)
+    assert node.recorder(since)[: len(early)] == early
+
+    harness.lab.stop_agent(holder)
+    restarted = time.monotonic_ns()
+    harness.lab.heal()
+    wait(lambda: len(node.recorder(restarted)) > TAIL_ENTRIES)
+    assert node.recorder(since)[0]["at"] > restarted
 
 
 @pytest.mark.sample

@@ -104,7 +104,7 @@ def test_key_rotation_drops_no_heartbeat(lab: Lab, tmp_path: Path) -> None:
             assert status is not None and status["rejected_records"] == {}
         history = [*private_key_dir(lab.nodes["n1"]), sys.executable, "-m", "hamgr", "history"]
         assert "plan 1 " in lab.output("n1", history), "old records must stay readable"
-        assert harness.logged(0, Code.SUSPECTED, Code.LEASE_EXPIRED) == []
+        assert harness.logged(harness.began, Code.SUSPECTED, Code.LEASE_EXPIRED) == []
         assert_uninterrupted(harness, holder)
 
 

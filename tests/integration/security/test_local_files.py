@@ -33,7 +33,7 @@ def test_password_of_a_resource_agent_is_not_published(lab: Lab, intruder: Intru
         assert applied.returncode == 0, applied.stdout + applied.stderr
         wait_until((lab.directory / "dummy").exists, "the service has started")
         assert PASSWORD.encode() not in subtree(intruder)
-        assert PASSWORD not in applied.stdout + str(lab.recorders())
+        assert PASSWORD not in applied.stdout + str(lab.recorders(0))
         for node in lab.nodes.values():
             saved = [path for path in node.state_dir.rglob("*") if path.is_file()]
             assert not [path for path in saved if PASSWORD.encode() in path.read_bytes()]

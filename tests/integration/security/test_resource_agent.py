@@ -1,5 +1,7 @@
 """Debian's ocf:heartbeat:mariadb passes attributes to `eval`, with real MariaDB servers."""
 
+import time
+
 import pytest
 
 from tests.integration.databases.test_mariadb import PASSWORD, SCORE, WAITING, running_cluster
@@ -25,12 +27,13 @@ def test_forged_attribute_runs_no_command_and_zookeeper_holds_no_password() -> N
             for node in lab.nodes:
                 wait_rejected(lab, f"attributes/{node}", primary, repaired=True)
 
-        def monitors() -> set[int]:
-            entries = lab.nodes[primary].recorder()
-            return {entry["at"] for entry in entries if entry["event"] == "ServiceAnswered"}
+        since = time.monotonic_ns()
 
-        before = monitors()
-        wait_until(lambda: len(monitors() - before) > 6, "the resource agent has run again")
+        def monitors() -> int:
+            entries = lab.nodes[primary].recorder(since)
+            return sum(entry["event"] == "ServiceAnswered" for entry in entries)
+
+        wait_until(lambda: monitors() > 6, "the resource agent has run again")
         assert not marker.exists()
         assert cluster.promoted() == primary
         assert PASSWORD not in str(agent_status(lab, primary)["spec"])
