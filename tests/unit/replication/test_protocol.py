@@ -281,7 +281,7 @@ def promote_replica_that_missed_a_change() -> None:
     run.wait(10)
 
 
-SITUATIONS = {
+SCENARIOS = {
     "detach-forgotten-at-restart": restart_detached_member,
     "offset-compared-without-epoch": promote_longer_abandoned_branch,
     "barrier-skipped": lose_primary_while_replica_joins,
@@ -289,16 +289,16 @@ SITUATIONS = {
 }
 
 
-@pytest.mark.parametrize("name", SITUATIONS)
-def test_situation_is_safe_only_without_its_mutant(name: str) -> None:
-    SITUATIONS[name]()
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_scenario_is_safe_only_without_its_mutant(name: str) -> None:
+    SCENARIOS[name]()
     with ExitStack() as stack, pytest.raises(Violation):
         MUTANTS[name](stack)
-        SITUATIONS[name]()
+        SCENARIOS[name]()
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("name", [name for name in MUTANTS if name not in SITUATIONS])
+@pytest.mark.parametrize("name", [name for name in MUTANTS if name not in SCENARIOS])
 def test_adversary_detects_mutant(name: str) -> None:
     with ExitStack() as stack:
         MUTANTS[name](stack)

@@ -20,7 +20,7 @@ CRASH = Fault(at=14 * SECOND, kind="crash", target="n1")
 
 @pytest.mark.parametrize("kind", ["replica_lags", "unhealthy"])
 @pytest.mark.parametrize(("ineligible", "other"), [("n2", "n3"), ("n3", "n2")])
-def test_unfit_node_is_not_promoted_even_after_its_agent_restarts(
+def test_ineligible_node_is_not_promoted_even_after_its_agent_restarts(
     kind: str, ineligible: str, other: str
 ) -> None:
     restart = Fault(at=5 * SECOND, kind="restart_agent", target=ineligible)
