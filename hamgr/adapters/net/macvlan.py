@@ -2,7 +2,8 @@
 
 Every node of the group has the macvlan, so that a failover creates nothing, but it is up only on
 the holder. If the agent and the deadman both die, it stays up after the VIPs have expired. Its
-settings keep it silent then, so that switches learn the MAC address from the new holder.
+settings keep it silent then, so that switches learn the MAC address from the new holder. The
+exception is the MLD reports that the kernel sends when an IPv6 VIP expires (RFC 3810, section 6.1).
 """
 
 import zlib

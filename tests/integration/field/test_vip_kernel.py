@@ -320,6 +320,9 @@ VIRTUAL = {"vips": [f"{V4[0]}/24", f"{V6[0]}/64"], "virtual_mac": MAC}
 @pytest.mark.parametrize("remove", [by_agent, by_deadman, by_expiry, by_cleanup])
 def test_virtual_mac_moves_without_help_from_the_clients(lan, remove: Removal):
     lan.run("a", "sysctl", "-w", "net.ipv4.conf.all.rp_filter=1")
+    # The kernel reports the expiry of an IPv6 VIP from the virtual MAC address. MLDv2 does so
+    # from a timer, which would race with the takeover below. MLDv1 does so during the removal.
+    lan.run("a", "sysctl", "-w", "net.ipv6.conf.default.force_mld_version=1")
     a, b = VipHost(lan, "a", g=VIRTUAL), VipHost(lan, "b", g=VIRTUAL)
     a.add(probe="before")
     for vip in (V4, V6):
