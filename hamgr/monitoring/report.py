@@ -186,7 +186,7 @@ def _failovers(
         return replace(outage, ended=next(ups, None))
 
     completed = [(run, with_end(outage)) for run, outage in outages]
-    accounts = [
+    candidates = [
         (
             not was_online(run, outage),
             not outage.target,
@@ -198,7 +198,7 @@ def _failovers(
         if outage.cause is not OutageCause.UNKNOWN and is_confirmed(run, outage)
     ]
     chosen: list[ObservedOutage] = []
-    for *_, outage in sorted(accounts):
+    for *_, outage in sorted(candidates):
         if not any(_overlap(outage, other.began, other.ended or other.began) for other in chosen):
             chosen.append(outage)
     return sorted(chosen, key=lambda outage: outage.began)
