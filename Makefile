@@ -30,6 +30,8 @@ SEED ?= 1
 DATABASE ?= postgresql
 MODE ?= synchronous
 SOAK ?=
+# The Debian release of the package and the installed nodes. The default is this machine's.
+export RELEASE ?=
 
 .PHONY: help demo demo-vip demo-lab demo-vip-lab demo-simulated check format docs deb test test-integration test-vagrant test-all \
 	sim soak fuzz fence-soak crm-soak bench bench-plots crm-bench database-bench web-bench balancer-bench clean
@@ -87,8 +89,9 @@ docs: $(VENV) ## regenerate the reference pages and build the manual in build/si
 	@$(BIN)/python docs/generate_monitoring.py
 	@$(BIN)/mkdocs build --strict --quiet
 
-deb: $(VENV) ## build the Debian package in build/
-	@$(BIN)/python packaging/build_deb.py
+deb: $(VENV) ## build the Debian package in build/; RELEASE=trixie for another release (needs root)
+	@$(if $(RELEASE),.ci/setup --chroot)
+	@$(BIN)/python -m tests.integration.install build
 
 test: $(VENV) ## run the unit tests, the scenario scripts and a simulator sample
 	@$(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal -m "not slow" tests/unit tests/fuzz

@@ -8,6 +8,7 @@ import email.utils
 import gzip
 import hashlib
 import os
+import platform
 import shutil
 import subprocess
 import sys
@@ -108,9 +109,9 @@ def add_system_files(tree: Tree) -> None:
     (tree.root / "etc/hamgr").mkdir()
 
 
-def add_command_help(tree: Tree, version: str, timestamp: int) -> None:
+def add_command_help(tree: Tree, bundled: Path, version: str, timestamp: int) -> None:
     """Add the manual pages and the shell completion scripts."""
-    sys.path.insert(0, str(ROOT))
+    sys.path[:0] = [str(ROOT), str(bundled)]
     from hamgr.cli.main import main
 
     date = time.strftime("%Y-%m-%d", time.gmtime(timestamp))
@@ -124,6 +125,7 @@ def add_command_help(tree: Tree, version: str, timestamp: int) -> None:
 
 def add_documentation(tree: Tree, bundled: Path, version: str, timestamp: int) -> None:
     """Add the manual, the samples, the change log and the licences."""
+    release = platform.freedesktop_os_release().get("VERSION_CODENAME", "unstable")
     tree.copy(f"{DOC}/manual", ROOT / "docs", "*.md")
     tree.write(f"{DOC}/examples/hamgr.toml", (ROOT / "etc/hamgr.toml").read_text())
     tree.copy(f"{DOC}/examples", ROOT / "etc/examples")
@@ -132,7 +134,7 @@ def add_documentation(tree: Tree, bundled: Path, version: str, timestamp: int) -
     tree.write(f"{DOC}/NEWS.gz", (ROOT / "CHANGELOG.md").read_text())
     tree.write(
         f"{DOC}/changelog.gz",
-        f"hamgr ({version}) bookworm; urgency=medium\n\n  * See NEWS.gz for the changes.\n\n"
+        f"hamgr ({version}) {release}; urgency=medium\n\n  * See NEWS.gz for the changes.\n\n"
         f" -- {MAINTAINER}  {email.utils.formatdate(timestamp).replace('-0000', '+0000')}\n",
     )
     notice = (
@@ -196,7 +198,7 @@ def build(suffix: str, output: Path) -> None:
             tree, unfinished = Tree(Path(scratch, "tree")), Path(scratch, package.name)
             add_program(tree, bundled)
             add_system_files(tree)
-            add_command_help(tree, version, timestamp)
+            add_command_help(tree, bundled, version, timestamp)
             add_documentation(tree, bundled, version, timestamp)
             add_control(tree, version, architecture, depends)
             pack = ["dpkg-deb", "--root-owner-group", "-Zgzip", "-z3", "--build"]

@@ -1,5 +1,6 @@
 """Decides which Python libraries the Debian package bundles, and downloads them."""
 
+import fcntl
 import hashlib
 import os
 import shutil
@@ -16,15 +17,15 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 FROM_DEBIAN = {
-    "cryptography": ("python3-cryptography", "38.0.4"),
     "psycopg": ("python3-psycopg", "3.1.7"),
     "scapy": ("python3-scapy", "2.5.0"),
     "systemd-python": ("python3-systemd", "235"),
 }
-"""The package and version in Debian 12, which are used if they satisfy pyproject.toml.
+"""The package and its version in the oldest supported release, Debian 12.
 
 These libraries link to system libraries that need Debian's security updates, or are under the GPL.
-All others are bundled in the versions that constraints.txt pins and the tests use.
+All others are bundled in the versions that constraints.txt pins and the tests use. They include
+cryptography with its own OpenSSL, because Debian 12's version is too old; the manual says so.
 """
 _DEVELOPMENT_EXTRAS = ("dev",)
 _LICENCE_NAMES = ("LICEN", "COPYING", "NOTICE")
@@ -38,7 +39,10 @@ _CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ham
 
 
 def split(project: dict[str, Any]) -> tuple[list[str], list[str]]:
-    """Return the Debian dependencies and the pip requirements for pyproject.toml's [project]."""
+    """Return the Debian dependencies and the pip requirements for pyproject.toml's [project].
+
+    Raises ValueError if a requirement excludes the version of a library in FROM_DEBIAN.
+    """
     lines = list(project["dependencies"])
     for extra, more in project["optional-dependencies"].items():
         if extra not in _DEVELOPMENT_EXTRAS:
@@ -46,20 +50,32 @@ def split(project: dict[str, Any]) -> tuple[list[str], list[str]]:
     depends, bundled = set(), set()
     for requirement in map(Requirement, lines):
         name = canonicalize_name(requirement.name)
-        if name in FROM_DEBIAN and FROM_DEBIAN[name][1] in requirement.specifier:
-            depends.add("{} (>= {})".format(*FROM_DEBIAN[name]))
+        if name in FROM_DEBIAN:
+            package, version = FROM_DEBIAN[name]
+            if version not in requirement.specifier:
+                raise ValueError(
+                    f"pyproject.toml requires {requirement}, but Debian's {package} is {version} "
+                    "and this library must not be bundled; lower the requirement"
+                )
+            depends.add(f"{package} (>= {version})")
         elif name != project["name"]:
             bundled.add(str(requirement))
     return sorted(depends), sorted(bundled)
 
 
 def download(requirements: list[str], constraints: Path) -> Path:
-    """Return a cached directory with the byte-compiled libraries. Raises CalledProcessError."""
+    """Return a cached directory with the byte-compiled libraries.
+
+    Raises CalledProcessError, or ValueError if one of them requires a library in FROM_DEBIAN.
+    """
     inputs = [*requirements, constraints.read_text(), sysconfig.get_config_var("SOABI")]
     digest = hashlib.sha256("\n".join([*inputs, Path(__file__).read_text()]).encode()).hexdigest()
     cached = _CACHE / f"libraries-{digest[:16]}"
-    if not cached.exists():
-        _CACHE.mkdir(parents=True, exist_ok=True)
+    _CACHE.mkdir(parents=True, exist_ok=True)
+    with cached.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if cached.exists():
+            return cached
         with tempfile.TemporaryDirectory(dir=_CACHE) as scratch:
             target = Path(scratch, "libraries")
             pip = [
@@ -73,11 +89,20 @@ def download(requirements: list[str], constraints: Path) -> Path:
             ]
             options = ["--root-user-action=ignore", "--no-warn-conflicts", f"--target={target}"]
             subprocess.run([*pip, *options, "-c", constraints, *requirements], check=True)
+            _refuse_debian_libraries(target)
             _trim(target)
             byte_compile(target)
-            if not cached.exists():
-                target.rename(cached)
+            target.rename(cached)
     return cached
+
+
+def _refuse_debian_libraries(target: Path) -> None:
+    for library in distributions(path=[str(target)]):
+        if canonicalize_name(library.name) in FROM_DEBIAN:
+            raise ValueError(
+                f"a bundled library requires {library.name}, which would hide Debian's version; "
+                "remove that library, or take it from Debian too"
+            )
 
 
 def _trim(target: Path) -> None:

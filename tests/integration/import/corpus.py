@@ -6,14 +6,14 @@ import tempfile
 from pathlib import Path
 
 from hamgr.lab.netns import run
-from tests.integration.install.images import CACHE, RELEASE
+from tests.integration.install.images import CACHE, HOST_RELEASE
 
 _KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 
 
 def scheduler_inputs() -> list[Path]:
     """Return the CIBs of cts/scheduler, which are downloaded once. Raises LabError."""
-    directory = CACHE / f"pacemaker-scheduler-{RELEASE}"
+    directory = CACHE / f"pacemaker-scheduler-{HOST_RELEASE}"
     CACHE.mkdir(parents=True, exist_ok=True)
     with directory.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -25,11 +25,11 @@ def scheduler_inputs() -> list[Path]:
 
 def _download(scratch: Path) -> Path:
     """Run apt with private lists, because the machine may have no deb-src entries."""
-    selection = ("Origin: Debian", f"Release: {RELEASE}")
+    selection = ("Origin: Debian", f"Release: {HOST_RELEASE}")
     mirror = run("apt-get", "indextargets", "--format", "$(REPO_URI)", *selection).split()[0]
     (scratch / "lists/partial").mkdir(parents=True)
     (scratch / "sources.list").write_text(
-        f"deb-src [signed-by={_KEYRING}] {mirror} {RELEASE} main\n"
+        f"deb-src [signed-by={_KEYRING}] {mirror} {HOST_RELEASE} main\n"
     )
     settings = {
         "Dir::Etc::SourceList": scratch / "sources.list",

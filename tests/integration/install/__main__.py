@@ -1,4 +1,4 @@
-"""Fresh Debian 12 nodes for trying hamgr by hand. Run: python -m tests.integration.install"""
+"""Fresh Debian nodes for trying hamgr by hand. Run: python -m tests.integration.install"""
 
 import os
 import re
@@ -26,7 +26,7 @@ _PASS_THROUGH = {"allow_interspersed_args": False}
 @click.option("--site", default="default", envvar="HAMGR_SITE", help="Name of the set of nodes.")
 @click.pass_context
 def main(context: click.Context, site: str) -> None:
-    """Run fresh Debian 12 nodes in containers, with a repository that offers this checkout."""
+    """Run fresh Debian nodes in containers, with a repository that offers this checkout."""
     if not re.fullmatch(r"[a-z0-9]{1,20}", site):
         raise click.BadParameter("use up to 20 lower-case letters and digits", param_hint="--site")
     context.obj = Site(site)
@@ -40,6 +40,12 @@ def up(site: Site, nodes: int, package: tuple[str, ...]) -> None:
     """Create and boot the nodes. hamgr is not installed on them."""
     for node in Site.create(site.name, nodes, package).nodes:
         click.echo(f"{node.name} {node.address} {node.root}")
+
+
+@main.command()
+def build() -> None:
+    """Build the package for the Debian release in $RELEASE, and print its path."""
+    click.echo(images.build_package())
 
 
 @main.command(name="list")
