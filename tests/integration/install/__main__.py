@@ -8,10 +8,10 @@ import click
 
 from hamgr.lab.spec import LabError
 from tests.integration.install import images
+from tests.integration.install.disks import Disk
 from tests.integration.install.nodes import STATE, Node, Site
 
 FAULTS: dict[str, Callable[[Node], None]] = {
-    "power-off": Node.power_off,
     "power-on": Node.power_on,
     "reboot": Node.reboot,
     "freeze": Node.freeze,
@@ -19,6 +19,15 @@ FAULTS: dict[str, Callable[[Node], None]] = {
     "unplug": Node.unplug,
     "plug": Node.plug,
 }
+DISK_FAULTS: dict[str, Callable[[Disk], None]] = {
+    "hang": Disk.hang,
+    "slow": Disk.slow_down,
+    "fill": Disk.fill,
+    "fail": Disk.fail,
+    "repair": Disk.repair,
+    "snapshot": Disk.take_snapshot,
+}
+_VOLUME_MB = 1024
 _PASS_THROUGH = {"allow_interspersed_args": False}
 
 
@@ -35,10 +44,12 @@ def main(context: click.Context, site: str) -> None:
 @main.command()
 @click.option("--nodes", type=click.IntRange(1, 20), default=3, show_default=True)
 @click.option("--package", multiple=True, help="Preinstall this Debian package. Repeatable.")
+@click.option("--volume", multiple=True, help="Mount a disk of 1 GiB at this path. Repeatable.")
 @click.pass_obj
-def up(site: Site, nodes: int, package: tuple[str, ...]) -> None:
+def up(site: Site, nodes: int, package: tuple[str, ...], volume: tuple[str, ...]) -> None:
     """Create and boot the nodes. hamgr is not installed on them."""
-    for node in Site.create(site.name, nodes, package).nodes:
+    volumes = {os.path.normpath(os.path.join("/", path)): _VOLUME_MB for path in volume}
+    for node in Site.create(site.name, nodes, package, volumes).nodes:
         click.echo(f"{node.name} {node.address} {node.root}")
 
 
@@ -68,7 +79,7 @@ def run(site: Site, node: str, command: tuple[str, ...]) -> None:
 
 
 @main.command()
-@click.argument("action", type=click.Choice([*FAULTS, "partition"]))
+@click.argument("action", type=click.Choice(["power-off", *FAULTS, "partition"]))
 @click.argument("nodes", nargs=-1, required=True)
 @click.pass_obj
 def fault(site: Site, action: str, nodes: tuple[str, ...]) -> None:
@@ -76,8 +87,29 @@ def fault(site: Site, action: str, nodes: tuple[str, ...]) -> None:
     targets = [site[name] for name in nodes]
     if action == "partition":
         site.partition(*nodes)
+    elif action == "power-off":
+        site.power_off(targets)
     else:
         site.each(FAULTS[action], targets)
+
+
+@main.command()
+@click.argument("action", type=click.Choice([*DISK_FAULTS, "restore"]))
+@click.argument("node")
+@click.argument("path")
+@click.pass_obj
+def disk(site: Site, action: str, node: str, path: str) -> None:
+    """Inject a fault into the disk that NODE mounts at PATH.
+
+    "restore" cuts the node's power, and returns the disk to its last snapshot.
+    """
+    disks = site[node].disks
+    if path not in disks:
+        raise LabError(f"{node} has no disk at {path}; choose one of {', '.join(disks)}")
+    if action == "restore":
+        site[node].restore_snapshot(path)
+    else:
+        DISK_FAULTS[action](disks[path])
 
 
 @main.command()

@@ -60,11 +60,11 @@ class Cluster:
     def __init__(self, site: Site) -> None:
         self.site = site
 
-    def create(self, configuration: str) -> None:
-        """Run `hamgr init` and `hamgr join`. The timing tolerates a busy machine."""
+    def create(self, configuration: str, timing: str = "virtual-machine") -> None:
+        """Run `hamgr init` and `hamgr join`. The default timing tolerates a busy machine."""
         first, *others = self.site.nodes
         first.write("crm.toml", configuration)
-        first.run("hamgr init --from-file crm.toml --timing virtual-machine")
+        first.run(f"hamgr init --from-file crm.toml --timing {timing}")
         for node in others:
             node.write("hamgr.bundle", first.read("hamgr.bundle"), 0o600)
         self.site.each(lambda node: node.run("hamgr join hamgr.bundle"), others)

@@ -1,33 +1,42 @@
-"""Fresh Debian 12 machines in systemd containers, with a local repository that offers hamgr.
+"""Fresh Debian machines in systemd containers, with a local repository that offers hamgr.
 
 Each node has its own root file system, and its own network, process and cgroup namespaces. The
 nodes n1, n2, ... have the addresses 10.0.0.11, 10.0.0.12, ... on eth0, and root can log in from
 each to the others with ssh. The switch has the address 10.0.0.1 and serves as the client.
 
+A power cut discards the data that a node has not flushed. Only /var/log is exempt, so that a test
+can read what happened before the cut.
+
 All state is in the kernel and in one directory, so several processes can control the same nodes.
 """
 
+import fcntl
 import os
+import re
 import secrets
 import shutil
 import subprocess
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from itertools import permutations
 from pathlib import Path
+from signal import Signals
 from typing import Self, TypeVar
+from urllib.parse import quote, unquote
 
 from hamgr.lab import netns, systemd
 from hamgr.lab.cgroup import Cgroup, mount
 from hamgr.lab.netns import run
 from hamgr.lab.spec import LabError
 from tests.integration.install import images
+from tests.integration.install.disks import Disk, unmount
 
 T = TypeVar("T")
 
 STATE = Path("/run/hamgr-nodes")
-CLIENT_ADDRESS = "10.0.0.1"
+CLIENT, CLIENT_ADDRESS = "client", "10.0.0.1"
 REPOSITORY = Path("/srv/repository")
 """Where the nodes see the package repository."""
 CONTAINER_DROP_IN = "[Service]\nCapabilityBoundingSet=CAP_SYS_NICE\n"
@@ -40,6 +49,7 @@ _ENVIRONMENT = (
     "LANG=C.UTF-8",
     "DEBIAN_FRONTEND=noninteractive",
 )
+_ROOT_DISK_MB = 4096
 _MASKED_UNITS = ("console-getty.service", "timers.target")
 _POWER_SUPPLY = """
 switch=$1 namespace=$2 port=$3 index=$4 mac=$5 address=$6; shift 6
@@ -72,7 +82,7 @@ def wait_for(condition: Callable[[], T | None], what: str, within_s: float = TIM
 
 
 class Node:
-    """One machine. Its disk survives reboots and power cuts, and loses no written data."""
+    """One machine."""
 
     def __init__(self, site: "Site", number: int) -> None:
         self.name = f"n{number}"
@@ -82,6 +92,8 @@ class Node:
         self.root = self._directory / "root"
         """The node's disk, which does not include /run and /tmp."""
         self._machine = f"{site.prefix}-{self.name}"
+        self.namespace = self._machine
+        """The network namespace, which exists while the node is on."""
         self._cgroup = Cgroup(mount() / self._machine)
         v1 = systemd.v1_hierarchy()
         self._groups = [self._cgroup.path, *([v1 / self._machine] if v1 else [])]
@@ -95,33 +107,80 @@ class Node:
     def __hash__(self) -> int:
         return hash(self.root)
 
-    def create_disk(self, image: Path) -> None:
-        """Mount an empty overlay on `image`."""
-        upper, work = self._directory / "upper", self._directory / "work"
-        for directory in (self.root, upper, work):
-            directory.mkdir(parents=True)
-        options = f"lowerdir={image},upperdir={upper},workdir={work}"
-        run("mount", "-t", "overlay", "-o", options, "overlay", str(self.root))
+    def create_disks(self, image: Path, volumes: Mapping[str, int]) -> None:
+        """Create the root disk as an overlay on `image`, and the `volumes` of `Site.create`."""
+        self.root.mkdir(parents=True)
+        (self._directory / "image").symlink_to(image)
+        run("cp", "-aT", str(image / "var/log"), str(self._directory / "log"))
+        for path, size_mb in {"/": _ROOT_DISK_MB, **volumes}.items():
+            disk = Disk(self._directory / "disks" / quote(path, safe=""))
+            disk.create(size_mb)
+            if path != "/" and os.path.exists(f"{image}{path}"):
+                run("cp", "-aT", f"{image}{path}", str(disk.path))
+        self._mount()
+        # Only the build of the image may skip dpkg's flushes.
+        self.file("/etc/dpkg/dpkg.cfg.d/unsafe-io").unlink(missing_ok=True)
         self.write("/etc/hostname", f"{self.name}\n")
         self.write("/etc/machine-id", f"{secrets.token_hex(16)}\n")
         for unit in _MASKED_UNITS:
             (self.root / systemd.UNITS / unit).symlink_to("/dev/null")
 
+    @property
+    def disks(self) -> dict[str, Disk]:
+        """The disks by their mount points on the node, beginning with "/"."""
+        return {unquote(path.name): Disk(path) for path in sorted(self._directory.glob("disks/*"))}
+
+    def flush(self) -> None:
+        """Make everything that the node has written durable."""
+        for disk in self.disks.values():
+            disk.flush()
+
+    def restore_snapshot(self, path: str) -> None:
+        """Cut the power, and return the disk at `path` to its last `Disk.take_snapshot`."""
+        if not self.disks[path].snapshot.exists():
+            raise LabError(f"{self.name} has no snapshot of {path}; take one first")
+        with self._locked():
+            self._switch_off(loses_data=True)
+            self._restart_disks(restored=path)
+
     def write(self, path: str, text: str, mode: int = 0o644) -> None:
-        """Create a file on the node's disk."""
-        file = self._file(path)
+        """Create a file on the node's disk, and flush it."""
+        file = self.file(path)
         file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_text(text)
-        file.chmod(mode)
+        with file.open("w") as stream:
+            stream.write(text)
+            stream.flush()
+            file.chmod(mode)
+            os.fsync(stream)
 
     def read(self, path: str) -> str:
         """Return the content of a file on the node's disk, or "" if it does not exist."""
-        file = self._file(path)
-        return file.read_text() if file.exists() else ""
+        with self._locked():
+            file = self.file(path)
+            return file.read_text(errors="replace") if file.exists() else ""
 
-    def _file(self, path: str) -> Path:
-        """Locate a file of the node. A relative path starts in the directory of `run`."""
+    def file(self, path: str) -> Path:
+        """Locate a file on the node's disks. A relative path starts in the directory of `run`."""
         return self.root / Path("/root", path).relative_to("/")
+
+    @property
+    def run_directory(self) -> Path:
+        """The node's /run, which exists while the node is on."""
+        return Path(f"/proc/{self._init()}/root/run")
+
+    def processes(self, pattern: str) -> list[int]:
+        """Return the host's IDs of the processes whose command line matches a pattern."""
+        found = []
+        for pid in self._cgroup.pids():
+            with suppress(OSError):
+                line = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").replace("\0", " ")
+                found += [pid] if re.search(pattern, line) else []
+        return found
+
+    def signal(self, pids: Iterable[int], number: Signals) -> None:
+        """Send a signal to those of the processes that still run on this node."""
+        for pid in pids:
+            self._cgroup.signal(pid, number)
 
     def command(self, *argv: str) -> list[str]:
         """Return the host command that runs a program as root on the node. Raises LabError."""
@@ -131,14 +190,16 @@ class Node:
         enter = ("nsenter", f"--target={init}", *namespaces)
         return [*enter, "--", "env", "--chdir=/root", "-i", *_ENVIRONMENT, *argv]
 
-    def attempt(self, script: str) -> subprocess.CompletedProcess[str]:
+    def attempt(
+        self, script: str, timeout_s: float = TIMEOUT_S
+    ) -> subprocess.CompletedProcess[str]:
         """Run a shell script, which stops at the first error, and return its result."""
         return subprocess.run(
             self.command("bash", "-e", "-o", "pipefail", "-c", script),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=TIMEOUT_S,
+            timeout=timeout_s,
             check=False,
         )
 
@@ -154,7 +215,7 @@ class Node:
 
     def journal(self, *arguments: str) -> str:
         """Return the output of journalctl. The node need not be running."""
-        directory = f"--directory={self.root}/var/log/journal"
+        directory = f"--directory={self._directory}/log/journal"
         return run("journalctl", directory, "--no-pager", "-q", "-o", "short-precise", *arguments)
 
     def has_address(self, address: str) -> bool:
@@ -172,11 +233,15 @@ class Node:
 
     def power_on(self) -> None:
         """Switch the node on if it is off. Does not wait for the boot."""
-        if self.is_on:
-            return
-        self.power_off()
-        repository = f"--bind-ro={self.site.repository}:{REPOSITORY}"
-        container = [*systemd.command(self.name, self.root, self._machine), repository]
+        with self._locked():
+            if not self.is_on:
+                self._switch_off(loses_data=False)
+                self._switch_on()
+
+    def _switch_on(self) -> None:
+        shared = (self.site.directory / "shared").read_text().splitlines()
+        read_only = (f"{self.site.repository}:{REPOSITORY}", *shared)
+        container = systemd.command(self.name, self.root, self._machine, read_only=read_only)
         # The machine's name must be unique on the host, and the host name must not depend on it.
         container += [f"--machine={self._machine}", f"--hostname={self.name}"]
         # linkwatch delays carrier changes if both ends of a veth pair have the same index.
@@ -207,10 +272,20 @@ class Node:
         wait_for(has_booted, f"{self.name} to boot")
 
     def power_off(self) -> None:
-        """Cut the power. The node sends nothing more, not even TCP resets."""
+        """Cut the power. The node loses its unflushed data, and does not even send TCP resets."""
+        with self._locked():
+            # A node that has shut down in order keeps its data, unless a disk has failed.
+            loses_data = self.is_on or any(disk.has_failed for disk in self.disks.values())
+            self._switch_off(loses_data=loses_data)
+            if loses_data:
+                self._restart_disks()
+
+    def _switch_off(self, *, loses_data: bool) -> None:
         self.freeze()
         with suppress(LabError):  # The link does not exist if the node is off.
             run("ip", "-n", self.site.switch, "link", "delete", self.name)
+        for disk in self.disks.values() if loses_data else ():
+            disk.cut_power()
         self._cgroup.kill()
         for group in self._groups:
             wait_for(lambda: systemd.remove_cgroup_tree(group), f"{self.name} to go off")  # noqa: B023
@@ -228,6 +303,11 @@ class Node:
         """Stop all processes. The kernel still answers ARP requests and pings."""
         self._cgroup.freeze(True)
 
+    @property
+    def is_frozen(self) -> bool:
+        """Whether `freeze` is in effect."""
+        return self._cgroup.frozen
+
     def thaw(self) -> None:
         """Let the processes continue."""
         self._cgroup.freeze(False)
@@ -240,10 +320,48 @@ class Node:
         """Put the cable back."""
         run("ip", "-n", self.site.switch, "link", "set", self.name, "up")
 
+    def repair_disks(self) -> None:
+        """End all disk faults. A node with a failed disk is switched off, as for a replacement."""
+        if any(disk.has_failed for disk in self.disks.values()):
+            self.power_off()
+        with self._locked():
+            for disk in self.disks.values():
+                disk.repair()
+
     def remove(self) -> None:
-        """Switch the node off and unmount its disk."""
-        self.power_off()
+        """Switch the node off and unmount its disks."""
+        with self._locked():
+            for disk in self.disks.values():
+                disk.remove()  # A process that waits for a hung disk cannot be killed.
+            self._switch_off(loses_data=False)
+            self._unmount()
+
+    def _mount(self) -> None:
+        sources = {path: disk.path for path, disk in self.disks.items()}
+        layers = sources.pop("/")
+        for name in ("upper", "work"):
+            (layers / name).mkdir(exist_ok=True)
+        options = f"lowerdir={self._directory}/image,upperdir={layers}/upper,workdir={layers}/work"
+        run("mount", "-t", "overlay", "-o", options, "overlay", str(self.root))
+        for path, source in {"/var/log": self._directory / "log", **sources}.items():
+            run("mount", "--bind", "--mkdir", str(source), str(self.file(path)))
+
+    def _unmount(self) -> None:
         systemd.OverlayRoot(self._directory).remove()
+        unmount(self.root)
+
+    def _restart_disks(self, restored: str = "") -> None:
+        self._unmount()
+        for path, disk in self.disks.items():
+            disk.restart(from_snapshot=path == restored)
+        self._mount()
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        """Wait for a power cut by another process, such as a BMC, which remounts the disks."""
+        with (self._directory / "lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
 
     def _init(self) -> int | None:
         """Return the host's process id of the node's systemd, or None if it is not running."""
@@ -266,10 +384,19 @@ class Site:
         """The network namespace of the switch and the client."""
 
     @classmethod
-    def create(cls, name: str, count: int, packages: Iterable[str] = ()) -> Self:
+    def create(
+        cls,
+        name: str,
+        count: int,
+        packages: Iterable[str] = (),
+        volumes: Mapping[str, int] | None = None,
+        shared: Iterable[Path] = (),
+    ) -> Self:
         """Boot `count` nodes on which `apt-get install hamgr` works after `apt-get update`.
 
-        hamgr's dependencies and the Debian `packages` are installed already. Raises LabError.
+        hamgr's dependencies and the Debian `packages` are installed already. `volumes` maps the
+        mount points of further disks to their sizes in MiB. The nodes can read this machine's
+        directories in `shared`. Raises LabError.
         """
         netns.check_privileges()
         site = cls(name)
@@ -279,13 +406,15 @@ class Site:
         image = images.root_file_system(images.dependencies(package), packages)
         site.directory.mkdir(parents=True)
         try:
-            # The upper layer of an overlay cannot be on another overlay, and /run may be noexec.
+            # /run may be small or noexec.
             run("mount", "-t", "tmpfs", "-o", "mode=0755", "tmpfs", str(site.directory))
+            (site.directory / "shared").write_text("\n".join(map(str, shared)))
             site.publish(package)
             site._create_switch()
             for number in range(1, count + 1):
-                Node(site, number).create_disk(image)
+                Node(site, number).create_disks(image, volumes or {})
             site._configure_nodes()
+            site.each(Node.flush)
             site.each(Node.power_on)
             site.each(Node.wait_booted)
         except BaseException:
@@ -322,16 +451,35 @@ class Site:
 
         All nodes keep their carrier, and the client still reaches all of them.
         """
-        ports = f"{{ {', '.join(names)} }}"
-        rules = f"iifname {ports} oifname != {ports} drop; iifname != {ports} oifname {ports} drop;"
-        chain = f"type filter hook forward priority 0; {rules if names else ''}"
-        table = "table bridge faults"
-        script = f"add {table}\ndelete {table}\n{table} {{\nchain forward {{\n{chain}\n}}\n}}\n"
+        pairs = permutations((node.name for node in self.nodes), 2)
+        self.block([(a, b) for a, b in pairs if (a in names) != (b in names)])
+
+    def block(self, pairs: Iterable[tuple[str, str]]) -> None:
+        """Drop the frames of exactly these (sender, receiver) pairs of node names or `CLIENT`."""
+        table = "bridge faults"
+        script = f"add table {table}\ndelete table {table}\nadd table {table}\n"
+        for hook in ("input", "forward", "output"):
+            script += f"add chain {table} {hook} {{ type filter hook {hook} priority 0; }}\n"
+        for sender, receiver in pairs:
+            if sender == CLIENT:
+                rule = f"output oifname {receiver}"
+            elif receiver == CLIENT:
+                rule = f"input iifname {sender}"
+            else:
+                rule = f"forward iifname {sender} oifname {receiver}"
+            script += f"add rule {table} {rule} drop\n"
         run(*self.client_command("nft", "-f", "-"), script=script)
+
+    def power_off(self, nodes: Sequence[Node] = ()) -> None:
+        """Cut the power of these nodes, or of all, so that none sees another one fail."""
+        for node in nodes or self.nodes:
+            node.freeze()
+        self.each(Node.power_off, nodes)
 
     def heal(self) -> None:
         """End all faults, and wait until every node has booted."""
         self.partition()
+        self.each(Node.repair_disks)
         self.each(Node.thaw)
         self.each(Node.power_on)
         self.each(Node.wait_booted)
@@ -381,9 +529,14 @@ class Site:
 
 
 @contextmanager
-def fresh_nodes(count: int = 3, packages: Iterable[str] = ()) -> Iterator[Site]:
+def fresh_nodes(
+    count: int = 3,
+    packages: Iterable[str] = (),
+    volumes: Mapping[str, int] | None = None,
+    shared: Iterable[Path] = (),
+) -> Iterator[Site]:
     """Create a site with a random name, as `Site.create` does, and remove it afterwards."""
-    site = Site.create(secrets.token_hex(3), count, packages)
+    site = Site.create(secrets.token_hex(3), count, packages, volumes, shared)
     try:
         yield site
     finally:
