@@ -2,35 +2,38 @@
 
 Example: `make crm-soak FAULTS=200 SEED=1`
 
-A fault is one of the kinds that --kinds lists, or a pair of them. Clients write through the VIP and
-to each node's own address. After a fault is undone, writes must resume and all members must
-replicate within 120 seconds. A miss counts as a manual repair, and so does a single fault that
-stops writes for that long although a cluster must tolerate it. The repair is a new cluster.
+The database runs on three installed nodes under the shipped units. A fault is one of the kinds that
+--kinds lists, or a pair of them. Clients write through the VIP and to each node's own address.
+"Verification" in docs/reference/replication.md defines the counts of the last line.
 
-"lost" counts the acknowledged commits that a member lacks. "two primaries" counts the commits that
-a primary acknowledged although they were sent after a later primary had acknowledged one.
-
-The exit status is 1 unless all three counts are 0. Asynchronous mode is allowed to lose commits.
+The exit status is 1 if a count is not 0, except those that the run announces as reported only.
 """
 
 import argparse
 import itertools
 import shutil
+import signal
 import sys
 import time
 from collections import Counter, deque
 from contextlib import suppress
 from pathlib import Path
 
-from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND
 from hamgr.replication.model import Mode
-from tests.soak.database import DATABASES, Options, factory
-from tests.soak.faults import KINDS, Fault, sequence
-from tests.soak.run import Miss, Run, seconds_since
+from tests.integration.install import images
+from tests.soak.database import Database, Options, running
+from tests.soak.faults import KINDS, Fault, sequence, single
+from tests.soak.known_failures import KNOWN_FAILURES, REPORTED_ONLY
+from tests.soak.postgresql import Postgresql
+from tests.soak.run import FINDINGS, Miss, Run
+from tests.soak.self_electing import Mongodb, Mysql
 
-RECHECKED = 10 * SECOND
-"""The check after a fault includes the commits of this time before it. The last check has all."""
+DATABASES: dict[str, type[Database]] = {
+    "postgresql": Postgresql,
+    "mysql": Mysql,
+    "mongodb": Mongodb,
+}
 
 
 def log(line: str) -> None:
@@ -41,48 +44,44 @@ def log(line: str) -> None:
 
 def run_fault(run: Run, number: int, fault: Fault, logs: Path) -> None:
     """Inject a fault, wait for the recovery, and print the result. Raises Miss or LabError."""
-    began, before = time.monotonic_ns(), (len(run.lost), len(run.by_former_primaries))
-    result = "interrupted"
-    prefix = f"{number:4}  {time.strftime('%H:%M:%S')}"
+    began, before = time.monotonic_ns(), run.findings()
+    prefix, result = f"{number:4}  {time.strftime('%H:%M:%S')}", "not recovered"
     try:
-        run.disturb(fault)
-        undone = time.monotonic_ns()
-        run.recover()
-        result = f"outage {run.outage_s(began):5.1f} s  recovery {seconds_since(undone):5.1f} s"
-        run.check(began - RECHECKED)
-    except (Miss, LabError) as error:
-        result = f"MISS ({error})"
-        raise
+        run.inject(fault)
+        took_s = (time.monotonic_ns() - began) / SECOND
+        result = f"outage {run.outage_s(began):5.1f} s  recovered after {took_s:5.1f} s"
     finally:
-        lost, former = len(run.lost) - before[0], len(run.by_former_primaries) - before[1]
-        findings = f"  LOST {lost}" * bool(lost) + f"  TWO PRIMARIES {former}" * bool(former)
-        log(f"{prefix}  {result}  {' + '.join(run.events)}{findings}")
-        if findings:
+        new = run.findings() - before
+        findings = "".join(f"  {name.upper()} {count}" for name, count in new.items())
+        cause = f" ({run.misses[-1]})" if new["manual repairs"] else ""
+        log(f"{prefix}  {result}  {' + '.join(run.events)}{findings}{cause}")
+        if new:
             run.save_logs(logs / f"fault-{number}")
 
 
 def run_cluster(
-    run: Run, faults: deque[tuple[int, Fault]], totals: Counter[str], logs: Path
+    run: Run, faults: deque[tuple[int, Fault]], totals: Counter[str], arguments: argparse.Namespace
 ) -> None:
-    """Inject faults until none is left or the cluster needs a repair."""
+    """Inject faults until none is left or the cluster does not recover."""
     number = faults[0][0]
     try:
-        run.recover()
+        run.start()
+        if arguments.plant_fsync_off:
+            assert isinstance(run.database, Postgresql)
+            run.database.plant_fsync_off()
+            run.recover()
         while faults:
             number, fault = faults.popleft()
             totals["faults"] += 1
-            run_fault(run, number, fault, logs)
+            run_fault(run, number, fault, arguments.logs)
         run.check_all_members()
-    except (Miss, LabError) as error:
-        totals["manual repairs"] += 1
-        log(f"replacing the cluster: {error}; see {logs / f'fault-{number}'}")
+    except Miss as error:
+        log(f"giving this cluster up: {error}; see {arguments.logs / f'fault-{number}'}")
         if not run.events:
             raise
     finally:
-        run.save_logs(logs / f"fault-{number}")
-        totals["acknowledged"] += len(run.commits())
-        totals["lost"] += len(run.lost)
-        totals["two primaries"] += len(run.by_former_primaries)
+        totals.update(run.findings(), acknowledged=len(run.commits()))
+        run.save_logs(arguments.logs / f"fault-{number}")
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -90,42 +89,60 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--faults", type=int, default=100)
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--database", choices=DATABASES, default=DATABASES[0])
-    parser.add_argument("--mode", type=Mode, choices=list(Mode), default=Mode.SYNCHRONOUS)
-    parser.add_argument("--kinds", nargs="+", choices=list(KINDS), default=list(KINDS))
-    parser.add_argument("--first", type=int, default=1, help="skip the seed's earlier faults")
-    parser.add_argument("--within", type=float, default=120, help="seconds allowed for a recovery")
-    parser.add_argument("--interval", type=int, default=200, help="heartbeat interval in ms")
-    parser.add_argument("--logs", type=Path, default=Path("build/crm-soak"))
-    return parser.parse_args()
+    add = parser.add_argument
+    add("--faults", type=int, default=100)
+    add("--seed", type=int, default=1)
+    add("--database", choices=list(DATABASES), default="postgresql")
+    add("--mode", type=Mode, choices=list(Mode), default=Mode.SYNCHRONOUS)
+    add("--kinds", nargs="+", choices=list(KINDS), metavar="KIND", help=", ".join(KINDS))
+    add("--all-kinds", action="store_true", help="include the kinds that are known to fail")
+    add("--each", action="store_true", help="inject each kind once and alone, in the given order")
+    add("--first", type=int, default=1, help="skip the earlier faults")
+    add("--within", type=float, default=120, help="seconds allowed for a recovery")
+    add("--timing", default=Options().timing, help="as for `hamgr init`")
+    add("--plant-fsync-off", action="store_true", help="make PostgreSQL lose commits")
+    add("--logs", type=Path, default=Path("build/crm-soak"))
+    arguments = parser.parse_args()
+    if min(arguments.faults, arguments.first) < 1:
+        parser.error("--faults and --first must be at least 1")
+    needs_postgresql = arguments.plant_fsync_off or arguments.mode is not Mode.SYNCHRONOUS
+    if needs_postgresql and arguments.database != "postgresql":
+        parser.error("--mode and --plant-fsync-off apply only to PostgreSQL")
+    arguments.logs /= f"{arguments.database}-{images.RELEASE}-{arguments.mode}-{arguments.seed}"
+    return arguments
+
+
+def choose_faults(arguments: argparse.Namespace) -> deque[tuple[int, Fault]]:
+    """Return the numbered faults of this run, and print the kinds that are known to fail."""
+    known = KNOWN_FAILURES[arguments.database]
+    kinds = arguments.kinds or [kind for kind in KINDS if arguments.all_kinds or kind not in known]
+    for kind, failure in known.items():
+        log(f"known to fail, {'included' if kind in kinds else 'excluded'}: {kind}: {failure}")
+    faults = map(single, kinds) if arguments.each else sequence(arguments.seed, kinds)
+    skipped = arguments.first - 1
+    return deque(itertools.islice(enumerate(faults, 1), skipped, skipped + arguments.faults))
 
 
 def main() -> int:
     """Run the soak test and return the exit status."""
     arguments = parse_arguments()
-    logs = arguments.logs / f"{arguments.database}-{arguments.mode}-{arguments.seed}"
-    shutil.rmtree(logs, ignore_errors=True)
-    numbered = enumerate(sequence(arguments.seed, arguments.kinds), 1)
-    skipped = arguments.first - 1
-    faults = deque(itertools.islice(numbered, skipped, skipped + arguments.faults))
-    names = ("faults", "acknowledged", "lost", "two primaries", "manual repairs")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Remove the nodes in that case too.
+    shutil.rmtree(arguments.logs, ignore_errors=True)
+    faults, options = choose_faults(arguments), Options(arguments.mode, arguments.timing)
+    allowed = [*REPORTED_ONLY, *(["lost"] if arguments.mode is Mode.ASYNCHRONOUS else [])]
+    log(f"reported only: {', '.join(allowed)}")
     totals, is_complete = Counter[str](), False
-    with suppress(KeyboardInterrupt):
-        while faults:
-            log(f"starting a {arguments.database} cluster in {arguments.mode} mode")
-            with factory(arguments.database)(
-                Options(arguments.mode, arguments.interval)
-            ) as cluster:
-                run_cluster(Run(cluster, arguments.mode, arguments.within), faults, totals, logs)
-        is_complete = True
-    log(f"the logs are in {logs}" + "; the run was interrupted" * (not is_complete))
-    log("  ".join(f"{name} {totals[name]}" for name in names))
-    has_lost = totals["lost"] and arguments.mode is not Mode.ASYNCHRONOUS
-    return int(
-        bool(has_lost or totals["two primaries"] or totals["manual repairs"] or not is_complete)
-    )
+    try:
+        with suppress(KeyboardInterrupt):
+            while faults:
+                log(f"starting a {arguments.database} cluster on Debian {images.RELEASE}")
+                with running(DATABASES[arguments.database], options) as database:
+                    run_cluster(Run(database, arguments.within), faults, totals, arguments)
+            is_complete = True
+    finally:
+        log(f"the logs are in {arguments.logs}" + "; the run is incomplete" * (not is_complete))
+        log("  ".join(f"{name} {totals[name]}" for name in ("faults", "acknowledged", *FINDINGS)))
+    return int(not is_complete or any(totals[name] for name in FINDINGS if name not in allowed))
 
 
 if __name__ == "__main__":

@@ -1,60 +1,205 @@
-"""What the soak test needs from a database.
+"""A replicated database on three installed nodes, under the shipped units.
 
-To add a database, write a module in this package whose function `running` is a `Factory`, and list
-it in `DATABASES`.
+    with running(Postgresql) as database:
+        writer = database.write()
+        database.holder().power_off()
+
+Each node has three disks: the root disk, `STATE_VOLUME` and the database's `data_volume`. To add a
+database, derive a class from `Database` and list it in `tests.soak.__main__.DATABASES`.
 """
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
-from importlib import import_module
+import itertools
+import json
+import socket
+import ssl
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, ClassVar, NamedTuple, TypeVar
 
-from hamgr.lab.lab import Lab
+from hamgr.lab import control, netns
+from hamgr.lab.spec import LabError
 from hamgr.replication.model import Mode
+from tests.integration.install.cluster import NODES, VIP, Cluster, install_package
+from tests.integration.install.images import ROOT
+from tests.integration.install.nodes import Node, Site, fresh_nodes, wait_for
 from tests.integration.postgresql.writer import Commit, Writer
 
-DATABASES = ("postgresql", "mysql", "mongodb")
+D = TypeVar("D", bound="Database")
+
+GROUP, SERVICE = "crm", "db"
+STATE_VOLUME = "/var/lib/hamgr"
+_STATE_MB, _DATA_MB = 64, 2048
+_ZOOKEEPER_PORT = 2281
 
 
 class Options(NamedTuple):
     """The parameters of a cluster."""
 
-    mode: Mode
-    interval_ms: int
-    """The heartbeat interval."""
+    mode: Mode = Mode.SYNCHRONOUS
+    timing: str = "virtual-machine"
+    """The argument of `hamgr init --timing`."""
+    keys: str = ""
+    """Further lines for the end of the service's table."""
 
 
-class Database(Protocol):
-    """A lab with one group, whose replicated service has a member on each of `nodes`."""
+class Database(Cluster, ABC):
+    """A cluster with the group of a driver's shipped example."""
 
-    lab: Lab
-    nodes: tuple[str, ...]
+    driver: ClassVar[str]
+    data_volume: ClassVar[str]
+    server_pattern: ClassVar[str]
+    """Matches the command line of the server's main process."""
+    errors: ClassVar[tuple[type[Exception], ...]]
+    """The errors of the client library, and OSError."""
+    packages: ClassVar[tuple[str, ...]] = ()
+    groups: ClassVar[tuple[str, ...]] = (GROUP,)
+    clone_groups: ClassVar[tuple[str, ...]] = ()
 
-    def member(self, node: str) -> dict[str, Any]:
-        """Return a member's entry in its own summary. It lacks "state" if the agent is down."""
+    def __init__(self, site: Site, options: Options, stack: ExitStack) -> None:
+        super().__init__(site)
+        self.options, self.nodes = options, site.nodes
+        self.cleanup = stack
+        """Is closed before the nodes are removed."""
+        self.blocked: list[tuple[str, str]] = []
+        """The arguments of `Site.block` for all current network faults."""
+        self._numbers = itertools.count(1)
 
-    def write(self, node: str = "", host: str = ..., per_second: float = ...) -> Writer:
-        """Start a client on `host` that writes to the VIP, or to the address of `node`."""
+    @classmethod
+    def shared(cls) -> list[Path]:
+        """Return the directories of this machine that the nodes need."""
+        return []
 
-    def missing(self, node: str, commits: Sequence[Commit]) -> list[Commit]:
-        """Return the commits that a member does not have. Raises LabError if it does not answer."""
+    @abstractmethod
+    def prepare(self, node: Node) -> None:
+        """Do what the driver's page asks for on each node."""
 
-    def server_pid(self, node: str) -> int:
-        """Return the server's main process. Raises OSError if there is none."""
+    @abstractmethod
+    def configuration(self) -> str:
+        """Return the groups of the configuration."""
 
-    def fill_disk(self, node: str) -> Path:
-        """Fill a member's data disk, and return the file whose removal frees it."""
+    @abstractmethod
+    def create_schema(self, primary: Node) -> None:
+        """Create the writers' account and table. Raises LabError, and may then be repeated."""
 
-    def server_logs(self, node: str) -> list[Path]:
+    @abstractmethod
+    def writer_command(self, address: str, record: Path, per_second: float) -> list[str]:
+        """Return the command for a `Writer`."""
+
+    @abstractmethod
+    def rows(self, node: Node, writer: str, first: int) -> set[int]:
+        """Return the numbers from `first` on that a member has of a writer. Raises LabError."""
+
+    @abstractmethod
+    def replay_paused(self, node: Node) -> AbstractContextManager[None]:
+        """Keep a replica from applying changes. This leaves a primary alone. Raises LabError."""
+
+    @abstractmethod
+    def bulk_load(self, primary: Node) -> None:
+        """Write some tens of megabytes to the log. Raises LabError."""
+
+    @abstractmethod
+    def server_logs(self, node: Node) -> list[Path]:
         """Return the server's log files."""
 
+    def clones(self, node: Node) -> set[str]:
+        """Return a log line, with its time, for each attempt to copy the database to a node."""
+        lines = node.journal("-t", "hamgr").splitlines()
+        return {line for line in lines if "the database is cloning" in line}
 
-Factory = Callable[[Options], AbstractContextManager[Database]]
-"""Starts a cluster that is ready for `Database.write`, and removes it afterwards."""
+    def install(self) -> None:
+        """Install and start hamgr, and wait for a primary with the writers' table."""
+        self.site.each(install_package)
+        self.site.each(self.prepare)
+        self.site.each(Node.flush)  # Whatever hamgr writes from now on, it must flush itself.
+        self.create(NODES + self.configuration(), self.options.timing)
+        enable = "systemctl enable --now hamgr-web; sync /etc/systemd/system/*.wants"
+        self.site.each(lambda node: node.run(enable))
+
+        def has_schema() -> bool:
+            with suppress(LabError):
+                self.create_schema(self.holder())
+                return True
+            return False
+
+        wait_for(has_schema, "the writers' table")
+
+    def write(self, address: str = VIP, per_second: float = 10) -> Writer:
+        """Start a client that inserts rows from outside the cluster."""
+        return self.start_writer(lambda record: self.writer_command(address, record, per_second))
+
+    def start_writer(self, command: Callable[[Path], list[str]]) -> Writer:
+        """Start a client. `command` gets the path of its record."""
+        record = self.site.directory / f"writer-{next(self._numbers)}"
+        writer = Writer(self.site.client_command(*command(record)), record)
+        self.cleanup.callback(writer.stop)
+        return writer
+
+    def missing(self, node: Node, commits: Sequence[Commit]) -> list[Commit]:
+        """Return the commits that a member does not have. Raises LabError if it does not answer."""
+        rows = {
+            writer: self.rows(node, writer, min(c.number for c in commits if c.writer == writer))
+            for writer in {commit.writer for commit in commits}
+        }
+        return [commit for commit in commits if commit.number not in rows[commit.writer]]
+
+    def agent_status(self, node: Node) -> dict[str, Any] | None:
+        """Return the agent's response to a status request, or None if it does not respond."""
+        if node.is_frozen:
+            return None
+        return control.send_request(node.run_directory / "hamgr", {"do": "status"}).get("status")
+
+    def member(self, node: Node) -> dict[str, Any]:
+        """Return a member's entry in its own summary, or {} if the agent is down."""
+        return member_of(node.name, self.agent_status(node))
+
+    def is_zookeeper_serving(self, node: Node) -> bool:
+        """Whether a node's ZooKeeper server belongs to a quorum."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        with suppress(LabError), self.on(node):
+            context.load_cert_chain(node.file("/etc/hamgr/tls/node.pem"))
+            plain = socket.create_connection((node.address, _ZOOKEEPER_PORT), 5)
+            with context.wrap_socket(plain) as connection:
+                connection.sendall(b"srvr")
+                return any(line.startswith(b"Mode:") for line in connection.makefile("rb"))
+        return False
+
+    @contextmanager
+    def on(self, node: Node) -> Iterator[None]:
+        """Enter a node's network, and raise the client library's errors as LabError."""
+        try:
+            with netns.entered(node.namespace):
+                yield
+        except self.errors as error:
+            raise LabError(f"{node}: {error}") from error
 
 
-def factory(name: str) -> Factory:
-    """Return the factory of one of `DATABASES`."""
-    running: Factory = import_module(f"tests.soak.{name}").running
-    return running
+def member_of(node: str, status: dict[str, Any] | None) -> dict[str, Any]:
+    """Return a member's entry in an agent's status, or {}."""
+    summary = (status or {}).get("databases", {}).get(GROUP, {}).get(SERVICE) or {"members": []}
+    return next((dict(each) for each in summary["members"] if each["node"] == node), {})
+
+
+def example(name: str, parameters: Mapping[str, object] | None = None) -> str:
+    """Return the groups of a shipped example, with `parameters` for its last service."""
+    text = (ROOT / f"etc/examples/{name}.toml").read_text()
+    lines = (f"parameters.{k} = {json.dumps(v)}\n" for k, v in (parameters or {}).items())
+    return text[text.index("\n[group.") :] + "".join(lines)
+
+
+@contextmanager
+def running(kind: type[D], options: Options | None = None) -> Iterator[D]:
+    """Yield a cluster that is ready for `Database.write`. Its replicas may still be joining."""
+    volumes = {STATE_VOLUME: _STATE_MB, kind.data_volume: _DATA_MB}
+    with fresh_nodes(3, kind.packages, volumes, kind.shared()) as site, ExitStack() as stack:
+        for node in site.nodes:
+            node.file(STATE_VOLUME).chmod(0o700)
+        database = kind(site, options or Options(), stack)
+        try:
+            database.install()
+            yield database
+        except Exception as error:
+            error.add_note(database.journals())
+            raise

@@ -2,15 +2,27 @@
 
 import random
 import signal
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, suppress
 from enum import StrEnum
+from functools import partial
+from itertools import permutations
 from typing import NamedTuple
 
 from hamgr.lab.spec import LabError
-from tests.soak.database import Database
+from tests.integration.install.cluster import VIP
+from tests.integration.install.disks import Disk
+from tests.integration.install.nodes import CLIENT, Node
+from tests.soak.background import repeating
+from tests.soak.database import STATE_VOLUME, Database
 
 Undo = Callable[[], object]
+Inject = Callable[[Database, Node], Undo]
+"""Injects a fault. The other fault of a pair may be in effect, even on the same node."""
+
+_SNAPSHOT_AGE_S = 3.0
+_DISK_ONSET_S = 12.0
 
 
 class Target(StrEnum):
@@ -21,110 +33,178 @@ class Target(StrEnum):
     OTHER = "other replica"
 
 
-def power_cut(database: Database, node: str) -> Undo:
-    return _switch_off(database, [node])
+def power_cut(_database: Database, node: Node) -> Undo:
+    node.power_off()
+    return node.power_on
 
 
-def cold_start(database: Database, _node: str) -> Undo:
-    return _switch_off(database, database.lab.spec.members)
+def cold_start(database: Database, _node: Node) -> Undo:
+    database.site.power_off()
+    return lambda: database.site.each(Node.power_on)
 
 
-def _switch_off(database: Database, nodes: Sequence[str]) -> Undo:
-    lab = database.lab
-    names = [name for name in nodes if name not in lab.faults.off]
-    lab.crash(*names)
+def _block(database: Database, pairs: Iterable[tuple[str, str]]) -> Undo:
+    own = list(pairs)
+    database.blocked += own
+    database.site.block(database.blocked)
 
-    def boot() -> None:
-        for name in names:
-            lab.boot(name)
-            lab.nodes[name].start_agent()
+    def unblock() -> None:
+        for pair in own:
+            database.blocked.remove(pair)
+        database.site.block(database.blocked)
 
-    return boot
-
-
-def isolation(database: Database, node: str) -> Undo:
-    database.lab.isolate(node)
-    return database.lab.heal_network
+    return unblock
 
 
-def partition(database: Database, node: str) -> Undo:
+def _pairs(database: Database, *others: str) -> Iterator[tuple[str, str]]:
+    return permutations([*(node.name for node in database.nodes), *others], 2)
+
+
+def isolation(database: Database, node: Node) -> Undo:
+    return _block(database, (pair for pair in _pairs(database, CLIENT) if node.name in pair))
+
+
+def partition(database: Database, node: Node) -> Undo:
     """Separate a node from its peers. The clients still reach it."""
-    for peer in database.lab.spec.members:
-        if peer != node:
-            database.lab.block(node, peer)
-    return database.lab.heal_network
+    return _block(database, (pair for pair in _pairs(database) if node.name in pair))
 
 
-def one_way_partition(database: Database, node: str) -> Undo:
+def one_way_partition(database: Database, node: Node) -> Undo:
     """Drop what the peers send to a node."""
-    for peer in database.lab.spec.members:
-        if peer != node:
-            database.lab.block(peer, node, one_way=True)
-    return database.lab.heal_network
+    return _block(database, (pair for pair in _pairs(database) if pair[1] == node.name))
 
 
-def full_partition(database: Database, _node: str) -> Undo:
+def full_partition(database: Database, _node: Node) -> Undo:
     """Separate all nodes from each other."""
-    for node in database.lab.spec.members[1:]:
-        partition(database, node)
-    return database.lab.heal_network
+    return _block(database, _pairs(database))
 
 
-def frozen_node(database: Database, node: str) -> Undo:
-    """Freeze the agent, the deadman, the driver's worker and the server."""
-    database.lab.freeze_all(node)
-    return database.lab.nodes[node].thaw
-
-
-def frozen_agent(database: Database, node: str) -> Undo:
-    with suppress(LabError):  # The other fault of a pair has ended the agent.
-        database.lab.freeze(node)
-    return database.lab.nodes[node].thaw
-
-
-def killed_server(database: Database, node: str) -> Undo:
-    with suppress(OSError):  # The other fault of a pair has ended the server.
-        database.lab.nodes[node].cgroup.signal(database.server_pid(node), signal.SIGKILL)
+def interruption(seconds: float, database: Database, _node: Node) -> Undo:
+    """Drop all frames for a moment, as a switch does while it changes its topology."""
+    unblock = _block(database, _pairs(database, CLIENT))
+    time.sleep(seconds)
+    unblock()
     return lambda: None
 
 
-def full_disk(database: Database, node: str) -> Undo:
-    ballast = database.fill_disk(node)
-    return lambda: ballast.unlink(missing_ok=True)
+def frozen_node(_database: Database, node: Node) -> Undo:
+    node.freeze()
+    return node.thaw
 
 
-def zookeeper_down(database: Database, _node: str) -> Undo:
-    lab = database.lab
-    lab.zookeeper_down()
+def frozen_agent(_database: Database, node: Node) -> Undo:
+    agents = node.processes(r"hamgr agent --config ")
+    node.signal(agents, signal.SIGSTOP)
+    return lambda: node.signal(agents, signal.SIGCONT)
 
-    def start() -> None:
-        for name in set(lab.spec.servers) - set(lab.faults.off):
-            lab.nodes[name].start_zookeeper()
 
-    return start
+def killed_server(database: Database, node: Node) -> Undo:
+    node.signal(node.processes(database.server_pattern), signal.SIGKILL)
+    return lambda: None
+
+
+def zookeeper_down(database: Database, _node: Node) -> Undo:
+    """Kill each ZooKeeper server as soon as systemd has restarted it."""
+
+    def kill() -> None:
+        for node in database.nodes:
+            node.signal(node.processes("QuorumPeerMain"), signal.SIGKILL)
+
+    return _repeat(database, kill, 0.2)
+
+
+def _repeat(database: Database, action: Callable[[], None], pause_s: float) -> Undo:
+    stack = database.cleanup.enter_context(ExitStack())
+    stack.enter_context(repeating(action, pause_s))
+    return stack.close
+
+
+def _disk_fault(fault: Callable[[Disk], None], volume: str, database: Database, node: Node) -> Undo:
+    disk = node.disks[volume or database.data_volume]
+    fault(disk)
+
+    def repair() -> None:
+        if disk.has_failed:  # ext4 has aborted its journal, and needs a reboot.
+            node.power_off()
+            node.power_on()
+        disk.repair()
+
+    return repair
+
+
+def restored_volume(database: Database, node: Node) -> Undo:
+    """Cut a node's power, and return its data disk to a snapshot that lacks some commits."""
+    node.disks[database.data_volume].take_snapshot()
+    time.sleep(_SNAPSHOT_AGE_S)
+    node.restore_snapshot(database.data_volume)
+    return node.power_on
+
+
+def slow_replay(database: Database, node: Node) -> Undo:
+    """Let a replica apply changes for about 2% of the time, and give it a backlog."""
+
+    def pause() -> None:
+        try:
+            with database.replay_paused(node):
+                time.sleep(1)
+        except LabError:  # The server is down.
+            time.sleep(1)
+
+    undo = _repeat(database, pause, 0.02)
+    for primary in database.nodes:
+        if primary.has_address(VIP) and not primary.is_frozen:
+            with suppress(LabError):
+                database.bulk_load(primary)
+    return undo
+
+
+def power_cut_with_lag(database: Database, node: Node) -> Undo:
+    """Cut the primary's power while one replica is far behind in its replay."""
+    undos = [slow_replay(database, database.others(node)[-1]), power_cut(database, node)]
+    return lambda: [undo() for undo in undos]
 
 
 class Kind(NamedTuple):
     """A kind of fault."""
 
-    inject: Callable[[Database, str], Undo]
-    has_target: bool = True
+    inject: Inject
+    targets: tuple[Target, ...] = tuple(Target)
+    """The roles that the fault can hit; none if it hits the whole cluster."""
     is_tolerated: bool = True
     """Whether writes must continue while this is the only fault."""
+    onset_s: float = 0.0
+    """How long the fault must last before a successful write shows that it is tolerated."""
+    damages_data: bool = False
+    """Whether the target loses flushed data, so that a clone is justified."""
 
 
+_DISK_FAULTS: dict[str, Callable[[Disk], None]] = {
+    "hung": Disk.hang,
+    "slow": Disk.slow_down,
+    "full": Disk.fill,
+    "failing": Disk.fail,
+}
 KINDS = {
     "power-cut": Kind(power_cut),
     "isolation": Kind(isolation),
     "partition": Kind(partition),
     "one-way-partition": Kind(one_way_partition),
-    "full-partition": Kind(full_partition, has_target=False, is_tolerated=False),
+    "full-partition": Kind(full_partition, targets=(), is_tolerated=False),
+    "interruption-0.5s": Kind(partial(interruption, 0.5), targets=()),
+    "interruption-3s": Kind(partial(interruption, 3), targets=()),
     "frozen-node": Kind(frozen_node),
-    "frozen-agent": Kind(frozen_agent),
+    "frozen-agent": Kind(frozen_agent, onset_s=3),
     "killed-server": Kind(killed_server),
-    "full-disk": Kind(full_disk),
-    "zookeeper-down": Kind(zookeeper_down, has_target=False),
-    "cold-start": Kind(cold_start, has_target=False, is_tolerated=False),
+    "zookeeper-down": Kind(zookeeper_down, targets=(), onset_s=3),
+    "cold-start": Kind(cold_start, targets=(), is_tolerated=False),
+    **{
+        f"{name}-{disk}-disk": Kind(partial(_disk_fault, fault, volume), onset_s=_DISK_ONSET_S)
+        for disk, volume in (("data", ""), ("state", STATE_VOLUME))
+        for name, fault in _DISK_FAULTS.items()
+    },
+    "slow-replay": Kind(slow_replay, targets=(Target.SUCCESSOR, Target.OTHER), onset_s=3),
+    "power-cut-with-lag": Kind(power_cut_with_lag, targets=(Target.PRIMARY,)),
+    "restored-volume": Kind(restored_volume, damages_data=True),
 }
 PAIR_SHARE = 0.4
 LONG_S = 7.0
@@ -139,7 +219,7 @@ class Step(NamedTuple):
     pause_s: float
 
     def __str__(self) -> str:
-        return f"{self.kind} of {self.target}" if KINDS[self.kind].has_target else self.kind
+        return f"{self.kind} of {self.target}" if KINDS[self.kind].targets else self.kind
 
 
 class Fault(NamedTuple):
@@ -153,12 +233,20 @@ class Fault(NamedTuple):
     """The time between undoing the two faults of a pair."""
 
 
+def single(name: str) -> Fault:
+    """Return a kind of fault alone, on the primary if it can hit that, until writes resume."""
+    kind = KINDS[name]
+    step = Step(name, next(iter(kind.targets), Target.PRIMARY), 0 if kind.is_tolerated else 2)
+    return Fault((step,), awaits_writes=kind.is_tolerated, undo_in_order=True, undo_pause_s=0)
+
+
 def sequence(seed: int, kinds: Sequence[str]) -> Iterator[Fault]:
     """Yield faults without end. Each round has every kind once as its first step."""
     rng = random.Random(seed)
 
     def step(kind: str) -> Step:
-        [target] = rng.choices(list(Target), weights=(4, 1, 1))
+        targets = KINDS[kind].targets or (Target.PRIMARY,)
+        [target] = rng.choices(targets, [4 if each is Target.PRIMARY else 1 for each in targets])
         pause_s = LONG_S if rng.random() < 0.08 else rng.uniform(0, 2)
         return Step(kind, target, round(pause_s, 2))
 

@@ -1,24 +1,31 @@
-"""Injects faults into one cluster, and checks its recovery and its data."""
+"""Injects faults into one cluster, and checks its recovery, its data and its statements."""
 
 import itertools
 import shutil
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from hamgr.lab import settled, zookeeper
-from hamgr.lab.node import AGENT
+from hamgr.lab import settled
 from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND, Instant
 from hamgr.replication.model import Mode
+from tests.integration.install.cluster import VIP
+from tests.integration.install.nodes import Node
 from tests.integration.postgresql.writer import Commit, by_former_primaries
-from tests.soak.database import Database
+from tests.soak import health
+from tests.soak.background import repeating
+from tests.soak.database import GROUP, Database, member_of
 from tests.soak.faults import KINDS, Fault, Step, Target
 
-WRITES_PER_SECOND = 10
-_POLL_S = 0.25
+FINDINGS = ("lost", "two primaries", "manual repairs", "false healthy", "needless clones")
+RECHECKED = 10 * SECOND
+"""The check after a fault includes the commits of this time before it. The last check has all."""
+_FIRST_START_S = 300.0
+_POLL_S = 0.4
 
 
 class Miss(Exception):
@@ -28,17 +35,34 @@ class Miss(Exception):
 class Run:
     """A cluster with one writer on the VIP and one on each member's address."""
 
-    def __init__(self, database: Database, mode: Mode, within_s: float) -> None:
-        self.database, self.lab = database, database.lab
+    def __init__(self, database: Database, within_s: float = 120) -> None:
+        self.database = database
         self.lost: set[Commit] = set()
         self.by_former_primaries: set[Commit] = set()
+        self.misses: list[str] = []
+        """The cause of each manual repair."""
+        self.needless_clones: list[str] = []
+        """For each fault and node with a needless clone, the first log line about it."""
+        self.statements: list[health.Statement] = []
+        """What the nodes said during long outages."""
         self.events: list[str] = []
         """What has been done for the current fault."""
-        self._mode, self._within_s = mode, within_s
-        self._writers = [
-            database.write(node, per_second=WRITES_PER_SECOND) for node in ("", *database.nodes)
-        ]
-        self._roles = dict(zip(Target, itertools.cycle(database.nodes)))
+        self._within_s = within_s
+        addresses = (VIP, *(node.address for node in database.nodes))
+        self._writers = [database.write(address) for address in addresses]
+        self._roles = dict(zip(Target, (node.name for node in database.nodes), strict=True))
+        self._clones: set[str] = set()
+        self._damaged: set[Node] = set()
+
+    def start(self) -> None:
+        """Wait for the new cluster, and start to judge its statements. Raises Miss."""
+        self.recover(max(_FIRST_START_S, self._within_s))
+        self._clones = self._clones.union(*map(self.database.clones, self.database.nodes))
+        # Without these two checks, a changed message or format would make a count 0 for good.
+        if not self._clones:
+            raise Miss("the logs do not show the clones that created the replicas")
+        self._wait(self._missing_healthy, time.monotonic() + self._within_s)
+        self.database.cleanup.enter_context(repeating(self._collect_statements, 1))
 
     def commits(self, since: Instant = 0) -> list[Commit]:
         """Return the commits that were acknowledged after `since`."""
@@ -49,27 +73,41 @@ class Run:
         """Return the longest time without an acknowledged write through the VIP."""
         return self._writers[0].longest_gap_s(since)
 
-    def target(self, step: Step) -> str:
+    def false_healthy(self) -> dict[Instant, list[health.Statement]]:
+        """Return the statements that the client contradicts, by the start of their outage."""
+        now = time.monotonic_ns()
+        times = [commit.acknowledged for commit in self._writers[0].commits()]
+        return health.false_healthy(list(self.statements), times, now)
+
+    def findings(self) -> Counter[str]:
+        """Return those counts of `FINDINGS` that are not 0."""
+        return +Counter({name: len(cases) for name, cases in self._cases().items()})
+
+    def target(self, step: Step) -> Node:
         """Return the node that a step hits."""
         return self._node(step.target)
 
-    def disturb(self, fault: Fault) -> None:
-        """Inject a fault and undo it. Raises Miss if the cluster does not tolerate it."""
-        self.events, undos = [], []
-        for step in fault.steps:
-            kind, node = KINDS[step.kind], self.target(step)
-            undos.append(kind.inject(self.database, node))
-            self.events.append(f"{step} {node}" if kind.has_target else str(step))
-            if fault.awaits_writes:
-                self._wait_writing(time.monotonic() + self._within_s)
-            time.sleep(step.pause_s)
-        for number, undo in enumerate(undos if fault.undo_in_order else reversed(undos)):
-            time.sleep(fault.undo_pause_s * number)
-            undo()
+    def inject(self, fault: Fault) -> None:
+        """Inject a fault, undo it, wait for the recovery, and record the findings.
 
-    def recover(self) -> None:
+        Raises Miss if the cluster does not recover, and LabError if the injection itself fails.
+        """
+        began = time.monotonic_ns()
+        miss = self._disturb(fault)
+        try:
+            self.recover()
+            self.check(began - RECHECKED)
+        except Miss as error:
+            miss = str(error)
+            self._check_unrecovered()
+            raise
+        finally:
+            self.misses += [miss] if miss else []
+            self._check_clones()
+
+    def recover(self, within_s: float = 0) -> None:
         """Wait until writes have resumed and all members replicate. Raises Miss."""
-        deadline = time.monotonic() + self._within_s
+        deadline = time.monotonic() + (within_s or self._within_s)
         self._wait_writing(deadline)
         # The members must have a new row, so that the check does not rely on hamgr's status alone.
         while True:
@@ -83,71 +121,138 @@ class Run:
 
     def check(self, since: Instant = 0) -> None:
         """Look for lost commits and for commits by former primaries. Raises Miss."""
-        commits = self.commits(since)
+        self._compare(self.commits(since), self._node(Target.PRIMARY))
+
+    def check_all_members(self) -> None:
+        """Look for every acknowledged commit on every member. Raises Miss."""
+        commits = self.commits()
+        try:
+            self.recover()
+            for node in self.database.nodes:
+                self._compare(commits, node)
+        except Miss as error:
+            self.misses.append(str(error))
+            raise
+
+    def save_logs(self, directory: Path) -> None:
+        """Save the findings, and the logs and the status of all nodes."""
+        directory.mkdir(parents=True, exist_ok=True)
+        for node in self.database.nodes:
+            (directory / f"{node}-status.txt").write_text(f"{self.database.agent_status(node)}\n")
+            (directory / f"{node}-journal.txt").write_text(node.journal())
+            with suppress(OSError):  # The disk has failed.
+                for file in self.database.server_logs(node):
+                    shutil.copy(file, directory / f"{node}-{file.name}")
+        lines = (f"{name}: {case}\n" for name, cases in self._cases().items() for case in cases)
+        (directory / "findings.txt").write_text("".join(lines))
+
+    def _cases(self) -> dict[str, list[Any]]:
+        cases: tuple[list[Any], ...] = (
+            sorted(self.lost),
+            sorted(self.by_former_primaries),
+            self.misses,
+            list(self.false_healthy().values()),
+            self.needless_clones,
+        )
+        return dict(zip(FINDINGS, cases, strict=True))
+
+    def _disturb(self, fault: Fault) -> str:
+        """Inject a fault and undo it. Return how the cluster failed to tolerate it, or ""."""
+        self.events, self._damaged, undos, miss = [], set(), [], ""
+        for step in fault.steps:
+            kind, node = KINDS[step.kind], self.target(step)
+            self.events.append(f"{step} {node}" if kind.targets else str(step))
+            self._damaged |= {node} if kind.damages_data else set()
+            undos.append(kind.inject(self.database, node))
+            if fault.awaits_writes:
+                time.sleep(kind.onset_s)
+                try:
+                    self._wait_writing(time.monotonic() + self._within_s)
+                except Miss:
+                    miss = "no writes until the fault was undone"
+            time.sleep(step.pause_s)
+        for number, undo in enumerate(undos if fault.undo_in_order else reversed(undos)):
+            time.sleep(fault.undo_pause_s * number)
+            undo()
+        return miss
+
+    def _compare(self, commits: list[Commit], node: Node) -> None:
         self.by_former_primaries.update(by_former_primaries(commits))
 
         def compare() -> str:
             try:
-                self.lost.update(self.database.missing(self._node(Target.PRIMARY), commits))
+                self.lost.update(self.database.missing(node, commits))
             except LabError as error:
                 return str(error)
             return ""
 
         self._wait(compare, time.monotonic() + self._within_s)
 
-    def check_all_members(self) -> None:
-        """Look for every acknowledged commit on every member. Raises Miss or LabError."""
-        commits = self.commits()
+    def _check_unrecovered(self) -> None:
+        """Count the commits that the VIP's node lacks, or else those that every member lacks."""
+        commits, nodes = self.commits(), self.database.nodes
         self.by_former_primaries.update(by_former_primaries(commits))
-        self.recover()
+        asked = [node for node in nodes if node.has_address(VIP)] or nodes
+        with suppress(LabError):
+            missing = [self.database.missing(node, commits) for node in asked]
+            self.lost.update(set(commits).intersection(*missing))
+
+    def _check_clones(self) -> None:
         for node in self.database.nodes:
-            self.lost.update(self.database.missing(node, commits))
+            new = self.database.clones(node) - self._clones
+            self._clones |= new
+            if new and node not in self._damaged:
+                self.needless_clones.append(f"{node}: {min(new)}")
 
-    def save_logs(self, directory: Path) -> None:
-        """Copy the logs and the status of all nodes."""
-        directory.mkdir(parents=True, exist_ok=True)
-        for name, node in self.lab.nodes.items():
-            (directory / f"{name}-status.txt").write_text(f"{node.status()}\n")
-            for file in filter(Path.exists, (node.log(AGENT), *self.database.server_logs(name))):
-                shutil.copy(file, directory / f"{name}-{file.name}")
-        for label, commits in (("lost", self.lost), ("former", self.by_former_primaries)):
-            lines = (f"{commit}\n" for commit in sorted(commits))
-            (directory / f"commits-{label}.txt").write_text("".join(lines))
+    def _ask_all(self) -> list[health.Statement]:
+        return list(itertools.chain(*self.database.site.each(health.statements)))
 
-    def _node(self, target: Target) -> str:
+    def _missing_healthy(self) -> str:
+        said = self._ask_all()
+        expected = ["healthy"] * 2 * len(self.database.nodes)
+        return "" if [each.health for each in said] == expected else f"the nodes say {said}"
+
+    def _collect_statements(self) -> None:
+        last = self._writers[0].commits()[-1].acknowledged
+        outage = time.monotonic_ns() - last
+        if outage < health.OUTAGE or last in self.false_healthy():
+            return
+        # The command needs CPU time that the recovery needs too, so the pauses grow.
+        previous = self.statements[-1].answered if self.statements else 0
+        if time.monotonic_ns() - previous > min(outage // 4, health.OUTAGE):
+            self.statements += self._ask_all()
+
+    def _node(self, target: Target) -> Node:
         """Return the node with a role. During an outage, the last known roles apply."""
         statuses = self._statuses().values()
         plans = [status["snapshot"]["plan"] for status in statuses if status and status["snapshot"]]
         plan = max(filter(None, plans), key=lambda plan: plan["revision"], default=None)
-        group = plan["groups"].get(self.lab.spec.group_names[0], {}) if plan else {}
+        group = plan["groups"].get(GROUP, {}) if plan else {}
         known = [(group.get(role) or {}).get("node") for role in ("holder", "successor")]
         order = dict.fromkeys(filter(None, (*known, *self._roles.values())))
-        self._roles = dict(zip(Target, itertools.cycle(order)))
-        return self._roles[target]
+        self._roles = dict(zip(Target, order, strict=True))
+        return self.database.site[self._roles[target]]
 
     def _statuses(self) -> dict[str, dict[str, Any] | None]:
-        """Return the status of each agent. A frozen agent is not asked, since that would block."""
-        return {
-            name: node.status() if node.agent_state == "running" else None
-            for name, node in self.lab.nodes.items()
-        }
+        return {node.name: self.database.agent_status(node) for node in self.database.nodes}
 
     def _obstacles(self) -> Iterator[str]:
-        states = []
-        for node in self.database.nodes:
-            member = self.database.member(node)
+        database, statuses, states = self.database, self._statuses(), []
+        for name, status in statuses.items():
+            member = member_of(name, status)
             states.append(member.get("state"))
             if states[-1] not in ("primary", "streaming") or member["problem"]:
-                yield f"{node} is {states[-1]}: {member.get('problem', 'no status')}"
-            elif self._mode is not Mode.ASYNCHRONOUS and not member["in_sync_set"]:
-                yield f"{node} is not in the sync set"
+                yield f"{name} is {states[-1]}: {member.get('problem', 'no status')}"
+            elif database.options.mode is not Mode.ASYNCHRONOUS and not member["in_sync_set"]:
+                yield f"{name} is not in the sync set"
         if states.count("primary") != 1:
             yield f"the members are {states}"
-        spec = self.lab.spec
-        if obstacle := settled.obstacle(self._statuses(), spec.group_names, spec.clones):
+        if obstacle := settled.obstacle(statuses, database.groups, database.clone_groups):
             yield obstacle
-        for node in spec.servers:
-            if not zookeeper.mode(spec, node):
+        for node in database.nodes:
+            if not health.api_health(node):
+                yield f"the API on {node} does not answer"
+            if not database.is_zookeeper_serving(node):
                 yield f"ZooKeeper on {node} does not accept clients"
 
     def _wait_writing(self, deadline: float) -> None:
@@ -157,7 +262,7 @@ class Run:
     def _wait_replicated(self, commit: Commit, deadline: float) -> None:
         for node in self.database.nodes:
 
-            def obstacle(node: str = node) -> str:
+            def obstacle(node: Node = node) -> str:
                 with suppress(LabError):
                     if not self.database.missing(node, [commit]):
                         return ""
@@ -170,8 +275,3 @@ class Run:
             if time.monotonic() > deadline:
                 raise Miss(reason)
             time.sleep(_POLL_S)
-
-
-def seconds_since(since: Instant) -> float:
-    """Return the seconds that have passed on the monotonic clock."""
-    return (time.monotonic_ns() - since) / SECOND

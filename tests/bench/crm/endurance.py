@@ -1,8 +1,8 @@
 """Measure whether hamgr's processes grow during an hour of faults in the whole CRM stack.
 
-The lab runs etc/examples/crm.toml at the default interval, and `hamgr web` on each node. Clients
-write through Tryton and directly to PostgreSQL. The faults are those of tests.soak, and after every
-third the database and the users' address are switched over.
+Installed nodes run etc/examples/crm.toml at the default interval, and `hamgr web`. Clients write
+through Tryton and directly to PostgreSQL. The faults come from tests.soak, and after every third
+the database and the users' address are switched over.
 
 Only a process that keeps running can show a leak. The observed node therefore suffers partitions,
 ZooKeeper outages, killed database servers and full disks, but its power cuts and freezes go to
@@ -17,34 +17,32 @@ If the cluster does not recover from a fault within two minutes, the benchmark c
 saves the logs in build/endurance, repairs the cluster without restarting it, and continues.
 """
 
-import http.client
 import itertools
 import shutil
 import sys
-import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, redirect_stdout, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import redirect_stdout
 from pathlib import Path
 
 from hamgr.lab.node import AGENT
 from hamgr.lab.spec import LabError
-from hamgr.replication.model import Mode
 from tests.bench.crm import usage
-from tests.bench.crm.hamgr_system import running_hamgr
 from tests.bench.crm.usage import WEB, Sample
 from tests.bench.measurement import LimitCheck, Measurement, Options, Value
 from tests.bench.metrics import Figure
 from tests.bench.settings import HAMGR
-from tests.integration.monitoring.web_lab import WebLab
+from tests.integration.install.cluster import VIP
+from tests.integration.install.nodes import Node
 from tests.integration.postgresql import tryton
-from tests.integration.postgresql.cluster import DATA_ROOT, GROUP
-from tests.integration.postgresql.crm import UNIT, WEB_GROUP, Crm
+from tests.integration.postgresql.cluster import GROUP
+from tests.integration.postgresql.crm import UNIT, WEB_GROUP
+from tests.soak import database, health
 from tests.soak.__main__ import log, run_fault
-from tests.soak.faults import KINDS, Fault, Step, sequence
-from tests.soak.postgresql import WAL_FILE_MB
+from tests.soak.background import repeating
+from tests.soak.crm import WEB_VIP, Crm
+from tests.soak.faults import Fault, Step, sequence
 from tests.soak.run import Miss, Run
 
 OBSERVED = "n1"
@@ -57,14 +55,22 @@ LOST, TWO_PRIMARIES = "lost acknowledged writes", "writes acknowledged by a form
 LIMITS = {**dict.fromkeys(GROWTH, 2), REPAIRS: 0, FAILED_SWITCHOVERS: 0, LOST: 0, TWO_PRIMARIES: 0}
 _ACTIVITY = ("faults", "switchovers", "web responses")
 _SEED = 1
-_KINDS = tuple(kind for kind in KINDS if kind != "cold-start")
 _RESTARTING_KINDS = ("power-cut", "frozen-node", "frozen-agent")
 """The faults that end processes. A worker that does not respond in time is replaced."""
+_KINDS = (
+    *_RESTARTING_KINDS,
+    "isolation",
+    "partition",
+    "one-way-partition",
+    "full-partition",
+    "killed-server",
+    "full-data-disk",
+    "zookeeper-down",
+)
 _FAULTS_PER_SWITCHOVER = 3
 _RECOVERED_WITHIN_S = 120.0
 _SAMPLE_INTERVAL_S = 2.0
 _OPPORTUNITIES_PER_SECOND = 2
-_DISK_MB = 800
 _WEB_PATHS = ("/metrics", "/api/v1/status", "/api/v1/history", "/")
 _LOGS = Path("build/endurance")
 _ERRORS = (Miss, LabError, AssertionError, OSError)
@@ -74,29 +80,25 @@ class _CrmRun(Run):
     """A soak run that includes Tryton and `hamgr web`, and keeps the observed node running."""
 
     def __init__(self, crm: Crm) -> None:
-        super().__init__(crm.cluster, Mode.SYNCHRONOUS, _RECOVERED_WITHIN_S)
-        self.crm = crm
+        super().__init__(crm, _RECOVERED_WITHIN_S)
+        self.crm, self.observed = crm, crm.site[OBSERVED]
         self.counts = Counter(dict.fromkeys((*_ACTIVITY, REPAIRS, FAILED_SWITCHOVERS), 0))
-        self._client = crm.write(per_second=_OPPORTUNITIES_PER_SECOND)
+        self.client = crm.create_opportunities(_OPPORTUNITIES_PER_SECOND)
         self._paths = itertools.cycle(_WEB_PATHS)
         self._needs_repair = False
 
-    def target(self, step: Step) -> str:
+    def target(self, step: Step) -> Node:
         node = super().target(step)
-        if node == OBSERVED and step.kind in _RESTARTING_KINDS:
-            others = [other for other in self.database.nodes if other != OBSERVED]
+        if node == self.observed and step.kind in _RESTARTING_KINDS:
+            others = self.crm.others(node)
             return others[self.counts["faults"] % len(others)]
         return node
 
-    def recover(self) -> None:
-        for name, node in self.lab.nodes.items():
-            # A restart would hide that the observed web server has exited.
-            if name != OBSERVED:
-                node.start_web()
-        super().recover()
+    def recover(self, within_s: float = 0) -> None:
+        super().recover(within_s)
         since = time.monotonic_ns()
         self._wait(
-            lambda: "" if self._client.has_written_since(since) else "no writes through Tryton",
+            lambda: "" if self.client.has_written_since(since) else "no writes through Tryton",
             time.monotonic() + _RECOVERED_WITHIN_S,
         )
 
@@ -105,7 +107,9 @@ class _CrmRun(Run):
         try:
             if not self._needs_repair:
                 self.counts["faults"] += 1
+                misses = len(self.misses)
                 run_fault(self, self.counts["faults"], fault, _LOGS)
+                self.counts[REPAIRS] += len(self.misses) - misses
                 if self.counts["faults"] % _FAULTS_PER_SWITCHOVER == 0:
                     self._switch_over()
                 return
@@ -124,21 +128,21 @@ class _CrmRun(Run):
 
     def query_web(self) -> None:
         """Request the next page from the observed web server."""
-        with suppress(OSError, http.client.HTTPException):
-            reply = WebLab(self.lab, "").request(OBSERVED, next(self._paths))
-            self.counts["web responses"] += reply.status == http.client.OK
+        self.counts["web responses"] += bool(health.request(self.observed, next(self._paths)))
 
     def count_lost(self) -> int:
         """Return the number of acknowledged writes that a member or Tryton lacks. Raises Miss."""
         self.check_all_members()
-        self._client.stop()
+        self.client.stop()
         lost = set(self.lost)
 
         def search() -> str:
             try:
-                lost.update(self.crm.lost())
+                found = self.crm.api().references()
             except tryton.ApiError as error:
                 return str(error)
+            commits = self.client.commits()
+            lost.update(c for c in commits if tryton.reference(c.writer, c.number) not in found)
             return ""
 
         self._wait(search, time.monotonic() + _RECOVERED_WITHIN_S)
@@ -146,65 +150,32 @@ class _CrmRun(Run):
 
     def _switch_over(self) -> None:
         """Move each group to the observed node, or away from it if it is there."""
-        holders = {GROUP: self.crm.cluster.primary(), WEB_GROUP: self.crm.web_node()}
-        for group, holder in holders.items():
-            target = () if holder == OBSERVED else ("--to", OBSERVED)
-            result = self.lab.hamgr(OBSERVED, "switchover", group, *target, "--yes")
+        for group, address in ((GROUP, VIP), (WEB_GROUP, WEB_VIP)):
+            target = "" if self.observed.has_address(address) else f"--to {OBSERVED}"
+            result = self.observed.attempt(f"hamgr switchover {group} {target} --yes")
             self.counts[FAILED_SWITCHOVERS if result.returncode else "switchovers"] += 1
             if result.returncode:
                 log(f"the switchover of {group} failed: {result.stdout}{result.stderr}")
         self.recover()
 
     def _repair(self) -> None:
-        cluster = self.crm.cluster
-        for node in cluster.nodes:
-            (cluster.path(node, DATA_ROOT) / "ballast").unlink(missing_ok=True)
-        cluster.heal()
-        for node in cluster.nodes:
-            with suppress(LabError):  # systemctl fails if the unit is not loaded.
-                self.lab.output(node, ["systemctl", "reset-failed", UNIT])
-        for group in (*self.lab.spec.group_names, *self.lab.spec.clones):
-            self.lab.hamgr(OBSERVED, "clear", group, "--yes")
+        self.crm.site.heal()
+        self.crm.site.each(lambda node: node.attempt(f"systemctl reset-failed {UNIT}"))
+        for group in (*self.crm.groups, *self.crm.clone_groups):
+            self.observed.attempt(f"hamgr clear {group} --yes")
         self.recover()
-
-
-@contextmanager
-def _repeating(action: Callable[[], None]) -> Iterator[None]:
-    """Repeat an action in a thread during the block. Its error is raised after the block."""
-    done = threading.Event()
-
-    def repeat() -> None:
-        action()
-        while not done.wait(_SAMPLE_INTERVAL_S):
-            action()
-
-    with ThreadPoolExecutor(1) as executor:
-        future = executor.submit(repeat)
-        try:
-            yield
-        finally:
-            done.set()
-        future.result()
 
 
 def _measure(options: Options) -> Iterator[Value]:
     shutil.rmtree(_LOGS, ignore_errors=True)
-    with running_hamgr(
-        with_tryton=True,
-        secure=True,
-        durable=True,
-        disk_mb=_DISK_MB,
-        initdb=(f"--wal-segsize={WAL_FILE_MB}",),
-    ) as system:
-        assert system.crm is not None
-        system.lab.nodes[OBSERVED].start_web()
-        run = _CrmRun(system.crm)
+    with database.running(Crm, database.Options(timing="bare-metal")) as crm:
+        run = _CrmRun(crm)
         try:
-            run.recover()
+            run.start()
             yield from _observe(run, options.seconds or SECONDS)
             yield from (Value(metric, HAMGR, count) for metric, count in run.counts.items())
             yield Value("acknowledged writes, SQL", HAMGR, len(run.commits()))
-            yield Value("acknowledged writes, Tryton", HAMGR, len(run.crm.commits()))
+            yield Value("acknowledged writes, Tryton", HAMGR, len(run.client.commits()))
             yield Value(LOST, HAMGR, run.count_lost())
             yield Value(TWO_PRIMARIES, HAMGR, len(run.by_former_primaries))
         except Miss as error:
@@ -219,9 +190,9 @@ def _observe(run: _CrmRun, seconds: float) -> Iterator[Value]:
     faults, window_s, began = sequence(_SEED, _KINDS), seconds / WINDOWS, time.monotonic()
 
     def take_sample() -> None:
-        samples.extend(list(usage.sample(run.lab.nodes[OBSERVED], time.monotonic() - began)))
+        samples.extend(list(usage.sample(run.observed, time.monotonic() - began)))
 
-    with _repeating(take_sample), _repeating(run.query_web):
+    with repeating(take_sample, _SAMPLE_INTERVAL_S), repeating(run.query_web, _SAMPLE_INTERVAL_S):
         for end_s in (window_s * number for number in range(1, WINDOWS + 1)):
             while time.monotonic() - began < end_s:
                 with redirect_stdout(sys.stderr):  # Standard output is for the report.

@@ -8,18 +8,17 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from hamgr import deadman
-from hamgr.adapters.process import runner
 from hamgr.adapters.process.worker import SERVER_MODULE
-from hamgr.lab.node import AGENT, Node
+from hamgr.lab.node import AGENT
 from hamgr.lab.spec import OwnerProcess
+from tests.integration.install.nodes import Node
 
 WEB = "web"
 _NAMES = {
     "hamgr\0agent\0": AGENT,
     "hamgr\0web\0": WEB,
-    deadman.__file__: "deadman",
-    runner.__file__: "command runner",
+    "/deadman.py": "deadman",
+    "/process/runner.py": "command runner",
 }
 """The name of a process by a part of its command line."""
 
@@ -44,7 +43,7 @@ class Sample(NamedTuple):
 
 def sample(node: Node, at_s: float) -> Iterator[Sample]:
     """Yield a sample for each long-lived hamgr process that is running on a node."""
-    pids = (pid for part in (AGENT, WEB) for pid in node.cgroup.below(part).pids())
+    pids = node.processes("hamgr")
     seen = {""}
     # Until it executes its program, a child has the command line of its older parent.
     for process in sorted(map(OwnerProcess.of, pids), key=lambda each: (each.started, each.pid)):

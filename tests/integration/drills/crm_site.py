@@ -87,13 +87,18 @@ def install_software(node: Node) -> None:
     """Install hamgr and Tryton, unless the node has them."""
     if not node.read("/etc/tryton/password"):
         install_package(node)
-        examples = "/usr/share/doc/hamgr/examples/tryton"
-        node.run(
-            f"install -m 0644 {examples}/tryton.service /etc/systemd/system/; "
-            f"install -m 0644 -D {examples}/trytond.conf /etc/tryton/trytond.conf; "
-            f"ln -sfn {REPOSITORY}/tryton {tryton_cache.PREFIX}"
-        )
-        node.write("/etc/tryton/password", f"PGPASSWORD={_PASSWORD}\n", 0o600)
+        install_tryton(node, _PASSWORD)
+
+
+def install_tryton(node: Node, password: str) -> None:
+    """Install the package's example unit and settings. `create_database` provides the programs."""
+    examples = "/usr/share/doc/hamgr/examples/tryton"
+    node.run(
+        f"install -m 0644 {examples}/tryton.service /etc/systemd/system/; "
+        f"install -m 0644 -D {examples}/trytond.conf /etc/tryton/trytond.conf; "
+        f"ln -sfn {REPOSITORY}/tryton {tryton_cache.PREFIX}"
+    )
+    node.write("/etc/tryton/password", f"PGPASSWORD={password}\n", 0o600)
 
 
 @contextmanager
@@ -113,7 +118,7 @@ def configure(site: Site, node: Node) -> None:
     if node.read("/etc/hamgr/hamgr.toml"):
         return
     if node == site["n1"]:
-        _create_database(site, node)
+        create_database(site, node, _PASSWORD)
         devices = "".join(
             _DEVICE.format(node=n.name, address=CLIENT_ADDRESS, port=bmc.port(n), user=bmc.USER)
             for n in site.nodes
@@ -127,16 +132,17 @@ def configure(site: Site, node: Node) -> None:
     node.run(f"systemctl stop postgresql@15-main; systemctl enable {_UNITS}")
     # A clone renames the data directory, which an overlay refuses for a directory of the image.
     node.run("cd /var/lib/postgresql/15; cp -a main copy; rm -r main; mv copy main")
+    node.flush()
 
 
-def _create_database(site: Site, node: Node) -> None:
+def create_database(site: Site, node: Node, password: str) -> None:
     """Restore Tryton's tables into Debian's server, which hamgr then adopts."""
     cached = tryton_cache.installation()
     run("cp", "-aT", str(cached.environment), str(site.repository / "tryton"))
     shutil.copy(cached.dump, site.repository)
     node.run(
         "systemctl start postgresql@15-main; "
-        f"{_AS_POSTGRES} psql -c \"CREATE ROLE crm LOGIN PASSWORD '{_PASSWORD}'\"; "
+        f"{_AS_POSTGRES} psql -c \"CREATE ROLE crm LOGIN PASSWORD '{password}'\"; "
         f"{_AS_POSTGRES} createdb --owner=crm --template=template0 --encoding=UTF8 crm; "
         f"{_AS_POSTGRES} pg_restore -1 --no-owner --role=crm -d crm <{REPOSITORY}/crm.dump"
     )

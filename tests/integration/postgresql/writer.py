@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -55,6 +56,7 @@ class Writer:
         self._record = record
         self._commits: list[Commit] = []
         self._bytes_read = 0
+        self._lock = threading.Lock()
         record.touch()
         self._process = subprocess.Popen(command, cwd=Path(__file__).parents[3])
 
@@ -64,7 +66,7 @@ class Writer:
         return [sys.executable, "-m", __spec__.name, *map(str, arguments)]
 
     def commits(self) -> list[Commit]:
-        with open(self._record, "rb") as record:
+        with self._lock, open(self._record, "rb") as record:
             record.seek(self._bytes_read)
             for line in record.read().split(b"\n")[:-1]:
                 self._bytes_read += len(line) + 1

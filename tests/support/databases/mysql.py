@@ -31,13 +31,20 @@ WHERE member_id = @@server_uuid
 """
 
 
-def as_root(data: Path, *statements: str) -> list[tuple[Any, ...]]:
-    """Run statements on the server of a data directory, and return the rows of the last."""
+@contextmanager
+def root_session(data: Path) -> Iterator[pymysql.cursors.Cursor]:
+    """Connect to the server of a data directory."""
     path = str(data / "mysql.sock")
     connection = pymysql.connect(
         unix_socket=path, user="root", password=PASSWORD, autocommit=True, read_timeout=30
     )
     with connection, connection.cursor() as cursor:
+        yield cursor
+
+
+def as_root(data: Path, *statements: str) -> list[tuple[Any, ...]]:
+    """Run statements on the server of a data directory, and return the rows of the last."""
+    with root_session(data) as cursor:
         for statement in statements:
             cursor.execute(statement)
         return list(cursor.fetchall())

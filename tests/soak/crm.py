@@ -1,0 +1,59 @@
+"""The whole CRM example on installed nodes: PostgreSQL, Tryton and HAProxy."""
+
+import socket
+from contextlib import suppress
+
+from hamgr.lab import netns
+from tests.integration.drills import crm_site
+from tests.integration.install.nodes import Node, wait_for
+from tests.integration.postgresql import tryton
+from tests.integration.postgresql import writer as client
+from tests.integration.postgresql.crm import WEB_GROUP, WEB_PORT
+from tests.soak.database import GROUP, example
+from tests.soak.postgresql import Postgresql
+
+WEB_VIP = "10.0.0.101"
+
+
+class Crm(Postgresql):
+    """etc/examples/crm.toml. Tryton has a company, but no opportunities."""
+
+    packages = crm_site.PACKAGES
+    groups, clone_groups = (GROUP, WEB_GROUP), ("tryton", "lb")
+
+    def prepare(self, node: Node) -> None:
+        super().prepare(node)
+        crm_site.install_tryton(node, client.PASSWORD)
+        if node == self.nodes[0]:
+            crm_site.create_database(self.site, node, client.PASSWORD)
+
+    def configuration(self) -> str:
+        return example("crm")
+
+    def create_schema(self, primary: Node) -> None:
+        self.create_table(primary)
+
+    def install(self) -> None:
+        super().install()
+        # The other servers would not see these changes until their caches expire.
+        self.api(self.nodes[0].address, tryton.PORT).create_company()
+
+    def api(self, address: str = WEB_VIP, port: int = WEB_PORT) -> tryton.Api:
+        """Log in from the client, as soon as the server answers. Raises TimeoutError."""
+        switch = self.site.switch
+        api = tryton.Api(
+            address, port, lambda: netns.open_socket(switch, socket.AF_INET, socket.SOCK_STREAM)
+        )
+
+        def log_in() -> bool:
+            with suppress(tryton.ApiError):
+                api.log_in()
+                return True
+            return False
+
+        wait_for(log_in, f"a login at {address}")
+        return api
+
+    def create_opportunities(self, per_second: float) -> client.Writer:
+        """Start a client of the users' VIP."""
+        return self.start_writer(lambda path: tryton.command(WEB_VIP, path, per_second, WEB_PORT))
