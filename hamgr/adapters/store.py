@@ -10,7 +10,6 @@ cleanup after a crash uses only these copies, so it works whatever has happened 
 
 import contextlib
 import logging
-import os
 import threading
 from collections.abc import Mapping
 from pathlib import Path
@@ -19,6 +18,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct
 
+from hamgr.files import make_directory, write_file
 from hamgr.model import codec
 from hamgr.model.types import Epoch, GroupName
 from hamgr.ports import LocalRecords
@@ -93,12 +93,9 @@ def write_copy(path: Path, content: bytes) -> None:
 
     The run directory is in memory, so the event loop may call this.
     """
-    new = path.with_name(path.name + ".new")
     try:
         path.parent.mkdir(mode=0o700, exist_ok=True)
-        new.touch(mode=0o600)
-        new.write_bytes(content)
-        new.rename(path)
+        write_file(path, content, durable=False)
     except OSError as error:
         log.error("cannot write %s: %s; free some space in the run directory", path, error.strerror)
         with contextlib.suppress(OSError):
@@ -168,7 +165,7 @@ class DirectoryStore:
         self._dir, self._boot, self._copies = state_dir, boot, copies
         self._vips = vips or {}
         try:
-            state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+            make_directory(state_dir)
             state_dir.chmod(0o700)
         except OSError as error:
             raise StoreError(
@@ -269,26 +266,12 @@ class DirectoryStore:
     def _save(self, name: str, value: Struct) -> None:
         path = self._dir / name
         try:
-            self._write(path, msgspec.json.encode(value) + b"\n")
+            write_file(path, msgspec.json.encode(value) + b"\n")
         except OSError as error:
             raise StoreError(
                 f"cannot write {path}: {error.strerror}; free some disk space, or repair the "
                 "file system"
             ) from error
-
-    @staticmethod
-    def _write(path: Path, content: bytes) -> None:
-        new = path.with_name(path.name + ".new")
-        with new.open("wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        new.rename(path)
-        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
 
 
 def _load_recovery(file: Path) -> LocalRecords:

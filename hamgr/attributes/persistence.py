@@ -6,7 +6,6 @@ background thread writes it, batching the changes of WRITE_DELAY_S.
 
 import asyncio
 import logging
-import os
 import uuid
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -19,6 +18,7 @@ from msgspec import Struct, field
 
 from hamgr.attributes.records import StampedValue
 from hamgr.attributes.store import Lifetime
+from hamgr.files import write_file
 
 log = logging.getLogger(__name__)
 
@@ -127,16 +127,8 @@ class AttributeFile:
 
     def _write(self, content: bytes) -> None:
         """Replace the file atomically. A repeated error is logged only once."""
-        temporary = self._path.with_name(self._path.name + ".new")
         try:
-            descriptor = os.open(
-                temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600
-            )
-            with open(descriptor, "wb") as file:
-                file.write(content)
-                file.flush()
-                os.fsync(descriptor)
-            temporary.rename(self._path)
+            write_file(self._path, content)
             self._last_error = ""
         except OSError as error:
             if str(error) != self._last_error:

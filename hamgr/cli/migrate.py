@@ -1,6 +1,5 @@
 """`hamgr import`: translate the configuration of Keepalived or Pacemaker."""
 
-import os
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -12,6 +11,7 @@ import click
 from hamgr.cli import screen
 from hamgr.cli.options import with_options
 from hamgr.cli.provision import parse_interval, parse_nodes
+from hamgr.files import make_directory, write_file
 from hamgr.importer.draft import SECRETS_DIRECTORY, Options, Result
 from hamgr.importer.notes import InputError, Kind
 from hamgr.options.values import TimeSpan
@@ -128,10 +128,9 @@ def _write_secrets(directory: Path, secrets: Mapping[str, str]) -> None:
     for name, value in secrets.items():
         path = directory / name
         try:
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            make_directory(directory)
             if not path.exists() or path.read_text(errors="replace") != f"{value}\n":
-                with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-                    file.write(f"{value}\n")
+                write_file(path, f"{value}\n".encode(), replace=False)
         except OSError as error:
             screen.fail(f"cannot create {path}: {error.strerror}", EXIT_UNREADABLE)
         click.echo(f"wrote {path}", err=True)

@@ -7,12 +7,11 @@ rotated without interruption in three steps, each completed on all nodes before 
 stay with that key.
 """
 
-import os
 import secrets
-import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
+from hamgr.files import write_file
 from hamgr.options.secrets import SecretFileError, read_private
 
 KEY_BYTES_MIN = 32
@@ -46,8 +45,7 @@ def new_key(path: str | Path) -> None:
     """
     path = Path(path)
     try:
-        # link() fails if the target exists.
-        _write_private(path, secrets.token_bytes(KEY_BYTES_MIN).hex() + "\n", os.link)
+        write_file(path, f"{secrets.token_hex(KEY_BYTES_MIN)}\n".encode(), replace=False)
     except FileExistsError:
         raise SecretFileError(
             f"{path}: already exists; to rotate the key, create the new key in another file "
@@ -83,7 +81,7 @@ def _edit(path: str | Path, change: Callable[[list[str]], list[str]]) -> None:
     changed = "".join(change(_stanzas(text)))
     parse_keys(path, changed)
     try:
-        _write_private(path, changed, os.replace)
+        write_file(path, changed.encode())
     except OSError as error:
         raise SecretFileError(f"{path}: cannot be written: {error.strerror}") from None
 
@@ -102,24 +100,6 @@ def _stanzas(text: str) -> list[str]:
 
 def _is_key(line: str) -> bool:
     return bool(line.strip()) and not line.strip().startswith("#")
-
-
-def _write_private(path: Path, text: str, put: Callable[[str, Path], None]) -> None:
-    """Write a temporary file with mode 0600, sync it, and move it into place with `put`."""
-    descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
-    try:
-        with os.fdopen(descriptor, "w") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        put(temporary, path)
-        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(directory)  # Make the directory entry durable.
-        finally:
-            os.close(directory)
-    finally:
-        Path(temporary).unlink(missing_ok=True)
 
 
 def _text(path: str | Path) -> str:

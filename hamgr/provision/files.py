@@ -1,11 +1,11 @@
 """The locations of a node's files, and a set of changes that is written only once it is valid."""
 
 import os
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from hamgr import files
 from hamgr.config.load import DEFAULT_FILE
 
 CONFIG = DEFAULT_FILE
@@ -110,25 +110,8 @@ def read_text(location: Path) -> str:
 def write_file(location: Path, file: File) -> None:
     """Replace a file atomically and durably, creating its directories. Raises ProvisionError."""
     try:
-        for parent in reversed(location.parents):
-            if not parent.exists():
-                parent.mkdir()
-                parent.chmod(0o755)  # The ZooKeeper user must pass, whatever the umask is.
-        descriptor, temporary = tempfile.mkstemp(prefix=f".{location.name}.", dir=location.parent)
-        try:
-            with os.fdopen(descriptor, "wb") as stream:
-                stream.write(file.text.encode())
-                stream.flush()
-                os.fchmod(descriptor, file.mode)
-                os.fsync(descriptor)
-            os.replace(temporary, location)
-        finally:
-            Path(temporary).unlink(missing_ok=True)
-        directory = os.open(location.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        files.make_directory(location.parent, 0o755)  # The ZooKeeper user must pass.
+        files.write_file(location, file.text.encode(), file.mode)
     except OSError as error:
         raise ProvisionError(f"{location}: cannot be written: {_cause(error)}") from None
 

@@ -14,13 +14,15 @@ from pathlib import Path
 
 from hamgr.config.load import IdentityError, host_names, identify_node, local_node_addresses
 from hamgr.config.schema import Config
+from hamgr.files import sync_tree
 from hamgr.model.types import SECOND, NodeName
 from hamgr.options.secrets import SecretFileError, client_context
 from hamgr.options.values import Server
 from hamgr.provision import zookeeper
-from hamgr.provision.files import ProvisionError
+from hamgr.provision.files import CONFIG, ProvisionError
 
 AGENT_UNITS = ("hamgr-deadman.socket", "hamgr.service")
+_UNIT_DIRECTORY = Path("/etc/systemd/system")
 _RESTART_TIMEOUT_MIN_S = 120.0
 
 
@@ -109,7 +111,16 @@ def is_active(unit: str) -> bool:
 
 def start(names: Sequence[str]) -> None:
     """Enable and start units. Those that are running are not restarted."""
-    _systemctl("enable", "--now", *names)
+    _systemctl("enable", *names)
+    # systemctl does not sync its links, and the operator may just have copied units or secrets.
+    for directory in (Path(CONFIG).parent, _UNIT_DIRECTORY):
+        try:
+            sync_tree(directory)
+        except OSError as error:
+            raise ProvisionError(
+                f"cannot flush {directory} to disk: {error}; correct that, then repeat this command"
+            ) from None
+    _systemctl("start", *names)
 
 
 def reload_agent() -> None:

@@ -28,9 +28,9 @@ from hamgr.drivers.balancer.proxy import (
     read_process,
     read_text,
     wait_until,
-    write_atomically,
 )
 from hamgr.drivers.balancer.settings import Algorithm, NginxSettings
+from hamgr.files import write_file
 from hamgr.model.types import MILLISECOND
 
 STREAM_MODULE = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
@@ -80,7 +80,7 @@ class Nginx(Proxy[NginxSettings]):
     def start(self, pool: Pool) -> None:
         """Start NGINX, or write the upstream that the user's NGINX needs in order to start."""
         if self.settings.listen or not self._upstream_file.exists():
-            write_atomically(self._upstream_file, self._upstream(pool))
+            self._save_upstream(self._upstream(pool))
         if self.settings.listen:
             self._create_temporary_directory()
         super().start(pool)
@@ -230,20 +230,25 @@ class Nginx(Proxy[NginxSettings]):
         connections = _connections(self.user().pw_uid) if needs_count else None
         return {each.name: self._traffic(each, connections) for each in pool}
 
+    def _save_upstream(self, text: str) -> None:
+        # The user's NGINX reads its file after a reboot, and cannot start with an empty one.
+        durable = bool(self.settings.upstream_file)
+        write_file(self._upstream_file, text.encode(), 0o644, durable=durable)
+
     def _write_upstream(self, text: str) -> None:
         # After an interrupted or failed reload, the file does not show what NGINX has loaded.
         file, pending = self._upstream_file, self.directory / "reload-pending"
         if text == (former := read_text(file)) and not pending.exists():
             return
         pending.touch()
-        write_atomically(file, text)
+        self._save_upstream(text)
         if self._master() is None:
             return
         try:
             self.test(self.config_file if self.settings.listen else Path(self.settings.config_file))
             self.reload()
         except (ProviderError, OSError):
-            write_atomically(file, former)
+            self._save_upstream(former)
             raise
         pending.unlink()
 

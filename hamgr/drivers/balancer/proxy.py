@@ -19,6 +19,7 @@ from hamgr.drivers.balancer.messages import Setup
 from hamgr.drivers.balancer.pool import Pool
 from hamgr.drivers.balancer.provider import Provider, ProviderError
 from hamgr.drivers.balancer.settings import ProxySettings
+from hamgr.files import write_file
 
 COMMAND_TIMEOUT_S = 20.0
 RETRY_S = 30.0
@@ -119,7 +120,7 @@ class Proxy(Provider[SettingsT]):
         try:
             activate()
         except (ProviderError, OSError):
-            write_atomically(self.config_file, former)
+            write_file(self.config_file, former.encode(), durable=False)
             raise
         self._loaded.write_text(fingerprint)
         for file in self.directory.glob("*.pem"):
@@ -208,13 +209,6 @@ def read_text(file: Path) -> str:
         return file.read_text()
     except FileNotFoundError:
         return ""
-
-
-def write_atomically(file: Path, text: str) -> None:
-    """Replace a file. The temporary name is hidden, so that no `include *` matches it."""
-    temporary = file.with_name(f".{file.name}.new")
-    temporary.write_text(text)
-    temporary.replace(file)
 
 
 def wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:

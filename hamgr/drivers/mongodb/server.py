@@ -10,7 +10,6 @@ private socket, until its data is known to be safe or the member is chosen to in
 import base64
 import hmac
 import json
-import os
 import socket
 import time
 from collections.abc import Collection, Iterator, Mapping
@@ -26,10 +25,10 @@ from pymongo.uri_parser import parse_host
 
 from hamgr.drivers.mongodb.settings import MongodbSettings
 from hamgr.drivers.replicated.messages import Configure
-from hamgr.drivers.replicated.store import sync_directory
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.self_electing.server import QUERY_S, SWITCHOVER_S, Server
 from hamgr.drivers.self_electing.settings import DATABASE_USER
+from hamgr.files import make_directory, write_file
 from hamgr.model.types import MILLISECOND
 from hamgr.replication.membership import Observation, Phase, Report
 from hamgr.replication.summary import ERROR, TRANSACTIONS
@@ -122,17 +121,13 @@ class MongodbServer(Server):
         return ""
 
     def _record_origin(self, origin: str) -> None:
-        lock, new = self.data / self.lock_file, self._private / "origin.new"
+        lock = self.data / self.lock_file
         text = f"{lock.stat().st_ino if lock.exists() else 0} {origin}\n"
         with suppress(FileNotFoundError):
             if (self._private / "origin").read_text() == text:
                 return
-        with open(new, "w") as file:
-            file.write(text)
-            file.flush()
-            os.fsync(file.fileno())
-        new.replace(self._private / "origin")
-        sync_directory(self._private)
+        make_directory(self._private)
+        write_file(self._private / "origin", text.encode())
 
     # Connections
 
@@ -239,7 +234,7 @@ class MongodbServer(Server):
     async def start(self) -> None:
         """Start the server as a member, or for the examination of its data."""
         is_initialized, key = self.is_initialized(), self._key()
-        self._private.mkdir(mode=0o700, exist_ok=True)
+        make_directory(self._private)
         if not is_initialized:
             self._record_origin(_EMPTY)
         settings, self._system = self.settings, ""

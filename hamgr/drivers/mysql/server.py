@@ -21,10 +21,10 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.mysql import settings as keys
 from hamgr.drivers.mysql.settings import MysqlSettings
 from hamgr.drivers.replicated.messages import Configure
-from hamgr.drivers.replicated.store import sync_directory
 from hamgr.drivers.replicated.system import ServerError, run
 from hamgr.drivers.self_electing.server import QUERY_S, STOP_S, SWITCHOVER_S, Server
 from hamgr.drivers.self_electing.settings import DATABASE_USER
+from hamgr.files import sync_directory, sync_tree
 from hamgr.options.values import Scalar
 from hamgr.replication import transactions
 from hamgr.replication.membership import Observation, Phase, Report
@@ -289,10 +289,13 @@ class MysqlServer(Server):
                 )
             finally:
                 script.unlink()
+            # The server does not sync all of its files, such as the keys that it generates.
+            await run_blocking(lambda: sync_tree(new))
             new.rename(complete)
             sync_directory(self.data)
         for path in list(complete.iterdir()):
             path.rename(self.data / path.name)
+        sync_directory(self.data)
         complete.rmdir()
         sync_directory(self.data)
 

@@ -3,10 +3,13 @@
 import asyncio
 import re
 import shlex
+from functools import partial
 from pathlib import Path
 
+from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.postgresql.configuration import Configuration
 from hamgr.drivers.replicated.system import ServerError, run
+from hamgr.files import sync_directory
 
 COMMAND_TIMEOUT_S = 30.0
 
@@ -36,6 +39,8 @@ async def archive(configuration: Configuration, *, is_running: bool) -> None:
             async with asyncio.timeout(COMMAND_TIMEOUT_S):
                 await run("sh", "-c", script)
             marker.rename(marker.with_suffix(".done"))
+            # Most archive commands fail for a file that they have archived before.
+            await run_blocking(partial(sync_directory, marker.parent))
         except (ServerError, OSError) as error:
             reason = str(error) or "timed out"
             raise ServerError(

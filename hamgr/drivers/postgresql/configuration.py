@@ -6,7 +6,6 @@ the socket directory, normally a tmpfs, so a full data disk cannot prevent a cha
 
 import hmac
 import logging
-import os
 import re
 import zlib
 from collections.abc import Mapping
@@ -25,6 +24,7 @@ from hamgr.drivers.postgresql.settings import (
 )
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.system import ServerError, run
+from hamgr.files import write_file
 from hamgr.model.types import NodeName
 from hamgr.replication.model import Mode, SyncReplicas
 
@@ -304,12 +304,6 @@ def _update(file: Path, text: str, durable: bool = False) -> bool:
     if _read(file) == text:
         return False
     file = file.resolve()
-    temporary = file.with_name(f"{file.name}.hamgr-new")
-    with open(temporary, "w", errors=_RAW) as output:
-        os.fchmod(output.fileno(), file.stat().st_mode & 0o777 if file.exists() else 0o600)
-        output.write(text)
-        output.flush()
-        if durable:
-            os.fsync(output.fileno())
-    temporary.replace(file)
+    mode = file.stat().st_mode & 0o777 if file.exists() else 0o600
+    write_file(file, text.encode(errors=_RAW), mode, durable=durable)
     return True

@@ -18,8 +18,8 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.postgresql import programs
 from hamgr.drivers.postgresql.layout import Layout
 from hamgr.drivers.postgresql.programs import WAL_FILE, ControlData
-from hamgr.drivers.replicated.store import sync_directory
 from hamgr.drivers.replicated.system import ServerError, run
+from hamgr.files import make_directory, sync_directory, sync_tree
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +79,8 @@ def _move(directory: Path, target: Path) -> None:
         except OSError:
             shutil.rmtree(target, ignore_errors=True)  # Retries must not fill the disk.
             raise
-        os.sync()
+        sync_tree(target)
+        sync_directory(target.parent)
         shutil.rmtree(directory)
 
 
@@ -121,16 +122,14 @@ async def keep_unarchived(data: Path, files: list[Path]) -> None:
 def _keep(data: Path, files: list[Path]) -> Path:
     """Copy files to a new directory next to the data directory, and return it."""
     target = _dated(data, "kept-wal")
-    target.mkdir(mode=0o700)
+    make_directory(target)
     try:
         for file in files:
-            with open(shutil.copy(file, target), "rb") as copy:
-                os.fsync(copy.fileno())
+            shutil.copy(file, target)
+        sync_tree(target)
     except OSError:
         shutil.rmtree(target, ignore_errors=True)  # Retries must not fill the disk.
         raise
-    sync_directory(target)
-    sync_directory(target.parent)
     return target
 
 
@@ -155,7 +154,7 @@ async def _prepare_staging(layout: Layout) -> None:
             f"{layout.data} is a mount point, so it cannot be replaced; use a subdirectory of it"
         )
     await _remove(layout.staging)
-    layout.staging.mkdir(mode=0o700, parents=True)
+    await run_blocking(lambda: make_directory(layout.staging))
 
 
 async def _remove(directory: Path) -> None:

@@ -20,8 +20,8 @@ from hamgr.drivers.postgresql.session import SUPERUSER_OPTIONS, Session
 from hamgr.drivers.postgresql.settings import replica_name
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.runtime import exit_if_failed
-from hamgr.drivers.replicated.store import sync_directory
 from hamgr.drivers.replicated.system import ServerError
+from hamgr.files import sync_directory
 from hamgr.replication import model
 from hamgr.replication.model import Action, Mode, Observation, Report, State, SyncReplicas
 from hamgr.replication.summary import ERROR, PENDING_RESTART, TRANSACTIONS

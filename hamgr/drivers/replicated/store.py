@@ -11,6 +11,7 @@ from pathlib import Path
 
 from msgspec import json
 
+from hamgr.files import make_directory, write_file
 from hamgr.replication.model import Stored
 
 SLOT_BYTES = 16384
@@ -25,7 +26,8 @@ class StateFile:
         Raises BlockingIOError if another process has it open, and OSError if it is unusable.
         """
         if not path.exists():
-            _create(path)
+            make_directory(path.parent)
+            write_file(path, _encode(0, Stored()) * 2)
         self._file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -48,27 +50,6 @@ class StateFile:
     def close(self) -> None:
         """Close the file and release its lock."""
         os.close(self._file)
-
-
-def _create(path: Path) -> None:
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    temporary = path.with_name(f"{path.name}.new")
-    with open(temporary, "wb") as file:
-        file.write(_encode(0, Stored()) * 2)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(path)
-    sync_directory(path.parent)
-    sync_directory(path.parent.parent)
-
-
-def sync_directory(path: Path) -> None:
-    """Make the entries of a directory durable. Raises OSError."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _encode(serial: int, stored: Stored) -> bytes:

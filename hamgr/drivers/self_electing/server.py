@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import ClassVar
 
 from hamgr.drivers.replicated.messages import Configure
-from hamgr.drivers.replicated.store import sync_directory
 from hamgr.drivers.replicated.system import ServerError, spawn
 from hamgr.drivers.self_electing.settings import KEPT_PREFIX, ServerSettings
+from hamgr.files import sync_directory
 from hamgr.model.types import NodeName
 from hamgr.replication.membership import Observation, Report
 
@@ -191,5 +191,7 @@ class Server(ABC):
         # The lock file goes first, so that the rest is never taken for a database.
         for path in sorted(self.entries(), key=lambda path: path.name != self.lock_file):
             path.rename(kept / path.name)
+            if path.name == self.lock_file:
+                sync_directory(self.data)
         sync_directory(kept)
         sync_directory(self.data)

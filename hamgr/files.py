@@ -1,0 +1,123 @@
+"""Writes files and directories so that they survive a power failure.
+
+A new or renamed file is durable only when both it and its directory have been synced (fsync(2)).
+All functions raise OSError. They wait for the disk, so the agent's event loop must not call them,
+except with `durable=False` for a file in memory.
+"""
+
+import errno
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+
+def write_file(
+    path: Path, content: bytes, mode: int = 0o600, *, replace: bool = True, durable: bool = True
+) -> None:
+    """Create or replace a file atomically. Its directory must exist, and the umask does not apply.
+
+    A symbolic link at `path` is replaced, not followed. Without `replace`, an existing file raises
+    FileExistsError. `durable=False` is for files that are written again after every boot.
+    """
+    # The name is hidden, so that no `include *` in a server's configuration matches it.
+    temporary = f".{path.name}.{os.urandom(6).hex()}"
+    with _directory_of(path) as directory:
+        descriptor = os.open(
+            temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory
+        )
+        try:
+            with open(descriptor, "wb") as file:
+                file.write(content)
+                file.flush()
+                os.fchmod(descriptor, mode)
+                if durable:
+                    os.fsync(descriptor)
+            if replace:
+                os.replace(temporary, path.name, src_dir_fd=directory, dst_dir_fd=directory)
+            else:
+                os.link(
+                    temporary,
+                    path.name,
+                    src_dir_fd=directory,
+                    dst_dir_fd=directory,
+                    follow_symlinks=False,
+                )
+        finally:
+            with suppress(OSError):
+                os.unlink(temporary, dir_fd=directory)
+        if durable:
+            _sync(".", os.O_DIRECTORY, directory)
+
+
+def make_directory(path: Path, mode: int = 0o700) -> None:
+    """Create a directory durably, unless it exists. Missing parents get mode 0755.
+
+    The umask does not apply.
+    """
+    if path.is_dir():
+        return
+    make_directory(path.parent, 0o755)
+    with _directory_of(path) as parent:
+        with suppress(FileExistsError):  # Another worker may create it at the same time.
+            os.mkdir(path.name, mode, dir_fd=parent)
+        with _opened(path.name, os.O_DIRECTORY | os.O_NOFOLLOW, parent) as created:
+            os.fchmod(created, mode)
+            os.fsync(created)
+        _sync(".", os.O_DIRECTORY, parent)
+
+
+def sync_directory(path: Path) -> None:
+    """Make the entries of a directory durable."""
+    _sync(str(path), os.O_DIRECTORY)
+
+
+def sync_tree(path: Path) -> None:
+    """Make a directory and everything in it durable. Symbolic links in it are not followed."""
+    for entry in list(os.scandir(path)):
+        with suppress(FileNotFoundError):
+            if entry.is_dir(follow_symlinks=False):
+                sync_tree(Path(entry))
+            elif entry.is_file(follow_symlinks=False):
+                _sync(entry.path, os.O_NOFOLLOW | os.O_NONBLOCK)
+    sync_directory(path)
+
+
+def _sync(name: str, flags: int, directory: int | None = None) -> None:
+    with _opened(name, flags, directory) as descriptor:
+        os.fsync(descriptor)
+
+
+@contextmanager
+def _opened(name: str, flags: int, directory: int | None = None) -> Iterator[int]:
+    descriptor = os.open(name, flags, dir_fd=directory)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def _directory_of(path: Path) -> Iterator[int]:
+    """Yield a descriptor of the parent directory, and name `path` in every error.
+
+    Root follows only its own symbolic links, so that no other user can redirect a write.
+    """
+    try:
+        with ExitStack() as stack:
+            parent = None
+            for name in path.parent.parts or (".",):
+                child = stack.enter_context(_opened(name, os.O_PATH | os.O_NOFOLLOW, parent))
+                if stat.S_ISLNK((status := os.fstat(child)).st_mode):
+                    if status.st_uid and not os.geteuid():
+                        raise OSError(
+                            errno.ELOOP,
+                            f"{name} is another user's symbolic link; use the path of its target",
+                        )
+                    child = stack.enter_context(_opened(name, os.O_PATH, parent))
+                parent = child
+            assert parent is not None
+            yield parent
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, str(path)) from None
