@@ -34,5 +34,7 @@ class MongodbDriver(SelfElectingDriver[MongodbSettings]):
                 )
             if not re.fullmatch(r"\w[\w.-]*", settings.replica_set, re.ASCII):
                 issues.error((*path, "replica_set"), 'is not valid; write a name like "rs0"')
+            if settings.open_files < 1024:
+                issues.error((*path, "open_files"), "is too low; write at least 1024")
             if settings.election_timeout < SECOND:
                 issues.error((*path, "election_timeout"), 'is too short; write at least "1s"')

@@ -10,6 +10,8 @@ private socket, until its data is known to be safe or the member is chosen to in
 import base64
 import hmac
 import json
+import logging
+import resource
 import socket
 import time
 from collections.abc import Collection, Iterator, Mapping
@@ -33,6 +35,8 @@ from hamgr.model.types import MILLISECOND
 from hamgr.replication.membership import Observation, Phase, Report
 from hamgr.replication.summary import ERROR, TRANSACTIONS
 
+log = logging.getLogger(__name__)
+
 Document = dict[str, Any]
 Client = pymongo.MongoClient[Document]
 
@@ -43,6 +47,12 @@ SET_DATA = "replica-set:1"
 """Stands for the data of a replica set, whose members reconcile their logs by themselves."""
 _SYSTEM_DATABASES = {"admin", "config", "local"}
 _COUNTED_OPERATIONS = ("insert", "query", "update", "delete")
+_NO_BACKGROUND_WRITES = (
+    "--setParameter=ttlMonitorEnabled=false",
+    "--setParameter=disableLogicalSessionCacheRefresh=true",
+)
+"""A standalone server would delete expired documents and create `config.system.sessions` without
+logging that, and its data would then differ from that of the other members."""
 _EMPTY, _STANDALONE, _MEMBER = "empty", "standalone", "member"
 """What the data directory contained when it was examined."""
 
@@ -238,6 +248,7 @@ class MongodbServer(Server):
         if not is_initialized:
             self._record_origin(_EMPTY)
         settings, self._system = self.settings, ""
+        _limit_open_files(settings.open_files)
         arguments = [
             f"--{name}" if value is True else f"--{name}={value}"
             for name, value in settings.parameters.items()
@@ -245,10 +256,7 @@ class MongodbServer(Server):
         ]
         arguments += [f"--dbpath={self.data}", f"--port={settings.port}", "--nounixsocket"]
         if is_initialized and not self._origin:
-            # The TTL monitor of a standalone server would delete documents without logging that.
-            self.launch(
-                [*arguments, self._examine_argument, "--setParameter=ttlMonitorEnabled=false"]
-            )
+            self.launch([*arguments, self._examine_argument, *_NO_BACKGROUND_WRITES])
             return
         (self._private / "key").write_text(key)
         arguments += [f"--replSet={settings.replica_set}", self._key_argument, "--bind_ip_all"]
@@ -359,7 +367,12 @@ class MongodbServer(Server):
             _step_up(local)
 
     def maintain(self) -> None:
-        """Create hamgr's account, and remove former members."""
+        """Record an adopted member, create hamgr's account, and remove former members."""
+        if self._origin != _MEMBER:
+            with suppress(AuthenticationError):
+                # With a wrong data_directory, the port could belong to another server.
+                if command(self._local(self.password), "serverStatus")["pid"] == self.pid():
+                    self._record_origin(_MEMBER)
         if not command(self._local(), "hello")["isWritablePrimary"]:
             return
         client = self._local(self.password)
@@ -410,6 +423,19 @@ class MongodbServer(Server):
                 "secrets"
             )
         return details
+
+
+def _limit_open_files(wanted: int) -> None:
+    """Set the worker's soft limit, which the server inherits. mongod does not raise its own."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if wanted > hard:
+        log.warning(
+            "open_files is %d, but the agent's hard limit lets MongoDB open only %d files; raise "
+            "LimitNOFILE= of hamgr.service, or the limit of its container",
+            wanted,
+            hard,
+        )
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(wanted, hard), hard))
 
 
 def is_local(host: str, addresses: Collection[str], port: int) -> bool:

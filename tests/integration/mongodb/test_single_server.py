@@ -1,14 +1,20 @@
 """Tests the worker with one real server and no agent."""
 
 import asyncio
+import resource
 import shutil
+import socket
 import subprocess
+from contextlib import ExitStack, asynccontextmanager
+from pathlib import Path
 
+import pymongo
 import pytest
 
 from hamgr.drivers.replicated.messages import Operate, Operation
+from hamgr.replication.summary import TRANSACTIONS
 from tests.support.databases.mongodb import Mongodb
-from tests.support.databases.product import SYSTEM_USER
+from tests.support.databases.product import PASSWORD, SYSTEM_USER
 from tests.support.databases.single import Machine, SingleMember, temporary_machine
 
 
@@ -63,3 +69,85 @@ def test_adopts_standalone_data_and_refuses_another_replica_set(machine: Machine
     finally:
         server.kill()
         server.wait()
+
+
+@pytest.mark.timeout(900)
+def test_server_gets_the_vendors_limit_of_open_files_or_the_configured_one(machine: Machine):
+    def limit():
+        (pid,) = machine.pids()
+        return int(Path(f"/proc/{pid}/limits").read_text().partition("open files")[2].split()[0])
+
+    async def scenario():
+        async with machine.running():
+            await machine.act("start")
+            await machine.insert(1)
+            assert limit() == min(64000, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
+            with ExitStack() as stack:
+                for _ in range(450):  # With 1,024 files, the server accepts 409 connections.
+                    stack.enter_context(socket.create_connection(("127.0.0.1", machine.port)))
+                assert machine.rows() == {1}
+            machine.settings["open_files"] = 2000
+            await machine.act("monitor")
+            machine.kill()
+            await machine.insert(2)
+            assert limit() == 2000
+
+    asyncio.run(scenario())
+
+
+@asynccontextmanager
+async def set_initiated_by_hand(machine: Machine):
+    """Run a replica set that has no collection of sessions yet, and then kill its server."""
+    options = [f"--dbpath={machine.data}", f"--port={machine.port}", "--nounixsocket"]
+    options += [
+        "--replSet=rs0",
+        "--oplogSize=64",
+        "--setParameter=disableLogicalSessionCacheRefresh=true",
+    ]
+    server = subprocess.Popen(  # noqa: ASYNC220
+        [machine.database.program, *options], user=SYSTEM_USER, stdout=subprocess.DEVNULL
+    )
+    try:
+        with machine.database.connect("127.0.0.1", machine.port, username=None, password=None) as c:
+            await machine.wait(lambda: c.admin.command("replSetInitiate"))
+            await machine.wait(
+                lambda: c.admin.command("createUser", "hamgr", pwd=PASSWORD, roles=["root"])
+            )
+        await machine.insert(1)
+        yield
+    finally:
+        server.kill()
+        server.wait()
+
+
+@pytest.mark.timeout(900)
+def test_adopted_member_is_not_examined_after_a_crash(machine: Machine):
+    async def scenario():
+        async with set_initiated_by_hand(machine), machine.running():
+            await machine.act("start")
+            await machine.wait(lambda: TRANSACTIONS in machine.member.details)
+        async with machine.running():
+            await machine.act("start")
+            await machine.insert(2)
+            assert machine.rows() == {1, 2}
+
+    asyncio.run(scenario())
+    assert "examine.sock" not in (machine.data / "mongod.log").read_text()
+
+
+@pytest.mark.timeout(900)
+def test_examination_creates_no_collection(machine: Machine):
+    async def scenario():
+        async with set_initiated_by_hand(machine):
+            pass
+        async with machine.running():
+            await machine.act("start")
+            await machine.wait(lambda: "rs0" in machine.problem)
+
+    machine.settings["replica_set"] = "other"  # The examination then does not end.
+    machine.settings["parameters"]["setParameter"] = "logicalSessionRefreshMillis=100"
+    asyncio.run(scenario())
+    address = f"{machine.data}/.hamgr/examine.sock".replace("/", "%2F")
+    with pymongo.MongoClient(f"mongodb://{address}") as client:
+        asyncio.run(machine.wait(lambda: client.admin.command("serverStatus")["uptime"] >= 5))
+        assert "system.sessions" not in client.config.list_collection_names()
