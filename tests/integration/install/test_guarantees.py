@@ -25,6 +25,18 @@ def test_agent_and_deadman_have_their_privileges(cluster):
     assert sorted(policies) == ["FF", "RR"]
 
 
+def test_zookeeper_starts_although_a_power_cut_emptied_its_first_snapshot(cluster):
+    cluster.wait_online()
+    data = "/var/lib/hamgr-zookeeper/version-2"
+    with cluster.uninterrupted_load():
+        cluster.site.each(lambda node: node.run("systemctl stop hamgr-zookeeper"))
+        cluster.site.each(lambda node: node.run(f"truncate --no-create -s 0 {data}/snapshot.0"))
+        cluster.site.each(lambda node: node.run("systemctl start hamgr-zookeeper"))
+        cluster.wait_healthy()
+    with cluster.failover() as old:  # A switchover needs the records.
+        old.run("hamgr switchover crm --yes")
+
+
 def test_switchover_runs_demote_and_promote_hooks(cluster):
     with cluster.failover() as old:
         old.run("hamgr switchover crm --yes")
