@@ -8,11 +8,14 @@ BIN := .venv/bin
 VENV := .venv/.ready
 COMPILED := build/compiled/.ready
 PYTEST := $(BIN)/pytest --durations=5 -rs
+SELECT := -p tests.integration.selection tests/integration
 SIMULATE := $(BIN)/python -m tests.simulator
 SIMULATE_COMPILED := PYTHONPATH=build/compiled:. $(BIN)/python -P -m tests.simulator
 SUITES := $(filter-out __pycache__,$(notdir $(patsubst %/,%,$(wildcard tests/integration/*/))))
 
 SUITE ?=
+SLICE ?= $(shell git rev-parse --short=12 HEAD 2>/dev/null || date +%F)
+SLICE_SECONDS ?= 90
 JOBS ?= 2
 SEEDS ?= 1000
 HOURS ?= 0
@@ -33,7 +36,7 @@ SOAK ?=
 # The Debian release of the package and the installed nodes. The default is this machine's.
 export RELEASE ?=
 
-.PHONY: help demo demo-vip demo-lab demo-vip-lab demo-simulated check format docs deb test test-integration test-vagrant test-all \
+.PHONY: help demo demo-vip demo-lab demo-vip-lab demo-simulated check format docs deb test test-integration test-slice test-vagrant test-all \
 	sim soak fuzz fence-soak crm-soak bench bench-plots crm-bench database-bench web-bench balancer-bench clean
 
 help: ## list the targets
@@ -97,10 +100,15 @@ test: $(VENV) ## run the unit tests, the scenario scripts and a simulator sample
 	@$(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal -m "not slow" tests/unit tests/fuzz
 	@$(SIMULATE) --seeds 60 --jobs $(JOBS)
 
-test-integration: ## run a sample of each integration suite, or all of SUITE=name (needs root)
+test-integration: ## test each guarantee, driver and suite, or all of SUITE=name (needs root)
 	@.ci/setup --suites $(or $(SUITE),$(SUITES))
 	@$(MAKE) --no-print-directory --silent $(VENV)
-	@$(PYTEST) $(if $(SUITE),$(addprefix tests/integration/,$(SUITE)),-m sample tests/integration)
+	@$(PYTEST) $(if $(SUITE),$(addprefix tests/integration/,$(SUITE)),$(SELECT) --sample)
+
+test-slice: ## run other integration tests for SLICE_SECONDS=90, chosen by SLICE=commit (needs root)
+	@.ci/setup --suites $(SUITES)
+	@$(MAKE) --no-print-directory --silent $(VENV)
+	@$(PYTEST) -v $(SELECT) --slice=$(SLICE) --slice-seconds=$(SLICE_SECONDS)
 
 test-vagrant: $(VENV) ## boot the Vagrant lab under emulation and fail it over (needs root)
 	@.ci/setup --suites vagrant-up

@@ -68,10 +68,10 @@ class ComputeApi(HTTPServer):
 
     def _begin(self, zone: str, kind: str, endpoints: list[Resource]) -> Resource:
         self._operations.append((zone, kind, endpoints))
-        return {"name": str(len(self._operations) - 1), "status": "RUNNING"}
+        return {"name": str(len(self._operations)), "status": "RUNNING"}
 
     def _finish(self, number: int) -> Resource:
-        zone, kind, endpoints = self._operations[number]
+        zone, kind, endpoints = self._operations[number - 1]  # The API has no operation 0.
         done: Resource = {"name": str(number), "status": "DONE"}
         if self.rejects_changes:
             return done | {"error": {"errors": [{"code": "QUOTA", "message": "over quota"}]}}

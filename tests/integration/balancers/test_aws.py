@@ -64,6 +64,7 @@ def keys(endpoint, arn, more):
     return f'endpoint = "{endpoint}"\ntarget_group = "{arn}"\n{backends}\n{more}'
 
 
+@pytest.mark.sample("driver:aws-elb")
 def test_targets_follow_the_group_and_foreign_ones_stay(endpoint, connect):
     elb, arn = connect("elbv2"), create_group(connect, "web", "HTTP", "ip")
     elb.register_targets(TargetGroupArn=arn, Targets=[{"Id": "10.0.9.9", "Port": 8000}])

@@ -115,7 +115,9 @@ def test_rolling_restart_loses_no_request(lab):
     assert [all(each["requests"] for each in row["backends"]) for row in served] == [True, True]
 
 
-@pytest.mark.parametrize("how", ["standby", "shutdown"])
+@pytest.mark.parametrize(
+    "how", ["standby", pytest.param("shutdown", marks=pytest.mark.sample("Load balancing"))]
+)
 def test_leaving_node_is_drained_first(lab, how):
     node = bystander(lab)
     with load(lab, SLOW, *PORTS.values()) as results:
@@ -150,6 +152,7 @@ def test_switchover_lets_requests_finish_before_the_demotion(lab):
     wait_pool(lab, holder(lab), "replicas", *set(NODES) - {new})
 
 
+@pytest.mark.sample("Load balancing", "driver:haproxy", "driver:nginx")
 def test_dead_node_leaves_the_pool(lab):
     node, front = bystander(lab), holder(lab)
     others = set(NODES) - {node}

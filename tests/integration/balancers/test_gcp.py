@@ -19,7 +19,9 @@ drain_timeout = "15s"
 """
 
 
-@pytest.mark.parametrize("region", ["", "europe-west1"])
+@pytest.mark.parametrize(
+    "region", [pytest.param("", marks=pytest.mark.sample("driver:gcp-lb")), "europe-west1"]
+)
 def test_endpoints_follow_the_group_and_foreign_ones_stay(region, tmp_path, monkeypatch):
     def instances():
         return {zone: sorted(e["instance"] for e in each) for zone, each in api.endpoints.items()}

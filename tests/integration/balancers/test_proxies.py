@@ -62,7 +62,7 @@ def hold(stack: ExitStack, listen: str) -> socket.socket:
     return connection
 
 
-@pytest.mark.parametrize("protocol", [pytest.param("http", marks=pytest.mark.sample), "tcp"])
+@pytest.mark.parametrize("protocol", ["http", "tcp"])
 def test_round_robin_spreads_evenly_and_is_counted(balancer, listen, port, protocol):
     balancer.start(keys(listen, port, f'protocol = "{protocol}"'))
     assert spread(listen) == dict.fromkeys(NODES, 10)

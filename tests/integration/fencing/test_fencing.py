@@ -98,7 +98,7 @@ def test_two_successors_share_one_fence_of_a_crashed_holder(cluster: FencedClust
     assert_exclusive(cluster, since, "n1")
 
 
-@pytest.mark.sample
+@pytest.mark.sample("Fencing")
 @pytest.mark.parametrize("how", ["freeze_all", "isolate"])
 def test_running_holder_is_fenced_before_the_group_starts_elsewhere(
     cluster: FencedCluster, how: str

@@ -25,6 +25,7 @@ def test_agent_and_deadman_have_their_privileges(cluster):
     assert sorted(policies) == ["FF", "RR"]
 
 
+@pytest.mark.sample
 def test_zookeeper_starts_although_a_power_cut_emptied_its_first_snapshot(cluster):
     cluster.wait_online()
     data = "/var/lib/hamgr-zookeeper/version-2"
@@ -45,6 +46,7 @@ def test_switchover_runs_demote_and_promote_hooks(cluster):
     assert int(promote[1]) > int(demote[1])
 
 
+@pytest.mark.sample("Services")
 def test_power_cut(cluster):
     with cluster.failover() as old:
         old.power_off()
@@ -55,6 +57,7 @@ def test_power_cut(cluster):
         cluster.wait_healthy()
 
 
+@pytest.mark.sample("One holder at a time")
 def test_partition(cluster):
     with cluster.failover() as old:
         cluster.site.partition(old.name)

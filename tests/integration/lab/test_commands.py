@@ -89,7 +89,6 @@ def fault(lab: Lab, *args: str) -> str:
     return lab_output(lab.spec.name, "fault", *args)
 
 
-@pytest.mark.sample
 def test_exec_returns_output_and_exit_status(lab: Lab) -> None:
     name = lab.spec.name
     shown = json.loads(lab_output(name, "exec", "n2", "--", "hamgr", "status", "--json"))

@@ -105,7 +105,7 @@ def switch_over(harness: Harness, holder: str) -> None:
     run_operation(harness, holder, "switchover", GROUP)
 
 
-@pytest.mark.sample
+@pytest.mark.sample("Fast failover")
 def test_successor_takes_over_after_crash(harness: Harness) -> None:
     holder, successor = harness.client.served_by, harness.plan["successor"]["node"]
     with harness.lab.probe(VIP6) as second_client:
@@ -123,7 +123,7 @@ def test_successor_takes_over_after_crash(harness: Harness) -> None:
     assert harness.shared() == 0
 
 
-@pytest.mark.sample
+@pytest.mark.sample("One holder at a time")
 @pytest.mark.parametrize(
     "fault, reason",
     [
@@ -167,7 +167,7 @@ def test_agent_shutdown_hands_over_without_outage(harness: Harness) -> None:
     assert record.outage().ms < MAX_JITTER_MS
 
 
-@pytest.mark.sample
+@pytest.mark.sample("One holder at a time")
 def test_kernel_removes_vips_when_agent_and_deadman_are_frozen(harness: Harness) -> None:
     holder, since = harness.client.served_by, time.monotonic_ns()
     harness.lab.freeze_all(holder)
@@ -233,7 +233,7 @@ def test_suspicion_by_one_voter_causes_no_failover(long_lease: Harness) -> None:
     assert_uninterrupted(long_lease, holder)
 
 
-@pytest.mark.sample
+@pytest.mark.sample("Fast failover")
 def test_successor_takes_over_while_zookeeper_is_down(harness: Harness) -> None:
     holder, successor, since = (
         harness.client.served_by,
@@ -394,7 +394,6 @@ def test_agent_restart_in_maintenance_causes_no_outage(
     assert_uninterrupted(harness, holder)
 
 
-@pytest.mark.sample
 def test_failover_in_second_lab_does_not_affect_first(harness: Harness) -> None:
     first = harness.client.served_by
     with running_lab("next") as lab, settled_harness(lab) as second:

@@ -242,6 +242,7 @@ def test_stickiness_above_preference_prevents_failback(pair: Pair) -> None:
     assert "stickiness" in output, output
 
 
+@pytest.mark.sample("Placement")
 def test_failover_respects_start_after_and_explains_the_wait(pair: Pair) -> None:
     lab, since = pair.lab, time.monotonic_ns()
     wait(

@@ -199,7 +199,7 @@ def test_switchover_stops_in_reverse_and_starts_in_order(harness: Harness) -> No
     sys.stdout.write(f"outage of a switchover of five services: {outage:.0f} ms\n")
 
 
-@pytest.mark.sample
+@pytest.mark.sample("Services", "driver:hook")
 def test_only_successor_starts_services_after_crash(harness: Harness, crashed: set[str]) -> None:
     holder, successor, since = (
         harness.client.served_by,
@@ -370,7 +370,7 @@ def kill_main(harness: Harness, node: str) -> None:
     )
 
 
-@pytest.mark.sample
+@pytest.mark.sample("driver:systemd")
 def test_killed_unit_restarts_once_then_group_moves(
     harness: Harness,
 ) -> None:

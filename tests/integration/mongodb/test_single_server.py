@@ -71,6 +71,7 @@ def test_adopts_standalone_data_and_refuses_another_replica_set(machine: Machine
         server.wait()
 
 
+@pytest.mark.sample
 @pytest.mark.timeout(900)
 def test_server_gets_the_vendors_limit_of_open_files_or_the_configured_one(machine: Machine):
     def limit():
@@ -120,6 +121,7 @@ async def set_initiated_by_hand(machine: Machine):
         server.wait()
 
 
+@pytest.mark.sample("MySQL and MongoDB", "driver:mongodb")
 @pytest.mark.timeout(900)
 def test_adopted_member_is_not_examined_after_a_crash(machine: Machine):
     async def scenario():
@@ -135,6 +137,7 @@ def test_adopted_member_is_not_examined_after_a_crash(machine: Machine):
     assert "examine.sock" not in (machine.data / "mongod.log").read_text()
 
 
+@pytest.mark.sample
 @pytest.mark.timeout(900)
 def test_examination_creates_no_collection(machine: Machine):
     async def scenario():

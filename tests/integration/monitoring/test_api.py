@@ -68,7 +68,10 @@ def test_no_action_without_the_token_or_from_another_origin(web: WebLab) -> None
     assert web.holder() == holder
 
 
-@pytest.mark.parametrize("fault", ["freeze", "kill_agent", "isolate"])
+@pytest.mark.parametrize(
+    "fault",
+    [pytest.param("freeze", marks=pytest.mark.sample("Monitoring")), "kill_agent", "isolate"],
+)
 def test_former_holder_stops_answering_before_its_successor_begins(web: WebLab, fault: str) -> None:
     holder = web.holder()
     others = [node for node in NODES if node != holder]

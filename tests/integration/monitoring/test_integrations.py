@@ -44,7 +44,9 @@ def start_consul(web: WebLab, directory: Path, name: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def failover(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Failover]:
+def failover(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Failover]:
     directory = tmp_path_factory.mktemp("integrations")
     # Nothing listens on the second port, and that must not delay the first receiver.
     (directory / "urls").write_text(f"json://{HOST}:8080/hook\njson://{HOST}:1/hook\n")
@@ -61,7 +63,9 @@ def failover(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Failover]:
         [log]
         ecs_address = "{HOST}:{servers.SHIPPER}"
     """
-    servers.installed("opensearch")  # The tests run in namespaces without access to the packages.
+    # The tests run in namespaces without access to the packages, and this one is large.
+    if any("opensearch" in item.name for item in request.session.items):
+        servers.installed("opensearch")
     consul = servers.consul_command(directory, CLIENT, HOST, HOST)
     with ExitStack() as stack:
         web = stack.enter_context(web_lab(directory, tables))
@@ -89,6 +93,7 @@ def failover(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Failover]:
         )
 
 
+@pytest.mark.sample("Monitoring")
 def test_alertmanager_receives_one_alert_for_the_failover(failover: Failover) -> None:
     path = "/api/v2/alerts?filter=alertname%3DHamgrFailover"
     (alert,) = wait_until(lambda: servers.call(servers.ALERTMANAGER, path), "the alert fires")
@@ -97,6 +102,7 @@ def test_alertmanager_receives_one_alert_for_the_failover(failover: Failover) ->
     subprocess.run(["promtool", "check", "metrics"], input=text, text=True, check=True)
 
 
+@pytest.mark.sample("Monitoring")
 def test_grafana_queries_return_data(failover: Failover) -> None:
     queries = servers.grafana_queries(failover.web.lab.spec.name)
     del queries["Replication lag"], queries["Transactions"]  # See test_postgresql.py.
@@ -109,12 +115,14 @@ def test_grafana_queries_return_data(failover: Failover) -> None:
     assert servers.query("max(hamgr_heartbeat_round_trip_seconds) < 5")
 
 
+@pytest.mark.sample("Monitoring")
 def test_dns_name_of_the_primary_follows_the_failover(failover: Failover) -> None:
     replica = failover.web.other(failover.former, failover.holder)
     expected = ({address(failover.holder, 1)}, {address(replica, 1)})
     wait_until(lambda: (servers.resolve(PRIMARY), servers.resolve(REPLICA)) == expected, "DNS")
 
 
+@pytest.mark.sample("Monitoring")
 def test_datadog_receives_one_event_and_the_new_state(failover: Failover) -> None:
     def lines(prefix: str, *parts: str) -> list[str]:
         received = b"".join(failover.statsd).decode().splitlines()
@@ -129,6 +137,7 @@ def test_datadog_receives_one_event_and_the_new_state(failover: Failover) -> Non
     assert len(lines("_e{", "cause:node_failure")) == 1
 
 
+@pytest.mark.sample("Monitoring")
 def test_each_notice_arrives_once_although_the_sender_failed(failover: Failover) -> None:
     def commands() -> list[tuple[str, str]]:
         file = failover.directory / "notices"

@@ -22,7 +22,9 @@ def machine():
 
 
 class TestSingleMember(SingleMember):
-    pass
+    @pytest.mark.sample("MySQL and MongoDB", "driver:mysql")
+    def test_creates_restarts_and_stops_the_database(self, machine: Machine):
+        super().test_creates_restarts_and_stops_the_database(machine)
 
 
 def test_leaves_a_directory_of_mariadb_alone(machine: Machine):

@@ -15,8 +15,6 @@ from tests.integration.ocf.ocf_service import Service, serve
 from tests.support.netns import Segment, eventually
 from tests.unit.drivers.test_hook import written
 
-pytestmark = pytest.mark.sample
-
 VIP = "10.0.0.100"
 
 
@@ -113,6 +111,7 @@ def test_local_file_system_is_not_mounted_as_a_clone(tmp_path: Path) -> None:
 # ---- Promotion
 
 
+@pytest.mark.sample
 def test_stateful_is_promoted_and_demoted_and_sets_scores(tmp_path: Path) -> None:
     async def scenario(service: Service) -> None:
         assert await service.found() == (True, ObservedState.STOPPED)
@@ -276,6 +275,7 @@ def test_server_lifecycle(tmp_path: Path, agent) -> None:
     serve(tmp_path, agent(tmp_path), check_lifecycle)
 
 
+@pytest.mark.sample("driver:ocf")
 @pytest.mark.parametrize(
     "agent, found", [(nginx, ObservedState.STOPPED), (haproxy, ObservedState.FAILED)]
 )

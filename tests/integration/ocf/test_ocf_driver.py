@@ -18,8 +18,6 @@ from tests.unit.config.files import reading
 from tests.unit.config.test_services import HOOK
 from tests.unit.drivers.test_hook import dies, running, written
 
-pytestmark = pytest.mark.sample
-
 THING = ResourceAgent(name="ocf:test:thing")
 PROMOTABLE = ResourceAgent(name="ocf:test:thing", promotable=True, notify=True)
 HANGS = "trap '' TERM; echo $$ >{0}/pid; while :; do sleep 1; done"
@@ -362,6 +360,7 @@ def test_action_cancelled_immediately_does_not_run(tmp_path: Path) -> None:
     serve(tmp_path, THING, scenario, write_agent(tmp_path, f"touch {tmp_path}/done"))
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("action", ["probe", "start", "monitor", "stop"])
 def test_hung_agent_is_killed_at_its_timeout(tmp_path: Path, action: str) -> None:
     async def scenario(service: Service) -> None:

@@ -106,6 +106,7 @@ def test_hardware(nodes) -> None:
     assert reset(node) not in (boot, second)
 
 
+@pytest.mark.sample("Fencing")
 def test_watchdog_resets_the_node_if_a_stop_hangs_after_lease_expiry(nodes, server) -> None:
     node = nodes("i6300esb", OTHER)
     boot = node.booted()
