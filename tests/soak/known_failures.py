@@ -4,9 +4,14 @@ The soak test prints them, and leaves them out unless --kinds or --all-kinds ask
 also in docs/reference/limitations.md. Remove an entry in the commit that fixes it.
 """
 
+_NOT_DETECTED = "commits wait, no failover occurs, and the status stays healthy"
+
 KNOWN_FAILURES: dict[str, dict[str, str]] = {
-    "postgresql": {},
-    "mysql": {},
+    "postgresql": {
+        "hung-data-disk": _NOT_DETECTED,
+        "power-cut-with-lag": "the failover waits until the slowest replica has replayed its WAL",
+    },
+    "mysql": {"hung-data-disk": _NOT_DETECTED},
     "mongodb": {},
 }
 """What goes wrong, by driver and kind of fault."""

@@ -5,7 +5,7 @@ import shutil
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,7 @@ from tests.integration.install.nodes import Node
 from tests.integration.postgresql.writer import Commit, by_former_primaries
 from tests.soak import health
 from tests.soak.background import repeating
-from tests.soak.database import GROUP, Database, member_of
+from tests.soak.database import GROUP, Database, member_of, running
 from tests.soak.faults import KINDS, Fault, Step, Target
 
 FINDINGS = ("lost", "two primaries", "manual repairs", "false healthy", "needless clones")
@@ -81,7 +81,7 @@ class Run:
 
     def findings(self) -> Counter[str]:
         """Return those counts of `FINDINGS` that are not 0."""
-        return +Counter({name: len(cases) for name, cases in self._cases().items()})
+        return +Counter({name: len(cases) for name, cases in self.cases().items()})
 
     def target(self, step: Step) -> Node:
         """Return the node that a step hits."""
@@ -143,10 +143,11 @@ class Run:
             with suppress(OSError):  # The disk has failed.
                 for file in self.database.server_logs(node):
                     shutil.copy(file, directory / f"{node}-{file.name}")
-        lines = (f"{name}: {case}\n" for name, cases in self._cases().items() for case in cases)
+        lines = (f"{name}: {case}\n" for name, cases in self.cases().items() for case in cases)
         (directory / "findings.txt").write_text("".join(lines))
 
-    def _cases(self) -> dict[str, list[Any]]:
+    def cases(self) -> dict[str, list[Any]]:
+        """Return what each of `FINDINGS` counts."""
         cases: tuple[list[Any], ...] = (
             sorted(self.lost),
             sorted(self.by_former_primaries),
@@ -275,3 +276,12 @@ class Run:
             if time.monotonic() > deadline:
                 raise Miss(reason)
             time.sleep(_POLL_S)
+
+
+@contextmanager
+def started(kind: type[Database]) -> Iterator[Run]:
+    """Yield a run on a new, healthy cluster, with time limits that suit a busy machine."""
+    with running(kind) as database:
+        run = Run(database, _FIRST_START_S)
+        run.start()
+        yield run

@@ -1,0 +1,63 @@
+"""Takes installed nodes through faults of the soak test, and proves that its checks can fail."""
+
+import time
+from contextlib import suppress
+
+import pytest
+
+from tests.integration.install.nodes import wait_for
+from tests.soak.faults import single
+from tests.soak.postgresql import Postgresql
+from tests.soak.run import Miss, started
+
+pytestmark = [pytest.mark.sample, pytest.mark.timeout(1500)]
+
+
+class FalseHealthy(Exception):
+    """A node said `healthy` during an outage."""
+
+
+@pytest.fixture(scope="module")
+def run():
+    with started(Postgresql) as run:
+        yield run
+
+
+@pytest.mark.sample("PostgreSQL", "driver:postgresql")
+@pytest.mark.parametrize("kind", ["power-cut", "partition", "failing-data-disk", "cold-start"])
+def test_fault_loses_no_commit(run, kind):
+    before = run.findings()
+    run.inject(single(kind))
+    run.check_all_members()
+    assert run.findings() == before, run.cases()
+
+
+@pytest.mark.xfail(raises=FalseHealthy, reason="limitation: a hung data disk is not detected")
+def test_no_node_says_healthy_while_the_data_disk_hangs(run):
+    database = run.database
+    database.wait_healthy()
+    disk = database.holder().disks[database.data_volume]
+    disk.hang()
+    began = time.monotonic_ns()
+
+    def is_decided() -> bool:
+        has_resumed = any(commit.sent > began for commit in run.commits(began))
+        said = {each.health for each in run.statements if each.asked > began}
+        return bool(has_resumed or run.false_healthy() or (said and "healthy" not in said))
+
+    try:
+        wait_for(is_decided, "a failover, or a statement about the outage")
+    finally:
+        disk.repair()
+    run.recover()
+    if outages := run.false_healthy():
+        raise FalseHealthy(outages)
+
+
+def test_soak_finds_the_commits_that_fsync_off_loses(run):
+    """This test damages the cluster, so it is the last one."""
+    run.database.plant_fsync_off()
+    run.recover()
+    with suppress(Miss):
+        run.inject(single("cold-start"))
+    assert run.findings()["lost"]
