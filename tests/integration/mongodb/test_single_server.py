@@ -121,7 +121,7 @@ async def set_initiated_by_hand(machine: Machine):
         server.wait()
 
 
-@pytest.mark.sample("MySQL and MongoDB", "driver:mongodb")
+@pytest.mark.sample
 @pytest.mark.timeout(900)
 def test_adopted_member_is_not_examined_after_a_crash(machine: Machine):
     async def scenario():

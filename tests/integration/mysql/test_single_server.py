@@ -22,9 +22,7 @@ def machine():
 
 
 class TestSingleMember(SingleMember):
-    @pytest.mark.sample("MySQL and MongoDB", "driver:mysql")
-    def test_creates_restarts_and_stops_the_database(self, machine: Machine):
-        super().test_creates_restarts_and_stops_the_database(machine)
+    pass
 
 
 def test_leaves_a_directory_of_mariadb_alone(machine: Machine):
