@@ -69,6 +69,7 @@ nav:
           - reference/drivers/mongodb.md
           - reference/drivers/balancers.md
       - reference/debian-package.md
+      - reference/zookeeper-versions.md
       - reference/systemd-units.md
       - reference/log-messages.md
       - reference/ports.md

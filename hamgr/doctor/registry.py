@@ -41,6 +41,7 @@ CHECKS: tuple[Check, ...] = (
     zookeeper.servers,
     zookeeper.access_control,
     zookeeper.server_certificates,
+    zookeeper.server_versions,
     zookeeper.leader,
     zookeeper.latency,
     zookeeper.fsync,

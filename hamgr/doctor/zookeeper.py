@@ -5,6 +5,7 @@ choice of a new successor. A server answers only the commands in its 4lw.command
 by default is just `srvr` (ZooKeeper Administrator's Guide).
 """
 
+import re
 from collections.abc import Iterator
 
 from hamgr.control import AgentStatus
@@ -13,6 +14,7 @@ from hamgr.doctor.finding import Finding, fault, note, ok, warning
 from hamgr.doctor.heartbeats import reachable_peers
 from hamgr.model.types import MILLISECOND, SECOND
 from hamgr.provision.files import ZOO_CFG
+from hamgr.provision.zookeeper import UNIT, is_managed
 
 SLOW_MS = 100.0
 """Limit for connecting and receiving one answer. A healthy server needs a few milliseconds."""
@@ -22,6 +24,15 @@ FSYNC_MS = 20.0
 """Limit for the average fsync time. A dedicated disk needs 1 to 10 ms."""
 FSYNC_MAX_MS = 1000.0
 """ZooKeeper's own limit for a warning in its log (fsync.warningthresholdms)."""
+DEFECTS = (
+    ("ZOOKEEPER-4785", (0, 0, 0), (3, 8, 4)),
+    ("ZOOKEEPER-4785", (3, 9, 0), (3, 9, 2)),
+    ("ZOOKEEPER-4925", (3, 9, 3), (3, 9, 4)),
+)
+"""Defects that lose acknowledged writes, with the first affected and the first fixed version.
+
+Each occurs only if a server catches up from single transactions instead of a snapshot.
+"""
 
 
 def ensemble_size(here: LocalNode) -> Iterator[Finding]:
@@ -130,6 +141,50 @@ def server_certificates(ensemble: Ensemble) -> Iterator[Finding]:
             )
     if not any(server.expires for server in ensemble.servers):
         yield ok("ensemble", "no server presents a certificate that expires within 30 days")
+
+
+def server_versions(here: LocalNode, ensemble: Ensemble) -> Iterator[Finding]:
+    """Check that no server is exposed to a known defect that loses acknowledged writes."""
+    guide = "see docs/reference/zookeeper-versions.md"
+    if is_managed(here.config):
+        remedy = f"upgrade hamgr on all nodes, then restart {UNIT} on one node at a time"
+    else:
+        remedy = (
+            "upgrade to ZooKeeper 3.9.4 or later, or add forceSnapshotSync=true to every zoo.cfg, "
+            "allow `mntr`, and restart one server at a time"
+        )
+    names: dict[str, list[str]] = {}
+    for server in ensemble.servers:
+        if "srvr" in server.answers:
+            found = re.match(r"\d{1,4}(\.\d{1,4}){2}", server.value("srvr", "Zookeeper version"))
+            names.setdefault(found[0] if found else "", []).append(server.name)
+    for version, members in names.items():
+        where = ", ".join(members)
+        if not version:
+            yield note(where, "reports no version, so known defects were not checked", guide)
+            continue
+        number = tuple(map(int, version.split(".")))
+        defects = ", ".join(name for name, first, fixed in DEFECTS if first <= number < fixed)
+        text = f"ZooKeeper {version} has a defect that can lose acknowledged writes ({defects})"
+        if not defects or all(_mode(server) == "standalone" for server in ensemble.servers):
+            yield ok(where, f"ZooKeeper {version}")
+        elif _sends_only_snapshots(ensemble):
+            yield note(
+                where,
+                f"{text}, which the leader avoids by sending only snapshots",
+                f"keep forceSnapshotSync=true on every server, as {UNIT} does; {guide}",
+            )
+        else:
+            yield warning(where, text, f"{remedy}; {guide}")
+
+
+def _sends_only_snapshots(ensemble: Ensemble) -> bool:
+    """Infer forceSnapshotSync from the counters of leaders, because no command reports it."""
+    snapshots, differences = (
+        any(server.number("mntr", counter) for server in ensemble.servers)
+        for counter in ("zk_snap_count", "zk_diff_count")
+    )
+    return snapshots and not differences
 
 
 def leader(ensemble: Ensemble) -> Iterator[Finding]:

@@ -7,7 +7,7 @@ from pathlib import Path
 from hamgr.config.schema import ZooKeeperSettings
 from hamgr.lab import netns, secured
 from hamgr.lab.spec import DISK_ROOT, LabError, LabSpec, address, directory, namespace
-from hamgr.provision.zookeeper import JAR_DIRECTORY, JARS, server_settings
+from hamgr.provision.zookeeper import JAR_DIRECTORY, JARS, JAVA_PROPERTIES, server_settings
 
 PORT = 2181
 _LOOPBACK = "127.0.0.1"
@@ -23,6 +23,7 @@ _JAVA = (
     "-XX:-UsePerfData",  # Otherwise a killed JVM leaves a file in /tmp/hsperfdata_root.
     "-Dzookeeper.admin.enableServer=false",
     "-Dzookeeper.jmx.log4j.disable=true",
+    *JAVA_PROPERTIES,
 )
 _QUICK_SETTINGS = (
     "tickTime=500",

@@ -25,6 +25,11 @@ JARS = (
     "netty-transport-native-unix-common.jar",
 )
 UNIT = "hamgr-zookeeper.service"
+JAVA_PROPERTIES = ("-Dzookeeper.forceSnapshotSync=true", "-Dzookeeper.fips-mode=false")
+"""The options of UNIT that docs/reference/zookeeper-versions.md explains.
+
+They are not in zoo.cfg, because an upgrade of the package does not change that file.
+"""
 DATA_DIRECTORY = "/var/lib/hamgr-zookeeper"
 KEY_STORE = f"/run/credentials/{UNIT}/node.pem"
 """Where systemd gives the unprivileged server its copy of the node's key and certificate."""

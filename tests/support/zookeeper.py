@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from hamgr.lab import netns, secured
-from hamgr.provision.zookeeper import JAR_DIRECTORY, JARS
+from hamgr.provision.zookeeper import JAR_DIRECTORY, JARS, JAVA_PROPERTIES
 from tests.support.netns import eventually, frozen
 
 JAVA = [
@@ -31,6 +31,7 @@ JAVA = [
     "-XX:MaxMetaspaceSize=64m",
     "-Dzookeeper.forceSync=no",
     "-Dzookeeper.admin.enableServer=false",
+    *JAVA_PROPERTIES,
     "-cp",
     ":".join(str(JAR_DIRECTORY / jar) for jar in JARS),
 ]
@@ -145,6 +146,10 @@ class Server:
         """Delete all data, as after a disk replacement."""
         assert self._process is None
         shutil.rmtree(self._folder / "version-2")
+
+    def has_logged(self, data: bytes) -> bool:
+        """Return whether the transaction log contains `data`, committed or not."""
+        return any(data in log.read_bytes() for log in self._folder.glob("version-2/log.*"))
 
     def mode(self) -> str:
         """Return "standalone", "leader" or "follower", or "" if the server is not serving."""

@@ -81,7 +81,8 @@ def describe_refusal(error: BaseException, access: Access) -> str:
         case AuthFailedError() | SessionClosedRequireSaslError():
             return (
                 f"rejects the login of user {access.user}; make sure that password_file holds "
-                "the password that is set on the server"
+                "the password that is set on the server, and that its zoo.cfg has "
+                "fips-mode=false, without which ZooKeeper 3.9.6 rejects every password"
             )
         case AccessError():
             return str(error)

@@ -5,10 +5,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from hamgr.lab.netns import run
-from tests.integration.install.images import CACHE, HOST_RELEASE
-
-_KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
+from tests.integration.install.images import CACHE, HOST_RELEASE, private_apt
 
 
 def scheduler_inputs() -> list[Path]:
@@ -24,22 +21,7 @@ def scheduler_inputs() -> list[Path]:
 
 
 def _download(scratch: Path) -> Path:
-    """Run apt with private lists, because the machine may have no deb-src entries."""
-    selection = ("Origin: Debian", f"Release: {HOST_RELEASE}")
-    mirror = run("apt-get", "indextargets", "--format", "$(REPO_URI)", *selection).split()[0]
-    (scratch / "lists/partial").mkdir(parents=True)
-    (scratch / "sources.list").write_text(
-        f"deb-src [signed-by={_KEYRING}] {mirror} {HOST_RELEASE} main\n"
-    )
-    settings = {
-        "Dir::Etc::SourceList": scratch / "sources.list",
-        "Dir::Etc::SourceParts": "/dev/null",
-        "Dir::State::Lists": scratch / "lists",
-        "Dir::Cache": scratch,
-    }
-    apt = ["env", "-C", str(scratch), "apt-get", *(f"-o{k}={v}" for k, v in settings.items())]
-    run(*apt, "update")
-    run(*apt, "source", "--download-only", "pacemaker")
+    private_apt(scratch, HOST_RELEASE, "source", "--download-only", "pacemaker")
     return next(scratch.glob("pacemaker_*.orig.tar.*"))
 
 

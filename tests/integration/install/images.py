@@ -35,6 +35,7 @@ _PRIVATE_PROCESSES = (*_PRIVATE_MOUNTS, "--pid", "--fork", "--kill-child")
 _BUILD_PACKAGES = ("binutils", "ca-certificates", "python3-systemd", "python3-venv")
 _BUILD_LIBRARIES = ("click", "packaging")
 _PIP_SETTINGS = ("index-url", "proxy", "trusted-host", "default-timeout", "timeout")
+_KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 _AUTHORITIES = "/etc/ssl/certs/ca-certificates.crt"
 _ENTER_BUILDER = f"""
 tree=$1 source=$2 output=$3 cache=$4 authorities=$5
@@ -85,6 +86,26 @@ def root_file_system(packages: Iterable[str], extra: Iterable[str] = ()) -> Path
     names, more = sorted({*SERVER_PACKAGES, *packages}), sorted(extra)
     base = _cached(names, lambda tree: _bootstrap(tree, names))
     return _cached([*names, *more], lambda tree: _extend(base, tree, more))
+
+
+def private_apt(scratch: Path, release: str, *arguments: str) -> None:
+    """Run `apt-get source` or `download` in `scratch`, with its own lists. Raises LabError."""
+    kind = "deb-src" if arguments[0] == "source" else "deb"
+    selection = ("Origin: Debian", f"Release: {HOST_RELEASE}")
+    mirror = run("apt-get", "indextargets", "--format", "$(REPO_URI)", *selection).split()[0]
+    (scratch / "lists/partial").mkdir(parents=True)
+    (scratch / "sources.list").write_text(
+        f"{kind} [signed-by={_KEYRING}] {mirror} {release} main\n"
+    )
+    settings = {
+        "Dir::Etc::SourceList": scratch / "sources.list",
+        "Dir::Etc::SourceParts": "/dev/null",
+        "Dir::State::Lists": scratch / "lists",
+        "Dir::Cache": scratch,
+    }
+    apt = ["env", "-C", str(scratch), "apt-get", *(f"-o{k}={v}" for k, v in settings.items())]
+    run(*apt, "update")
+    run(*apt, *arguments)
 
 
 def _builder() -> Path:

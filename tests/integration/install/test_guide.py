@@ -24,6 +24,7 @@ def check_doctor(node):
         finding
         for finding in findings
         if finding["severity"] != "ok"
+        and (finding["check"], finding["severity"]) != ("server versions", "note")
         and (finding["severity"] == "fault" or finding["check"] not in ABOUT_THE_MACHINE)
     ]
     assert not reported, json.dumps(reported, indent=1)

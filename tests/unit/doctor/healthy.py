@@ -103,7 +103,7 @@ def shared(**settings: int) -> Network:
 def server(name: str = SERVERS[0], mode: str = "follower", **changes: Any) -> Server:
     """Return a server that answers every four-letter command."""
     answers = {
-        "srvr": {"Mode": mode, "Latency min/avg/max": "0/2.5/40"},
+        "srvr": {"Mode": mode, "Latency min/avg/max": "0/2.5/40", "Zookeeper version": "3.9.6-2"},
         "mntr": {
             "zk_cnt_fsynctime": "90",
             "zk_avg_fsynctime": "3.5",

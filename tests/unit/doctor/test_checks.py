@@ -121,6 +121,13 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         "clientPort",
     ),
     (
+        "server versions",
+        {"ensemble": ensemble(server(answers={"srvr": {"Zookeeper version": "3.9.3-1"}}))},
+        WARNING,
+        SERVERS[0],
+        "ZOOKEEPER-4925",
+    ),
+    (
         "server certificates",
         {"ensemble": ensemble(server(mode="leader", expires="expires in 3 days"))},
         WARNING,
@@ -784,6 +791,28 @@ def test_problem_is_reported_with_location_and_remedy(
     assert verdict(bad) is severity, "no finding may be more severe"
 
 
+@pytest.mark.parametrize(
+    ("version", "snapshots", "differences", "severity"),
+    [
+        *((each, 0, 2, WARNING) for each in ("3.7.2", "3.8.0", "3.8.3", "3.9.0", "3.9.1", "3.9.3")),
+        *((each, 0, 2, OK) for each in ("3.8.4", "3.8.10", "3.9.2", "3.9.4", "3.10.0")),
+        ("3.9.3", 2, 0, NOTE),
+        ("3.9.3", 2, 1, WARNING),
+        ("3.9.3", 0, 0, WARNING),
+        ("unknown", 0, 0, NOTE),
+    ],
+)
+def test_defective_zookeeper_is_a_warning_unless_it_sends_only_snapshots(
+    version: str, snapshots: int, differences: int, severity: Severity
+) -> None:
+    answers = {
+        "srvr": {"Zookeeper version": f"{version}-1, built on 2025-01-01"},
+        "mntr": {"zk_snap_count": str(snapshots), "zk_diff_count": str(differences)},
+    }
+    changes = {"ensemble": ensemble(server(mode="leader", answers=answers))}
+    assert verdict(found(changes, "server versions")) is severity
+
+
 def test_on_a_healthy_node_everything_is_ok() -> None:
     assert [item for item in examine(facts()) if item.severity is not OK] == []
 
@@ -909,6 +938,7 @@ def test_non_voters_in_a_large_cluster_need_not_reach_each_other() -> None:
                 "servers",
                 "access control",
                 "server certificates",
+                "server versions",
                 "leader",
                 "latency",
                 "fsync",
