@@ -27,6 +27,7 @@ RESULTS ?= build/bench.json
 DATAGRAMS ?= 100000
 DEMO ?=
 KEEP ?=
+KEEPS = $(filter-out 0,$(KEEP))
 FUZZ ?=
 FAULTS ?= 100
 SEED ?= 1
@@ -46,6 +47,11 @@ $(VENV): pyproject.toml constraints.txt
 	@.ci/setup
 	@touch $@
 
+# Each file records that the demos' environment has hamgr, or the extra of that name.
+$(addprefix build/demo/.,ready postgresql web): build/demo/.%: pyproject.toml constraints.txt
+	@.ci/setup --demo $(filter-out ready,$*)
+	@touch $@
+
 $(COMPILED): $(VENV) tests/simulator/compiled.py $(shell find hamgr -name '*.py')
 	@$(BIN)/python -m tests.simulator.compiled
 
@@ -56,20 +62,20 @@ demo demo-vip:
 		$(MAKE) --no-print-directory $@-lab; \
 	else \
 		echo "The real demo cannot run here: $$reason."; \
-		echo "To see it, run 'sudo make $@' on a Debian 12 host or virtual machine."; \
+		echo "To see it, run 'sudo make $@' on a Debian host or virtual machine."; \
 		echo "Showing failovers of a virtual IP address in the simulator instead."; \
 		$(MAKE) --no-print-directory demo-simulated; \
 	fi
 
 demo-lab:
 	@.ci/setup --suites demo
-	@$(MAKE) --no-print-directory --silent $(VENV)
-	@$(BIN)/python -m tests.integration.postgresql.demo $(if $(filter-out 0,$(KEEP)),--keep) $(DEMO)
+	@$(MAKE) --no-print-directory --silent build/demo/.postgresql $(if $(KEEPS),build/demo/.web)
+	@build/demo/bin/python -m tests.integration.postgresql.demo $(if $(KEEPS),--keep) $(DEMO)
 
 demo-vip-lab:
 	@.ci/setup --lab
-	@$(MAKE) --no-print-directory --silent $(VENV)
-	@$(BIN)/hamgr lab demo --json build/demo.json
+	@$(MAKE) --no-print-directory --silent build/demo/.ready
+	@build/demo/bin/hamgr lab demo --json build/demo.json
 
 demo-simulated:
 	@.ci/setup --simulator

@@ -129,9 +129,9 @@ def configure(site: Site, node: Node) -> None:
     else:
         node.write("hamgr.bundle", site["n1"].read("hamgr.bundle"), 0o600)
         node.run("hamgr join hamgr.bundle --no-start")
-    node.run(f"systemctl stop postgresql@15-main; systemctl enable {_UNITS}")
+    node.run(f"systemctl stop postgresql@$(ls /etc/postgresql)-main; systemctl enable {_UNITS}")
     # A clone renames the data directory, which an overlay refuses for a directory of the image.
-    node.run("cd /var/lib/postgresql/15; cp -a main copy; rm -r main; mv copy main")
+    node.run("cd /var/lib/postgresql/[0-9]*; cp -a main copy; rm -r main; mv copy main")
     node.flush()
 
 
@@ -141,7 +141,7 @@ def create_database(site: Site, node: Node, password: str) -> None:
     run("cp", "-aT", str(cached.environment), str(site.repository / "tryton"))
     shutil.copy(cached.dump, site.repository)
     node.run(
-        "systemctl start postgresql@15-main; "
+        "systemctl start postgresql@$(ls /etc/postgresql)-main; "
         f"{_AS_POSTGRES} psql -c \"CREATE ROLE crm LOGIN PASSWORD '{password}'\"; "
         f"{_AS_POSTGRES} createdb --owner=crm --template=template0 --encoding=UTF8 crm; "
         f"{_AS_POSTGRES} pg_restore -1 --no-owner --role=crm -d crm <{REPOSITORY}/crm.dump"

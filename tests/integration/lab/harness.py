@@ -48,7 +48,8 @@ def running_lab(purpose: str, **options: Any) -> Iterator[Lab]:
                     error.add_note(node.tail("agent"))
                 raise
     finally:
-        assert leftovers(spec.name) == {}
+        remaining = leftovers(spec.name)
+        assert not remaining, f"the lab was not removed completely: {remaining}"
 
 
 class Harness(NamedTuple):

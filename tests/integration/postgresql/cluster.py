@@ -41,7 +41,9 @@ EXAMPLE = _SAMPLE[_SAMPLE.index("\n[group.") :]
 GROUP, SERVICE = "crm", "db"
 DATA_ROOT = "/var/lib/postgresql"
 PRIVATE_PATHS = (DATA_ROOT, "/etc/postgresql", "/var/log/postgresql", "/run/postgresql")
-DEBIAN_VERSION = 15
+DEBIAN_PROGRAMS = Path("/usr/lib/postgresql")
+DEBIAN_VERSION = max((int(p.parts[-3]) for p in DEBIAN_PROGRAMS.glob("*/bin/postgres")), default=0)
+"""The major version on this machine, or 0 without a server. Installed nodes may have another."""
 NEWEST_PROGRAMS = Path("/opt/hamgr-test/postgresql-18/bin")
 """The programs of PostgreSQL 18. The server's user must be able to read them."""
 AS_POSTGRES = ("setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups")
@@ -51,9 +53,9 @@ SMALL = 'parameters = { shared_buffers = "16MB" }\n'
 
 
 def programs(version: int) -> Path:
-    """Return the directory of a version's programs. Debian 12 lacks 18, so conda-forge has it."""
+    """Return the directory of a version's programs. If Debian lacks it, conda-forge has it."""
     if version == DEBIAN_VERSION:
-        return Path(f"/usr/lib/postgresql/{version}/bin")
+        return DEBIAN_PROGRAMS / f"{version}/bin"
     if not NEWEST_PROGRAMS.exists():
         assert shutil.which("micromamba"), f"install micromamba, or PostgreSQL in {NEWEST_PROGRAMS}"
         create = ("create", "-qy", "-c", "conda-forge", "-p", NEWEST_PROGRAMS.parent)

@@ -1,6 +1,7 @@
 """`make demo`: the primary's node loses power while a client uses the CRM."""
 
 import signal
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -100,7 +101,7 @@ def serve(crm: Crm) -> None:
     ):
         _restart_processes(crm)
         crm.write(per_second=1)
-        command, name = ".venv/bin/hamgr lab", f"--name {lab.spec.name}"
+        command, name = f"{sys.prefix}/bin/hamgr lab", f"--name {lab.spec.name}"
         click.echo(
             f"\nDashboard: http://127.0.0.1:{dashboard}/\n"
             f"Tryton, for its desktop client: 127.0.0.1:{server}, database {tryton.DATABASE}, "

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.postgresql.cluster import example, prepared_cluster
+from tests.integration.postgresql.cluster import DEBIAN_VERSION, example, prepared_cluster
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -11,7 +11,7 @@ def test_database_of_another_node_is_adopted_after_a_switchover() -> None:
     group, header, service = example().partition("[[group.")
     with prepared_cluster("pgd", group, interval_ms=400) as cluster:
         for node in cluster.nodes:
-            cluster.lab.output(node, ["pg_ctlcluster", "15", "main", "start"])
+            cluster.lab.output(node, ["pg_ctlcluster", str(DEBIAN_VERSION), "main", "start"])
         cluster.create_schema("n3")
         cluster.start()
         cluster.lab.wait_settled(120)

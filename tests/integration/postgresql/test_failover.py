@@ -19,7 +19,7 @@ pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.fixture(
-    scope="module", params=[pytest.param(DEBIAN_VERSION, id="v15"), pytest.param(18, id="v18")]
+    scope="module", params=[pytest.param(DEBIAN_VERSION, id="debian"), pytest.param(18, id="v18")]
 )
 def shared(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     groups = example() if request.param == DEBIAN_VERSION else example(newest_keys())

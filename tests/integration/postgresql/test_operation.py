@@ -1,4 +1,4 @@
-"""Tests adoption, TLS, archiving, parameter changes and maintenance on PostgreSQL 15."""
+"""Tests adoption, TLS, archiving, parameter changes and maintenance on Debian's PostgreSQL."""
 
 import shutil
 import time
@@ -8,6 +8,7 @@ import pytest
 
 from tests.integration.postgresql.cluster import (
     DATA_ROOT,
+    DEBIAN_VERSION,
     GROUP,
     Cluster,
     example,
@@ -47,7 +48,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             (home / "archive").mkdir()
             for name in ("server.key", "archive"):
                 shutil.chown(home / name, "postgres")
-        cluster.lab.output("n3", ["pg_ctlcluster", "15", "main", "start"])
+        cluster.lab.output("n3", ["pg_ctlcluster", str(DEBIAN_VERSION), "main", "start"])
         cluster.create_schema("n3")
         cluster.start()
         assert cluster.primary() == "n3"

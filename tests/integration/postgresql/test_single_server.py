@@ -31,7 +31,7 @@ from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
 from hamgr.replication.model import Ballot, Branch, Policy, Report, State
 from hamgr.replication.summary import ERROR, OPERATION, PENDING_RESTART, MemberSummary
-from tests.integration.postgresql.cluster import AS_POSTGRES, WAIT_S, programs
+from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, WAIT_S, programs
 
 pytestmark = pytest.mark.timeout(600)
 KEY = b"k" * 32
@@ -168,7 +168,7 @@ class Machine:
         self.program("pg_ctl", "-D", self.data, "-l", self.base / "log", "-o", options, "start")
 
 
-@pytest.fixture(params=[15, 18], ids="v{}".format)
+@pytest.fixture(params=[DEBIAN_VERSION, 18], ids=["debian", "v18"])
 def machine(request: pytest.FixtureRequest) -> Iterator[Machine]:
     base = Path(tempfile.mkdtemp(prefix="hamgr-postgresql-"))
     shutil.chown(base, "postgres", "postgres")
@@ -393,7 +393,7 @@ def test_monitor_does_not_succeed_while_the_postmaster_hangs(machine: Machine) -
 def test_private_configuration_file_is_read_without_the_capabilities_of_root(
     machine: Machine,
 ) -> None:
-    file = machine.base / "15/main/postgresql.conf"
+    file = machine.base / f"{DEBIAN_VERSION}/main/postgresql.conf"
     file.parent.mkdir(parents=True)
     file.write_text(f"data_directory = '{machine.data}'\n")
     shutil.chown(file, "postgres", "postgres")
@@ -405,7 +405,7 @@ from types import SimpleNamespace
 from hamgr.drivers.postgresql import layout, server, worker
 layout.DEBIAN_CONFIG = Path("{machine.base}")
 server.PostgresServer = lambda found, *rest: print(found.data)
-settings = dict(version=15, bin_directory="{machine.programs}")
+settings = dict(version={DEBIAN_VERSION}, bin_directory="{machine.programs}")
 worker.PostgresqlHandler(print).open_server(SimpleNamespace(settings=settings, cgroup=""))
 """
     argv = ["setpriv", "--bounding-set=-all,+setuid,+setgid", sys.executable, "-c", script]

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from hamgr.lab.lab import Progress
 from hamgr.lab.netns import run
-from tests.integration.install.images import CACHE, ROOT
+from tests.integration.install.images import CACHE, HOST_RELEASE, ROOT
 from tests.integration.postgresql import tryton
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, programs
 
@@ -37,7 +37,7 @@ class Installation(NamedTuple):
 def installation(progress: Progress = lambda text: None) -> Installation:
     """Return the cached files, after building those that are missing. Raises LabError."""
     key = hashlib.sha256(REQUIREMENTS.read_bytes() + tryton.PASSWORD.encode()).hexdigest()[:16]
-    directory = CACHE / f"tryton-{key}"
+    directory = CACHE / f"tryton-{HOST_RELEASE}-{key}"
     directory.mkdir(parents=True, exist_ok=True)
     cached = Installation(directory / "wheels", directory / "environment", directory / "crm.dump")
     steps: list[tuple[Path, str, Callable[[Installation], None]]] = [

@@ -1,4 +1,4 @@
-"""Builds a libvirt box of Debian 12 that boots quickly under software emulation.
+"""Builds a libvirt box of Debian that boots quickly under software emulation.
 
 The box contains PostgreSQL and the dependencies of hamgr's package, but not hamgr. Format:
 vagrant-libvirt manual, "Box Formats", version 1.

@@ -27,7 +27,7 @@ class Product(ABC):
 
     driver: ClassVar[str]
     package: ClassVar[str]
-    """The package on conda-forge. Debian 12 has neither server."""
+    """The package on conda-forge. Debian has neither server."""
     version: ClassVar[str]
     program_name: ClassVar[str]
     port: ClassVar[int]
