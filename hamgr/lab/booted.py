@@ -60,6 +60,7 @@ class NodeSystemd:
         for source, target in self._run_mounts.items():
             empty_directory(source)
             target.mkdir(exist_ok=True)
+        systemd.remove_leftovers(self._machine)
         hierarchy = systemd.v1_hierarchy()
         groups = [] if hierarchy is None else [hierarchy / LABS / self._spec.name / self._node]
         for group in groups:

@@ -138,4 +138,6 @@ def remove_leftovers(machines: str) -> None:
     """Remove systemd-nspawn's files for killed containers that match the glob `machines`."""
     for kind in ("propagate", "unix-export"):
         for leftover in _NSPAWN_RUN_DIR.glob(f"{kind}/{machines}"):
+            if os.path.ismount(leftover):  # systemd 257 refuses to boot while this mount exists.
+                run("umount", "--lazy", str(leftover))
             shutil.rmtree(leftover, ignore_errors=True)

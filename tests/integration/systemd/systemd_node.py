@@ -86,6 +86,7 @@ class SystemdNode(Segment):
 
     def boot(self) -> None:
         """Start systemd in the node and wait until it has booted."""
+        systemd.remove_leftovers(self.name)
         self._supervisor = subprocess.Popen(
             systemd.in_cgroups(
                 self._groups,
