@@ -9,7 +9,16 @@ from typing import NamedTuple
 
 from hamgr.model.types import NodeName, majority
 from hamgr.replication.history import Relation, relation
-from hamgr.replication.model import NO_POSITION, Loss, Mode, Policy, Position, Report, SyncSet
+from hamgr.replication.model import (
+    NO_POSITION,
+    Ballot,
+    Loss,
+    Mode,
+    Policy,
+    Position,
+    Report,
+    SyncSet,
+)
 
 
 class Evaluation(NamedTuple):
@@ -52,6 +61,29 @@ def rank(report: Report) -> Position:
     return report.position or NO_POSITION
 
 
+def proven_position(authored: Collection[Ballot], reports: Iterable[Report]) -> Position:
+    """Return the highest position that members have received from the author of these ballots."""
+    positions = (rank(report) for report in reports)
+    return max((each for each in positions if each.ballot in authored), default=NO_POSITION)
+
+
+def awaited_members(own: Report, peers: Sequence[Report]) -> list[NodeName]:
+    """Return the starting members to wait for, if only the record's author has a position (R5)."""
+    record = newest_sync_set((own, *peers))
+    replicas = {*record.members} - {record.primary} if record else set()
+    reports = [peer for peer in peers if peer.node in replicas]
+    if own.node in replicas or any(peer.position and not peer.is_recovering for peer in reports):
+        return []
+    return sorted(peer.node for peer in reports if peer.is_recovering)
+
+
+def _has_lost_data(report: Report, reports: Iterable[Report]) -> bool:
+    """Return whether a member has lost data, even if it has yet to find that out (rule R10)."""
+    if report.final and report.position:
+        return report.position < proven_position(report.authored, reports)
+    return report.has_lost_data
+
+
 def evaluate(
     policy: Policy,
     own: Report,
@@ -71,6 +103,8 @@ def evaluate(
     if record is None:
         return Evaluation(loss=Loss.ACCEPTED) if forced else _evaluate_setup(policy, own, peers)
     known = [peer for peer in peers if peer.position and (peer.final or (peer.ready and not final))]
+    lost = sorted(report.node for report in reports if _has_lost_data(report, reports))
+    known = [peer for peer in known if peer.node not in lost]
     usable = [
         peer
         for peer in known
@@ -80,6 +114,8 @@ def evaluate(
     source = None if best is own else best
     if not has_majority(record, reports):
         obstacle = f"fewer than {majority(record.voters)} of {', '.join(record.voters)} answer"
+    elif own.node in lost:
+        obstacle = "acknowledged commits may be missing"
     elif own.position is None:
         obstacle = "its data may be incomplete until it has streamed from a primary"
     elif has_every_commit(record, [own.node, *(peer.node for peer in usable)]):
@@ -89,9 +125,11 @@ def evaluate(
     elif policy.mode is Mode.ASYNCHRONOUS and _is_lag_acceptable(policy, record, best, reports):
         return Evaluation(source=source, loss=Loss.POSSIBLE)
     else:
-        present = (own.node, *(peer.node for peer in known))
+        present = (own.node, *lost, *(peer.node for peer in known))
         missing = " or ".join(member for member in record.members if member not in present)
-        obstacle = f"commits may exist only on {missing}"
+        obstacle = f"commits may exist only on {missing}" if missing else "commits may be missing"
+    if lost:
+        obstacle += f"; {' and '.join(lost)} lost data, as after a restore from a snapshot"
     return Evaluation(source=source, loss=Loss.ACCEPTED) if forced else Evaluation(obstacle)
 
 

@@ -12,6 +12,7 @@ from hamgr.replication.model import (
     Install,
     Loss,
     Observation,
+    Position,
     Report,
     Rewind,
     Stop,
@@ -63,6 +64,22 @@ class Follower:
             f"the data has system identifier {seen.system}, but the cluster has {expected}; "
             f"mount the right file system, or {_REINIT}"
         )
+
+    def loss_problem(self) -> str:
+        """Return a message if this member or the primary has lost data (rule R10), or ""."""
+        if self._local.stored.is_protected:
+            return (
+                "this node has commits that the primary lost, as after a restore from a snapshot, "
+                "so its data is left unchanged; to continue with this data, put the other data "
+                "nodes in standby and run `hamgr database accept-loss` for this node; otherwise "
+                f"{_REINIT}"
+            )
+        if self._local.has_lost_data:
+            return (
+                "the data is older than it was, as after a restore from a snapshot; this node "
+                "cannot be promoted until it has caught up with a primary, so start the other nodes"
+            )
+        return ""
 
     def rebuild(self, now: Instant) -> Action | None:
         """Return the next action that replaces or rewinds the data, or None if none is due."""
@@ -123,13 +140,24 @@ class Follower:
         if relation is Relation.PREFIX:
             return local.follow(primary)
         offset, loss = history.divergence(local.history, primary.history)
+        if loss is not Loss.ACCEPTED and self._has_lost_commits(end, primary, now):
+            local.store(is_protected=True)
+            return None
         # Copies of one machine image share a system identifier and a timeline, but not their logs.
-        if relation is Relation.AMBIGUOUS or loss is Loss.ACCEPTED or not local.is_described:
+        is_unknown = not local.is_described or local.has_lost_data
+        if relation is Relation.AMBIGUOUS or loss is Loss.ACCEPTED or is_unknown:
             self.needs_clone = True
         elif primary.serves_copies:
             self._rebuild_from = primary
             self._pending = Rewind(primary.node, offset if loss else None)
         return self.rebuild(now)
+
+    def _has_lost_commits(self, end: Position | None, primary: Report, now: Instant) -> bool:
+        """Return whether the logs differ because a primary has lost data (rule R10)."""
+        return self._local.stored.is_protected or any(
+            end is not None and history.is_lost_by_author(end, primary.history, peer.authored)
+            for peer in self._local.peers(now)
+        )
 
     def _watch(self, primary: Report, now: Instant) -> None:
         """Accept rebuilt data once it streams, and give up on data that cannot stream."""
@@ -150,7 +178,7 @@ class Follower:
             self._pending = Install(keep=self._may_be_only_copy(source.system, source.history))
         else:
             self.reinitialize = self.needs_clone = False
-            self._local.store(data=Data.UNVERIFIED, history=source.history)
+            self._local.store(data=Data.UNVERIFIED, history=source.history, is_protected=False)
             self._local.seen = Observation(system=source.system)
 
     def _may_be_only_copy(self, system: str, primary_history: History) -> bool:
@@ -162,4 +190,4 @@ class Follower:
         if local.seen.system != system or not local.stored.history:
             return not local.seen.unused
         loss = history.divergence(local.stored.history, primary_history)[1]
-        return loss is not Loss.NONE or not local.is_described
+        return loss is not Loss.NONE or not local.is_described or local.stored.is_protected

@@ -1,8 +1,10 @@
-"""Compares the logs of two members by their histories (rules R3 and R8)."""
+"""Compares the logs of two members by their histories (rules R3, R8 and R10)."""
 
+from collections.abc import Collection
 from enum import Enum, auto
+from itertools import pairwise
 
-from hamgr.replication.model import Branch, History, Loss, Position
+from hamgr.replication.model import Ballot, Branch, History, Loss, Position
 
 BRANCHES_MAX = 16
 """The length of a history. A member that has missed more promotions is rewound."""
@@ -57,6 +59,19 @@ def relation(own: History, end: Position | None, other: History) -> Relation:
         return Relation.DIVERGED
     later = other[ballots.index(end.ballot) + 1 :]
     return Relation.DIVERGED if later and end.offset > later[0].start else Relation.PREFIX
+
+
+def is_lost_by_author(end: Position, other: History, authored: Collection[Ballot]) -> bool:
+    """Return whether the node that wrote `end` was the next primary in `other`, but lacked `end`.
+
+    `authored` are ballots of one node. A primary sends only what it has flushed, so that node has
+    lost data (rule R10).
+    """
+    for before, branch in pairwise(other):
+        if before.ballot <= end.ballot < branch.ballot:
+            is_same_node = end.ballot in authored and branch.ballot in authored
+            return is_same_node and Position(before.ballot, branch.start) < end
+    return False
 
 
 def divergence(own: History, other: History) -> tuple[int, Loss]:

@@ -48,11 +48,32 @@ class LocalState:
         self.final = False
         """Whether the server's log is known to have stopped growing (rule R2)."""
         self.primary_position = NO_POSITION
+        self.reached = NO_POSITION
+        """A position that the local log is known to have had on disk (rule R10)."""
+        self.has_lost_data = False
+        """Whether the log was found to end before `reached`, and has not caught up since."""
         self._reports: dict[NodeName, tuple[Report, Instant]] = {}
 
     def store(self, **changes: object) -> None:
         """Change fields of the stored state."""
         self.stored = replace(self.stored, **changes)
+        self._note_author(self.stored.sync_set)
+
+    def _note_author(self, record: SyncSet | None) -> None:
+        if record and record.primary == self.node and record.ballot not in self.stored.authored:
+            authored = sorted((*self.stored.authored, record.ballot))[-history.BRANCHES_MAX :]
+            self.stored = replace(self.stored, authored=tuple(authored))
+
+    def recall(self, reached: Position) -> None:
+        """Take note of a position that the local log has had, such as a saved `reached`."""
+        if reached.ballot <= self.stored.promised:  # Otherwise it belongs to a removed state.
+            self.reached = max(self.reached, reached)
+        end = self._end
+        if self.stored.data is not Data.VALID:
+            self.has_lost_data = False
+        elif end is not None:
+            is_short = end < self.reached and not self.seen.primary
+            self.has_lost_data = is_short and (self.final or self.has_lost_data)
 
     def receive(self, report: Report, now: Instant) -> None:
         """Remember a peer's report, and adopt its ballot and sync set if they are newer (R1)."""
@@ -67,6 +88,8 @@ class LocalState:
             offered = None  # The candidate has not yet read the record from a majority.
         if offered is not None and self.accepts(offered) and (not own or offered.order > own.order):
             self.store(sync_set=offered)
+        self._note_author(report.sync_set)
+        self.recall(election.proven_position(self.stored.authored, [report]))
 
     def _first_record(self, now: Instant) -> SyncSet | None:
         """Return the record with which a node that has none may begin (rule R4).
@@ -99,6 +122,15 @@ class LocalState:
         self.seen = seen
         if self._may_have_foreign_writes:
             self.store(history=())
+        self.recall(self._durable_position())
+
+    def _durable_position(self) -> Position:
+        """Return a position that the server would reach again after a power cut."""
+        end = self._end
+        if end is None or not self.seen.primary:
+            return end or NO_POSITION
+        # A primary may have flushed a part of a log record, which its recovery would discard.
+        return min(end, Position(end.ballot, self.history[-1].start + 1))
 
     @property
     def _may_have_foreign_writes(self) -> bool:
@@ -155,6 +187,10 @@ class LocalState:
     @property
     def position(self) -> Position | None:
         """The end of the local log, or None if the data cannot be trusted (rule R3)."""
+        return None if self.has_lost_data else self._end
+
+    @property
+    def _end(self) -> Position | None:
         stored, seen = self.stored, self.seen
         if stored.data is not Data.VALID or not stored.sync_set:
             return None
@@ -168,12 +204,14 @@ class LocalState:
 
     def follow(self, source: Report) -> Follow:
         """Store the history of `source`, and return the action that follows it."""
-        self.store(history=source.history)
+        self.store(history=source.history, is_protected=False)
+        if self.has_lost_data:  # The member may have acknowledged more than it remembers.
+            self.recall(election.rank(source))
         self.source = source.node, self.stored.promised
         self.detached = self.final = False
         return Follow(source.node)
 
-    def report(self, state: State, problem: str = "") -> Report:
+    def report(self, state: State, problem: str = "", *, is_recovering: bool = False) -> Report:
         """Return this node's report."""
         seen, stored = self.seen, self.stored
         return Report(
@@ -194,4 +232,7 @@ class LocalState:
             primary_position=self.primary_position,
             problem=problem,
             is_impaired=bool(seen.problem),
+            authored=stored.authored,
+            has_lost_data=self.has_lost_data,
+            is_recovering=is_recovering,
         )

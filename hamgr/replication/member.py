@@ -3,7 +3,8 @@
 The caller observes the server, passes the observation to `Member.decide`, performs the returned
 action, reports its result to `Member.completed`, and repeats. Reports of peers and commands may
 arrive at any time. After every call, the caller must write a changed `Member.stored` to disk before
-it sends `Member.report` or performs an action.
+it sends `Member.report` or performs an action. It should also save `LocalState.reached` every
+SAVE_INTERVAL, without waiting for the disk, and pass it to `LocalState.recall` after a restart.
 """
 
 from enum import Enum, auto
@@ -45,6 +46,9 @@ RETRY: Duration = SECOND
 RETRY_MAX: Duration = 10 * SECOND
 FORCE_LIFETIME: Duration = 120 * SECOND
 """How long an operator's acceptance of data loss remains valid."""
+SAVE_INTERVAL: Duration = SECOND
+RECOVERY_WAIT: Duration = 30 * SECOND
+"""How long a starting member may make no progress before the last primary no longer waits."""
 START_FAILURES_MAX = 3
 """How often rewound data may fail to start before it is replaced by a new copy."""
 _NOT_PROMOTED = (
@@ -102,6 +106,9 @@ class Member:
         self._failures = 0
         self._unusable: set[NodeName] = set()
         self._was_rewound = False
+        self._recovery: tuple[int, Instant] | None = None
+        """The highest offset since the server or this process started, and when it was reached."""
+        self._has_recovered = False
 
     # Queries
 
@@ -167,12 +174,18 @@ class Member:
 
     def report(self, now: Instant) -> Report:
         """Return the report to send to the other nodes."""
-        return self.local.report(self.state(), self.problem(now))
+        problem = self.problem(now)
+        is_recovering = (
+            not (self._has_recovered or problem or self.goal is Goal.STOPPED)
+            and self.stored.data is Data.VALID
+            and (self._recovery is None or now - self._recovery[1] < RECOVERY_WAIT)
+        )
+        return self.local.report(self.state(), problem, is_recovering=is_recovering)
 
     def problem(self, now: Instant) -> str:
         """Return the local fault that an operator should know of, or ""."""
         problem = self.disk_error or self._follower.data_problem(now)
-        problem = problem or self.local.seen.problem or self.error
+        problem = problem or self.local.seen.problem or self.error or self._follower.loss_problem()
         if self._manager is None or self.stored.sync_set is None:
             return problem
         waiting = self._manager.problem(self.local.policy, self.stored.sync_set, now)
@@ -201,10 +214,14 @@ class Member:
         evaluation = election.evaluate(
             local.policy, own, peers, final=False, forced=forced, unusable=self._unusable
         )
+        if not forced and (awaited := election.awaited_members(own, peers)):
+            return Score(-1, f"waiting for {' or '.join(awaited)} to recover, to compare the data")
         return Score(-1, evaluation.obstacle) if evaluation.obstacle else Score(FULL_SCORE)
 
     def _score_as_successor(self, own: Report, primary: Report) -> Score:
         policy, lag = self.local.policy, max(0, primary.offset - own.offset)
+        if problem := self._follower.loss_problem():
+            return Score(-1, problem)
         if own.position is None or primary.sync_set is None:
             return Score(-1, f"the database is {own.state}")
         if policy.mode is not Mode.ASYNCHRONOUS:
@@ -301,6 +318,7 @@ class Member:
     def receive(self, report: Report, now: Instant) -> None:
         """Handle a peer's report."""
         self.local.receive(report, now)
+        self._recovery = self._recovery or (0, now)  # The first observation may hang.
         if self.goal is Goal.PRIMARY and self.stored.promised > self._ballot:
             self._fail(f"superseded by a promotion under epoch {self.stored.promised.epoch}")
         if report.state is State.PRIMARY and report.promised == self.stored.promised:
@@ -317,6 +335,7 @@ class Member:
                 self._fail(seen.adoption_problem)
             return None
         self.local.observe(seen)
+        self._watch_recovery(seen, now)
         if not seen.running:
             self._may_be_primary = False
             if was_running and self.goal is not Goal.STOPPED:
@@ -331,7 +350,7 @@ class Member:
         if isinstance(self.action, Promote):
             self._may_be_primary = True
         elif isinstance(self.action, Start):
-            self.local.final = False
+            self.local.final = self._has_recovered = False
             self._may_be_primary = self.action.sync_replicas is not None
         return self.action
 
@@ -440,6 +459,12 @@ class Member:
             local.store(sync_set=step)
             return None
         return step if now >= self._retry_at else None
+
+    def _watch_recovery(self, seen: Observation, now: Instant) -> None:
+        if self.local.final or seen.streaming or seen.primary:
+            self._has_recovered, self._recovery = True, (0, now)
+        elif self._recovery is None or seen.offset > self._recovery[0]:
+            self._recovery = seen.offset, now
 
     def _note_failure(self, error: str, now: Instant) -> None:
         self.error = error

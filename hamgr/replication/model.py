@@ -120,6 +120,10 @@ class Stored(Struct, frozen=True, kw_only=True):
     sync_set: SyncSet | None = None
     history: History = ()
     data: Data = Data.NEW
+    authored: tuple[Ballot, ...] = ()
+    """The latest ballots under which this node has written a record, oldest first."""
+    is_protected: bool = False
+    """The data has commits that the primary has lost, so only an operator replaces it (R10)."""
 
 
 class Observation(Struct, frozen=True, kw_only=True):
@@ -200,6 +204,11 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     problem: str = ""
     is_impaired: bool = False
     """The member has an `Observation.problem`, so it may be unable to take part in a failover."""
+    authored: tuple[Ballot, ...] = ()
+    has_lost_data: bool = False
+    """The log ends before a position that the member once had (rule R10)."""
+    is_recovering: bool = False
+    """The member is starting, and expects to report a final position."""
 
 
 class SyncReplicas(NamedTuple):

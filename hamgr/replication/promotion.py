@@ -59,7 +59,7 @@ class Promotion:
         if not is_committed(record, [local.report(State.PROMOTING), *local.peers(now)]):
             return None
         branch = Branch(self.ballot, local.seen.offset, local.seen.timeline + 1, self._loss)
-        local.store(history=history.extend(local.stored.history, branch))
+        local.store(history=history.extend(local.stored.history, branch), is_protected=False)
         local.detached = local.final = False
         self.is_complete = True
         return Promote(sync_replicas_for(local.policy, local.node, record.members))
@@ -89,6 +89,8 @@ class Promotion:
                 self._possible_at = now
             elif now - self._possible_at > WAIT_MAX:
                 self.failure = prediction.obstacle
+            return None
+        if not forced and election.awaited_members(own, peers):
             return None
         is_awaited = any(peer not in promised or (peer.system and not peer.final) for peer in peers)
         if evaluation.loss and is_awaited and now - self._began < LOSS_WAIT:

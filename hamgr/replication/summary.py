@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from hamgr.model.types import NodeName
-from hamgr.replication import election
-from hamgr.replication.model import Policy, Report, State
+from hamgr.replication import election, history
+from hamgr.replication.model import NO_POSITION, Policy, Position, Report, State
 
 ERROR = "error"
 """The detail that holds an error of the driver's background work."""
@@ -46,6 +46,13 @@ class Summary(Struct, frozen=True, kw_only=True):
     """The database elects its primary, so a member that restarts may return in another role."""
 
 
+def _end(report: Report) -> Position:
+    """Return the end of a member's log. One that has lost data may still have the most."""
+    if report.has_lost_data:
+        return history.position(report.history, report.timeline, report.offset) or NO_POSITION
+    return election.rank(report)
+
+
 def summarize(
     policy: Policy,
     reports: Mapping[NodeName, Report],
@@ -81,9 +88,9 @@ def summarize(
         or ("it is listed in never_promote" if report.node in policy.never_promote else "")
         for report in ready
     }
-    if primary is not None or not ready or not all(obstacles.values()):
+    # An operator must not be advised to accept a loss before all reachable data is known.
+    is_early = any(report.is_recovering for report in reports.values())
+    if primary is not None or is_early or not ready or not all(obstacles.values()):
         return Summary(members=members)
-    newest = max(
-        ready, key=lambda each: (election.rank(each), not each.unused, each.timeline, each.offset)
-    )
+    newest = max(ready, key=lambda each: (_end(each), not each.unused, each.timeline, each.offset))
     return Summary(members=members, obstacle=obstacles[newest.node], newest=newest.node)

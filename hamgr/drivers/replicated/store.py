@@ -9,12 +9,40 @@ import os
 import zlib
 from pathlib import Path
 
-from msgspec import json
+from msgspec import DecodeError, json
 
 from hamgr.files import make_directory, write_file
-from hamgr.replication.model import Stored
+from hamgr.replication.model import NO_POSITION, Position, Stored
 
 SLOT_BYTES = 16384
+SECTOR_BYTES = 512
+
+
+class PositionFile:
+    """An open file with a position that the member's log has reached (rule R10).
+
+    The position changes all the time, and an outdated one is still true. It is therefore not in
+    the state file, for whose writes the member must wait.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Open or create the file, and read `position` unless it is damaged. Raises OSError."""
+        if not path.exists():
+            write_file(path, json.encode(NO_POSITION).ljust(SECTOR_BYTES))
+        self._file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        try:
+            self.position = json.decode(os.pread(self._file, SECTOR_BYTES, 0), type=Position)
+        except DecodeError:
+            self.position = NO_POSITION
+        except OSError:
+            os.close(self._file)
+            raise
+
+    def write(self, position: Position) -> None:
+        """Make `position` durable by overwriting one sector. Raises OSError."""
+        os.pwrite(self._file, json.encode(position).ljust(SECTOR_BYTES), 0)
+        os.fdatasync(self._file)
+        self.position = position
 
 
 class StateFile:

@@ -9,16 +9,17 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.replicated.messages import Configure, Operation, Status
 from hamgr.drivers.replicated.runtime import BaseRuntime, RuntimeHandler, exit_worker
-from hamgr.drivers.replicated.store import StateFile
+from hamgr.drivers.replicated.store import PositionFile, StateFile
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
 from hamgr.replication import actions
 from hamgr.replication.actions import Result
 from hamgr.replication.local import REPORT_INTERVAL, without_offsets
-from hamgr.replication.member import Member
+from hamgr.replication.member import SAVE_INTERVAL, Member
 from hamgr.replication.model import Action, Data, Observation, Report, State, Stop, Stored, describe
 from hamgr.replication.summary import OPERATION, summarize
 
@@ -31,6 +32,10 @@ REPEAT_MIN_S = 0.03
 
 REOPEN_S = 30.0
 """The time after which a worker without its state file exits. Only root can open the file."""
+_UNSAVED = (
+    "%s: cannot save the log position, so a restore of older data may go unnoticed: %s; check the "
+    "disk of the state directory"
+)
 
 
 class Server(Protocol):
@@ -86,6 +91,13 @@ class Runtime(BaseRuntime[Report, Server]):
         self._wake = asyncio.Event()
         """Set when the next observation is due."""
         self._spawn(self._report_periodically())
+        try:
+            positions = PositionFile(Path(f"{configure.state_file}.position"))
+        except OSError as error:
+            log.warning(_UNSAVED, configure.name, error)
+        else:
+            self._member.local.recall(positions.position)
+            self._spawn(self._save_positions(positions))
 
     def configure(self, configure: Configure) -> None:
         """Apply a configuration, and open the server if that is possible. Raises OSError."""
@@ -198,6 +210,20 @@ class Runtime(BaseRuntime[Report, Server]):
         while True:
             await asyncio.sleep(self._pause_s(REPEAT_MIN_S))
             self._publish(periodic=True)
+
+    async def _save_positions(self, file: PositionFile) -> None:
+        """Save the position in a thread, so that a slow or failing disk does not stop a primary."""
+        local, has_failed = self._member.local, False
+        while True:
+            try:
+                if local.reached != file.position:
+                    await run_blocking(lambda: file.write(local.reached))
+                has_failed = False
+            except OSError as error:
+                if not has_failed:
+                    log.warning(_UNSAVED, self._config.name, error)
+                has_failed = True
+            await asyncio.sleep(SAVE_INTERVAL / SECOND)
 
     def _on_report(self, report: Report, before: Report | None, key: bytes) -> None:
         self._member.receive(report, time.monotonic_ns())

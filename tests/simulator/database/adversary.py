@@ -2,7 +2,8 @@
 
 The adversary promotes any member at any time, does not tell the former holder, and breaks links
 between reports and replication independently. No commit may be lost all the same. Afterwards it
-behaves like the real engine, and the database must recover without an operator.
+behaves like the real engine, and the database must recover without an operator. It then restores
+one member's data from a snapshot, and does the same again.
 """
 
 import itertools
@@ -14,7 +15,7 @@ from hamgr.model.types import NEVER, SECOND, NodeName
 from hamgr.replication.member import Goal
 from hamgr.replication.model import Mode, Policy
 from tests.simulator.database.server import Violation
-from tests.simulator.database.site import TICK, Site
+from tests.simulator.database.site import TICK, Site, Snapshot
 
 FAULT_TICKS = 1200
 RECOVERY_TICKS = 120 * SECOND // TICK
@@ -54,19 +55,38 @@ class Adversary:
         try:
             if obstacle := self.recover():
                 return "no setup", obstacle
-            rate = self.rng.choice((0.02, 0.05, 0.1))
-            for _ in range(FAULT_TICKS):
-                if self.rng.random() < rate:
-                    self._inject()
-                if self.rng.random() < 0.1:
-                    self._promote_if_needed()
-                self.tick()
-            self.heal()
-            if obstacle := self.recover():
+            snapshots = [self.site.snapshot(name) for name in self.site.servers]
+            if obstacle := self._attack(FAULT_TICKS):
+                return "no recovery", obstacle
+            snapshots += [self.site.snapshot(name) for name in self.site.servers]
+            self.wait(5)
+            self._restore(self.rng.choice(snapshots))
+            if obstacle := self._attack(FAULT_TICKS // 6):
                 return "no recovery", obstacle
         except Violation as violation:
             return violation.args[0], violation.args[1]
         return "", ""
+
+    def _attack(self, ticks: int) -> str:
+        """Inject faults, and then let the database recover. Return the obstacle, or ""."""
+        rate = self.rng.choice((0.02, 0.05, 0.1))
+        for _ in range(ticks):
+            if self.rng.random() < rate:
+                self._inject()
+            if self.rng.random() < 0.1:
+                self._promote_if_needed()
+            self.tick()
+        self.heal()
+        return self.recover()
+
+    def _restore(self, snapshot: Snapshot) -> None:
+        """Restore a member's data. Some nodes lose power at that moment, and boot in any order."""
+        self.trace.append(f"{self.now / SECOND:.2f} restore {snapshot.node}")
+        self.site.restore(snapshot)
+        for name in self.site.nodes:
+            if self.rng.random() < 0.7:
+                self.site.power_off(name)
+                self._until["off", name] = self.now + self.rng.choice((0, 1, 8)) * SECOND
 
     def cut(self, channel: str, sender: NodeName, receiver: NodeName) -> None:
         """Break the channel "reports" or "log" between two nodes until `heal`."""

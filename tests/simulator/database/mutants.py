@@ -10,7 +10,15 @@ from msgspec.structs import replace
 from hamgr.model.types import NodeName
 from hamgr.replication import election, history, sync_set
 from hamgr.replication.local import LocalState
-from hamgr.replication.model import NO_BALLOT, Observation, Position, Report, Stored, SyncSet
+from hamgr.replication.model import (
+    NO_BALLOT,
+    NO_POSITION,
+    Observation,
+    Position,
+    Report,
+    Stored,
+    SyncSet,
+)
 
 UNSAFE = ("lost commit", "two primaries", "damaged data")
 
@@ -86,6 +94,35 @@ def ambiguous_timeline_rewound(stack: ExitStack) -> None:
     stack.enter_context(patch.object(history, "is_ambiguous", lambda *_: False))
 
 
+def own_position_forgotten(stack: ExitStack) -> None:
+    """A member does not compare its log with the position that it once had."""
+    stack.enter_context(patch.object(LocalState, "recall", lambda *_: None))
+
+
+def positions_of_replicas_ignored(stack: ExitStack) -> None:
+    """A former primary counts although a replica has more of its log."""
+    stack.enter_context(patch.object(election, "proven_position", lambda *_: NO_POSITION))
+
+
+def starting_members_not_awaited(stack: ExitStack) -> None:
+    """The last primary is promoted before any replica has finished its recovery."""
+    stack.enter_context(patch.object(election, "awaited_members", lambda *_: []))
+
+
+def intact_copy_rewound(stack: ExitStack) -> None:
+    """A member discards commits that the primary has lost."""
+    stack.enter_context(patch.object(history, "is_lost_by_author", lambda *_: False))
+
+
+def partial_record_remembered(stack: ExitStack) -> None:
+    """A primary expects to recover up to its flushed offset, and raises a false alarm."""
+
+    def mutated(self: LocalState) -> Position:
+        return self.position or NO_POSITION
+
+    stack.enter_context(patch.object(LocalState, "_durable_position", mutated))
+
+
 MUTANTS: dict[str, Callable[[ExitStack], None]] = {
     mutant.__name__.replace("_", "-"): mutant
     for mutant in (
@@ -98,5 +135,10 @@ MUTANTS: dict[str, Callable[[ExitStack], None]] = {
         sync_set_read_from_minority,
         sync_set_used_before_commit,
         ambiguous_timeline_rewound,
+        own_position_forgotten,
+        positions_of_replicas_ignored,
+        starting_members_not_awaited,
+        intact_copy_rewound,
+        partial_record_remembered,
     )
 }

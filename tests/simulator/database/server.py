@@ -84,6 +84,8 @@ class Server:
         self.data: Data | None = None
         self.lags = False
         """Whether the replica receives nothing for now."""
+        self.replays = True
+        """Whether the replica makes progress in its log."""
         self.problem = self.adoption_problem = ""
         self._servers, self._ledger, self._rng = servers, ledger, rng
         self._is_connected = is_connected
@@ -98,6 +100,16 @@ class Server:
         self._replayed = self._streaming = 0
         self._waiting: list[int] = []
         self._flushed: dict[NodeName, int] = {}
+
+    def lose_power(self) -> None:
+        """Stop, and discard a last record of which a primary had flushed only a part."""
+        data = self.data
+        if self.primary and data is not None and len(data.log) in self._waiting:
+            logs = [each.data.log for each in self._servers.values() if each.data]
+            logs += [each._staging.log for each in self._servers.values() if each._staging]
+            if sum(data.log[-1] in log for log in logs) == 1:
+                data.log.pop()
+        self.kill()
 
     @property
     def ready(self) -> bool:
@@ -140,7 +152,7 @@ class Server:
         if self._rng.random() < 0.4:
             self._source = self._configured_source
         self._receive(data)
-        if self._rng.random() < 0.7:
+        if self._rng.random() < 0.7 and self.replays:
             self._replayed = min(len(data.log), self._replayed + 50)
 
     def _commit(self, data: Data) -> None:

@@ -2,16 +2,37 @@
 
 import random
 from collections.abc import Callable
+from dataclasses import replace
+from typing import NamedTuple
 
 from hamgr.model.types import MILLISECOND, Duration, Instant, NodeName
 from hamgr.replication.local import REPORT_INTERVAL, without_offsets
-from hamgr.replication.member import Member
+from hamgr.replication.member import SAVE_INTERVAL, Member
+from hamgr.replication.model import (
+    NO_POSITION,
+    Fetch,
+    Mode,
+    Policy,
+    Position,
+    Report,
+    Rewind,
+    State,
+    Stored,
+)
 from hamgr.replication.model import Data as DataState
-from hamgr.replication.model import Fetch, Mode, Policy, Report, Rewind, State, Stored
-from tests.simulator.database.server import Data, Ledger, Server
+from tests.simulator.database.server import Data, Ledger, Server, Violation
 
 TICK: Duration = 50 * MILLISECOND
 Link = Callable[[NodeName, NodeName], bool]
+
+
+class Snapshot(NamedTuple):
+    """The contents of a member's disks."""
+
+    node: NodeName
+    data: Data
+    stored: Stored
+    reached: Position
 
 
 class Node:
@@ -20,6 +41,8 @@ class Node:
     def __init__(self, name: NodeName, server: Server | None) -> None:
         self.name, self.server = name, server
         self.disk = Stored()
+        self.reached = NO_POSITION
+        """The saved value of `LocalState.reached`."""
         self.member: Member | None = None
         """None while no worker runs."""
         self.inbox: list[tuple[Instant, Report]] = []
@@ -38,12 +61,14 @@ class Site:
             self.servers[name] = server = Server(name, self.servers, self.ledger, rng, replicates)
             if rng.random() < 0.7:  # The empty database that a package installs.
                 server.data = Data(f"package-{rng.randrange(2)}", [self.ledger.new_record(1)])
+        self._restored: set[NodeName] = set()
         names = dict.fromkeys((*policy.members, *policy.voters))
         self.nodes = {name: Node(name, self.servers.get(name)) for name in names}
 
     def start_worker(self, name: NodeName) -> Member:
         node = self.nodes[name]
         node.member = Member(name, self.policy, node.disk)
+        node.member.local.recall(node.reached)
         node.inbox, node.sent = [], (None, 0)
         return node.member
 
@@ -53,7 +78,22 @@ class Site:
     def power_off(self, name: NodeName) -> None:
         self.kill_worker(name)
         if name in self.servers:
-            self.servers[name].kill()
+            self.servers[name].lose_power()
+
+    def snapshot(self, name: NodeName) -> Snapshot:
+        node = self.nodes[name]
+        data = self.servers[name].data
+        assert data is not None
+        return Snapshot(name, replace(data, log=list(data.log)), node.disk, node.reached)
+
+    def restore(self, snapshot: Snapshot, *, with_state: bool = False) -> None:
+        """Cut a node's power, and restore its data volume or, `with_state`, all of its disks."""
+        self.power_off(snapshot.node)
+        self._restored.add(snapshot.node)
+        self.servers[snapshot.node].data = snapshot.data
+        if with_state:
+            node = self.nodes[snapshot.node]
+            node.disk, node.reached = snapshot.stored, snapshot.reached
 
     def tick(self, name: NodeName, now: Instant, *, worker: bool = True) -> None:
         """Advance one node. Without `worker`, its worker is frozen. Raises Violation."""
@@ -70,6 +110,12 @@ class Site:
         if node.server is not None:
             self._control(node, member, node.server, now)
         node.disk = member.stored
+        if now % SAVE_INTERVAL < TICK:
+            node.reached = member.local.reached
+        if (member.local.has_lost_data and name not in self._restored) or (
+            member.stored.is_protected and not self._restored
+        ):
+            raise Violation("false alarm", f"{name} reports lost data, but none was restored")
         self._send(node, member.report(now), now)
 
     def _control(self, node: Node, member: Member, server: Server, now: Instant) -> None:
@@ -112,4 +158,6 @@ class Site:
             return f"the sync set is {record}"
         if any(self.nodes[name].disk.data is not DataState.VALID for name in members):
             return "a member's data is not verified"
+        if any(member and member.local.has_lost_data for member in members.values()):
+            return "restored data has not caught up"
         return ""

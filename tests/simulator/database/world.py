@@ -38,6 +38,7 @@ RECOVERY: Duration = 120 * SECOND
 CHECKED = (
     *SAFETY_VIOLATIONS,
     *("lost commit", "two primaries", "damaged data", "no recovery", "exception", "assertion"),
+    "false alarm",
 )
 """The other checks assume that any replica can be promoted at any time."""
 _SPEC = ServiceSpec(

@@ -1,12 +1,13 @@
 """Tests the replication protocol on simulated servers, in chosen situations and at random."""
 
+from collections.abc import Callable
 from contextlib import ExitStack
 
 import pytest
 from msgspec.structs import replace
 
 from hamgr.model.types import SECOND
-from hamgr.replication.member import Member
+from hamgr.replication.member import RECOVERY_WAIT, SAVE_INTERVAL, Member
 from hamgr.replication.model import (
     Data,
     Install,
@@ -281,7 +282,162 @@ def promote_replica_that_missed_a_change() -> None:
     run.wait(10)
 
 
-SCENARIOS = {
+def restored(
+    policy: Policy, name: str = "n1", *, with_state: bool = False, earlier_timeline: bool = False
+) -> Adversary:
+    """Return a database whose primary was n1, just after a member's data has been restored."""
+    run = started(policy)
+    snapshot = run.site.snapshot(name)
+    for successor in ("n2", "n1") * earlier_timeline:
+        run.promote(successor)
+        run.wait(2)
+        assert run.recover() == ""
+    assert commits_during(run, 8)
+    run.site.restore(snapshot, with_state=with_state)
+    return run
+
+
+def try_promotion(run: Adversary, name: str) -> int:
+    """Promote a member whatever its score, and return the number of commits that follow."""
+    run.wait(3)
+    run.promote(name)
+    return commits_during(run, 8)
+
+
+def promote_restored_replica() -> None:
+    """Only n2 itself can know that it had more, because the primary is down."""
+    run = restored(WITNESSED, "n2")
+    run.switch_off("n1")
+    assert not try_promotion(run, "n2")
+    run.heal()
+    assert run.recover() == ""
+
+
+def promote_with_restored_machine() -> None:
+    """n1 remembers nothing and n2 lacks the last commits, which are on the absent n3."""
+    run = started()
+    snapshot = run.site.snapshot("n1")
+    run.wait(3)
+    run.cut("log", "n1", "n2")
+    run.wait(1)
+    run.site.restore(snapshot, with_state=True)
+    run.switch_off("n3")
+    assert not try_promotion(run, "n2")
+    run.heal()
+    assert run.recover() == ""
+
+
+def promote_restored_machine_while_replicas_start() -> None:
+    """n1 remembers nothing, and is the first to finish its recovery."""
+    run = restored(THREE, with_state=True)
+    replicas = [run.site.servers[name] for name in ("n2", "n3")]
+    for each in replicas:
+        run.site.power_off(each.node)
+        assert each.data is not None
+        each.replays, each.data.consistent_at = False, len(each.data.log)
+    assert not try_promotion(run, "n1")
+    for each in replicas:
+        each.replays = True
+    assert run.recover() == ""
+
+
+def rejoin_restored_machine(earlier_timeline: bool = False) -> Adversary:
+    """Nothing that runs can know of the restore, so n1 is the primary when n2 returns."""
+    run = restored(WITNESSED, with_state=True, earlier_timeline=earlier_timeline)
+    run.switch_off("n2")
+    intact = run.site.snapshot("n2").data.log
+    run.site.ledger.tolerates_loss = True
+    assert try_promotion(run, "n1")
+    assert try_promotion(run, "n1")
+    run.heal()
+    run.wait(30)
+    if run.site.snapshot("n2").data.log != intact:
+        raise Violation("lost commit", "the only intact copy was changed")
+    return run
+
+
+def cut_power_during_a_write() -> None:
+    """The primary saves its position while the end of its log is an incomplete record."""
+    run = started(WITNESSED)
+    run.switch_off("n2")
+    run.wait(1)
+    while run.now % SAVE_INTERVAL:
+        run.tick()
+    run.site.power_off("n1")
+    assert try_promotion(run, "n1")
+
+
+@pytest.mark.parametrize("policy", [THREE, WITNESSED])
+@pytest.mark.parametrize("earlier_timeline", [False, True])
+@pytest.mark.parametrize("replicas", ["stay up", "boot later"])
+def test_replica_takes_over_from_a_restored_primary(
+    policy: Policy, earlier_timeline: bool, replicas: str
+) -> None:
+    run = restored(policy, earlier_timeline=earlier_timeline)
+    if replicas == "boot later":
+        run.switch_off("n2")
+        run.site.power_off("n3")
+    assert not try_promotion(run, "n1")
+    assert summary(run, "n3").members[0].problem
+    assert bool(summary(run, "n3").obstacle) is (replicas == "boot later")
+    run.heal()
+    assert run.recover() == ""
+    assert not member(run, "n1").problem(run.now)
+    assert try_promotion(run, "n1")
+
+
+@pytest.mark.parametrize("earlier_timeline", [False, True])
+@pytest.mark.parametrize("discarded", ["n1", "n2"])
+def test_operator_chooses_between_a_restored_primary_and_the_intact_copy(
+    earlier_timeline: bool, discarded: str
+) -> None:
+    run = rejoin_restored_machine(earlier_timeline)
+    assert summary(run, "n1").members[1].problem
+    if discarded == "n2":
+        assert member(run, "n2").reinitialize(run.now) == ""
+    else:
+        member(run, "n1").stop()
+        run.wait(3)
+        assert member(run, "n2").accept_loss(run.now) == ""
+        assert try_promotion(run, "n2")
+        member(run, "n1").run_as_replica()
+    actions = set()
+    for _ in range(200):
+        run.tick()
+        actions.add(member(run, discarded).action)
+    assert Install(keep=True) in actions
+    assert run.recover() == ""
+    assert not any(each.problem for each in summary(run, "n1").members)
+
+
+def test_operator_can_promote_restored_data() -> None:
+    run = restored(WITNESSED)
+    run.switch_off("n2")
+    run.wait(3)
+    run.site.ledger.acknowledged.clear()
+    assert member(run, "n1").accept_loss(run.now) == ""
+    assert try_promotion(run, "n1")
+    run.heal()
+    assert run.recover() == ""
+
+
+def test_last_primary_does_not_wait_forever_for_a_hung_replica() -> None:
+    run = started(WITNESSED)
+    run.site.servers["n2"].replays = False
+    for name in run.site.nodes:
+        run.site.power_off(name)
+    run.wait(5)
+    assert member(run, "n1").score(run.now).value < 0
+    run.wait(RECOVERY_WAIT / SECOND)
+    assert member(run, "n1").score(run.now).value > 0
+
+
+SCENARIOS: dict[str, Callable[[], object]] = {
+    "own-position-forgotten": promote_restored_replica,
+    "positions-of-replicas-ignored": promote_with_restored_machine,
+    "starting-members-not-awaited": promote_restored_machine_while_replicas_start,
+    "intact-copy-rewound": rejoin_restored_machine,
+    "partial-record-remembered": cut_power_during_a_write,
     "detach-forgotten-at-restart": restart_detached_member,
     "offset-compared-without-epoch": promote_longer_abandoned_branch,
     "barrier-skipped": lose_primary_while_replica_joins,
