@@ -556,6 +556,9 @@ class PostgresServer:
             if not (await self._session.query("SELECT pg_is_in_recovery()"))[0][0]:
                 break
             await asyncio.sleep(_POLL_S)
+        # The promotion has removed the mark. Without it, a crash would lead to a clone (rule R3).
+        with suppress(OSError):  # The periodic work tries again, and reports the error.
+            self._mark_as_replica()
         await self._restart_periodic()
 
     async def _set_sync_replicas(self, sync_replicas: SyncReplicas) -> None:

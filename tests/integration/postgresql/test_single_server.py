@@ -468,6 +468,24 @@ def test_invalid_settings_do_not_prevent_a_change_of_role(machine: Machine) -> N
     asyncio.run(scenario())
 
 
+def test_primary_that_crashes_just_after_its_promotion_is_rewound(machine: Machine) -> None:
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            assert (machine.data / "standby.signal").exists()
+            fork = int(machine.sql("SELECT pg_current_wal_lsn() - '0/0'"))
+            machine.sql("CREATE TABLE a (); CHECKPOINT")
+            machine.crash()
+        async with machine.running(), machine.receiving_from_primary(Branch(Ballot(2, 1), fork, 3)):
+            assert (await machine.act("start")).ok
+            await machine.wait(lambda own: "pg_rewind" in own.problem or "backup" in own.problem)
+        assert State.REWINDING in {
+            each.summary.members[0].state for each in machine.statuses if each.summary.members
+        }
+
+    asyncio.run(scenario())
+
+
 @pytest.mark.parametrize("archive_works", [True, False])
 def test_pending_wal_is_archived_or_kept_before_a_rewind(
     machine: Machine, archive_works: bool
@@ -481,8 +499,6 @@ def test_pending_wal_is_archived_or_kept_before_a_rewind(
             machine.sql("CREATE TABLE a (); SELECT pg_switch_wal()")
             fork = int(machine.sql("SELECT pg_current_wal_lsn() - '0/0'"))
             machine.sql("CREATE TABLE b ()")
-            # Without this file, the data might have been opened by hand, and would be cloned.
-            await machine.wait(lambda own: (machine.data / "standby.signal").exists())
         machine.crash()
         pending = {file.stem for file in machine.data.glob("pg_wal/archive_status/*.ready")}
         assert pending
