@@ -1,15 +1,20 @@
 """The address adapter and the deadman never damage what is not hamgr's, whatever others change."""
 
+import select
 import signal
 import socket
 import time
 from collections.abc import Callable, Iterator
 
 import pytest
+from scapy.layers.inet6 import ICMPv6MLReport2
+from scapy.layers.l2 import Ether
 
 from hamgr import deadman
 from hamgr.adapters.hardware import read_hardware_id
+from hamgr.lab import netns
 from tests.integration.network.vips import V4, V6, VipHost
+from tests.support.limitations import expect, known_limitation
 from tests.support.netns import Segment, eventually
 
 NAMED, NAMED6 = (V4[0], 24, "eth0"), (V6[0], 64, "eth0")
@@ -343,6 +348,26 @@ def test_virtual_mac_moves_without_help_from_the_clients(lan, remove: Removal):
         ping(lan, vip[0])
     ping(lan, lan.address("a"))
     assert f"{MAC} dev port-b" in lan.run("switch", "bridge", "fdb", "show")
+
+
+@pytest.mark.sample
+@known_limitation("the kernel sends two MLD reports from that MAC address")
+def test_node_sends_no_report_from_the_virtual_mac_after_its_vip_has_expired(lan):
+    """Whether such a report diverts traffic depends on a random timer, but it is always sent."""
+    all_protocols, change_to_include = 3, 3  # ETH_P_ALL; RFC 3810, section 5.2.12
+    a = VipHost(lan, "a", g=VIRTUAL)
+    a.add()
+    ping(lan, V6[0])
+    with netns.open_socket(lan.namespace("switch"), socket.AF_PACKET, socket.SOCK_RAW) as port:
+        port.bind(("port-a", all_protocols))
+        by_expiry(lan, a)
+        eventually(lambda: not lan.has("a", V6[0]))
+        deadline = time.monotonic() + 10
+        while select.select([port], [], [], max(0, deadline - time.monotonic()))[0]:
+            frame = Ether(port.recv(2048))
+            if frame.src == MAC and ICMPv6MLReport2 in frame:
+                kinds = {record.rtype for record in frame[ICMPv6MLReport2].records}
+                expect(change_to_include not in kinds, "the virtual MAC address stays silent")
 
 
 def test_probe_finds_another_node_with_the_same_virtual_mac(lan):

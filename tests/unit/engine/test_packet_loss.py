@@ -10,6 +10,7 @@ from hamgr.model import effects as fx
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.types import MILLISECOND, SECOND, LeaseId
 from tests.support.heartbeats import heartbeat
+from tests.support.limitations import expect, known_limitation
 from tests.unit.engine.cluster import NODES, SPEC, Cluster
 
 INTERVAL = SPEC.timing.interval
@@ -58,6 +59,16 @@ def test_one_minute_of_20_percent_loss_moves_no_group(seed: int) -> None:
     cluster.advance(60 * SECOND)
     assert lease_ids(cluster) == before
     assert group.is_active and group.epoch == epoch
+
+
+@known_limitation("Nodes send more heartbeats only after they have noticed a loss")
+def test_sudden_20_percent_loss_ends_no_lease() -> None:
+    for seed in range(40):  # About one seed in seven fails.
+        cluster = LossyCluster(0.2, seed)
+        before = lease_ids(cluster)
+        assert all(before.values())
+        cluster.advance(2 * SECOND)
+        expect(lease_ids(cluster) == before, f"all nodes keep their leases with seed {seed}")
 
 
 def test_lost_heartbeat_raises_the_rate_temporarily() -> None:

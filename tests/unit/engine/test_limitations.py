@@ -1,0 +1,44 @@
+"""Documented faults of the engine. Each test states the correct behaviour."""
+
+from msgspec.structs import replace
+
+from hamgr.model.spec import GroupSpec, ServiceSpec
+from hamgr.model.types import MILLISECOND, SECOND
+from tests.support.limitations import expect, known_limitation
+from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
+
+
+@known_limitation("A node that has just started or rejoined needs ZooKeeper")
+def test_failover_without_zookeeper_just_after_a_node_has_rejoined() -> None:
+    """n3 does not acknowledge heartbeats yet (rule 2.3), so the successor loses its lease."""
+    cluster = settled(Cluster(SPEC))
+    cluster.crash("n3")
+    cluster.advance(3 * SECOND)
+    cluster.boot("n3")
+    cluster.advance(300 * MILLISECOND)
+    assert cluster.engines["n3"].lease_manager.is_valid(cluster.now)
+    assert active(cluster) == ["n1"]
+    for node in NODES:
+        cluster.disconnect(node)
+    cluster.crash("n1")
+    cluster.advance(10 * SECOND)
+    expect(active(cluster) == ["n2"], "the successor takes over")
+
+
+@known_limitation("`start_after` relies on the last heartbeat")
+def test_frozen_node_does_not_start_a_group_whose_prerequisite_has_failed() -> None:
+    service = ServiceSpec(name="s", actions=("start", "stop"))
+    database = GroupSpec(name="db", nodes=("n1",), services=(service,))
+    application = GroupSpec(name="app", nodes=("n2",), start_after=("db",))
+    cluster = Cluster(replace(SPEC, groups=(application, database)))
+    cluster.action_latency = 400 * MILLISECOND
+    for node in NODES:
+        cluster.boot(node)
+    cluster.advance(700 * MILLISECOND)
+    cluster.stall("n2", 1400 * MILLISECOND)
+    cluster.advance(200 * MILLISECOND)
+    assert cluster.engines["n1"].controller.groups["db"].local.is_up()
+    assert "app" not in cluster.armed["n2"]
+    cluster.crash("n1")
+    cluster.advance(1210 * MILLISECOND)
+    expect("app" not in cluster.armed["n2"], "the group waits for its prerequisite")
