@@ -70,8 +70,8 @@ class Follower:
         if self._local.stored.is_protected:
             return (
                 "this node has commits that the primary lost, as after a restore from a snapshot, "
-                "so its data is left unchanged; to continue with this data, put the other data "
-                "nodes in standby and run `hamgr database accept-loss` for this node; otherwise "
+                "so its data is left unchanged; to continue with this data, stop hamgr on the "
+                "primary and run `hamgr database accept-loss` for this node; otherwise "
                 f"{_REINIT}"
             )
         if self._local.has_lost_data:

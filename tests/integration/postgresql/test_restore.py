@@ -1,0 +1,102 @@
+"""A primary that is restored from a snapshot does not destroy the intact copies (rule R10)."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+import pytest
+
+from hamgr.lab.spec import LabError
+from tests.integration.install.cluster import VIP, problem_codes
+from tests.integration.install.nodes import Node, wait_for
+from tests.integration.postgresql.writer import Commit
+from tests.soak.database import GROUP, STATE_VOLUME, running
+from tests.soak.postgresql import Postgresql
+
+pytestmark = pytest.mark.timeout(900)
+
+
+@pytest.fixture
+def database() -> Iterator[Postgresql]:
+    with running(Postgresql) as database:
+        wait_replicated(database, [])
+        yield database
+
+
+def write(database: Postgresql, count: int) -> list[Commit]:
+    """Commit at least `count` rows through the VIP, ten per second."""
+    writer = database.write()
+    wait_for(lambda: len(writer.commits()) >= count, "commits")
+    writer.stop()
+    return writer.commits()
+
+
+def wait_replicated(database: Postgresql, commits: Sequence[Commit]) -> None:
+    def is_complete(node: Node) -> bool:
+        member = database.member(node)
+        with suppress(LabError):
+            if member.get("in_sync_set") and not member["problem"]:
+                return not database.missing(node, commits)
+        return False
+
+    wait_for(lambda: all(map(is_complete, database.nodes)), "all commits on all members")
+
+
+def wait_loss_reported(database: Postgresql, node: Node) -> None:
+    wait_for(lambda: "snapshot" in database.member(node).get("problem", ""), f"{node}'s report")
+
+
+def test_replica_takes_over_after_a_cold_start_with_a_restored_primary(database):
+    restored = database.holder()
+    early, late = database.others(restored)
+    restored.disks[database.data_volume].take_snapshot()
+    database.bulk_load(restored)
+    commits = write(database, 30)
+    database.site.power_off()
+    restored.restore_snapshot(database.data_volume)
+    database.site.each(Node.power_on, [restored, early])
+
+    # The last commits may exist only on the third node.
+    wait_loss_reported(database, restored)
+    early.wait_booted()
+    wait_for(lambda: "no_safe_candidate" in problem_codes(early), "the refusal")
+    assert not any(node.has_address(VIP) for node in (restored, early))
+
+    late.power_on()
+    commits += write(database, 1)
+    assert database.missing(database.holder(), commits) == []
+    wait_replicated(database, commits)
+    assert not any(
+        "from a snapshot; this node" in node.journal("-t", "hamgr") for node in (early, late)
+    )
+
+
+def test_operator_returns_to_the_intact_copy_after_a_restored_machine_was_promoted(database):
+    restored, volumes = database.holder(), (database.data_volume, STATE_VOLUME)
+    replicas = database.others(restored)
+    chosen = replicas[0]
+    for volume in reversed(volumes):
+        restored.disks[volume].take_snapshot()
+    commits = write(database, 30)
+    wait_replicated(database, commits)
+    for node in replicas:
+        chosen.run(f"hamgr standby {node.name} --yes")
+    wait_for(lambda: all(database.member(n)["state"] == "stopped" for n in replicas), "standby")
+    for volume in volumes:
+        restored.restore_snapshot(volume)
+    restored.power_on()
+    write(database, 1)
+    assert database.missing(restored, commits)
+
+    for node in replicas:
+        chosen.run(f"hamgr resume {node.name}")
+        wait_loss_reported(database, node)
+        assert database.missing(node, commits) == []
+    wait_for(lambda: "snapshot" in restored.attempt("hamgr status").stdout, "the status")
+    assert problem_codes(restored)
+
+    restored.run("systemctl stop hamgr")
+    chosen.run(f"hamgr database accept-loss {GROUP} {chosen.name} --yes")
+    commits += write(database, 1)
+    restored.run("systemctl start hamgr")
+    wait_replicated(database, commits)
+    assert list(restored.file(database.data_volume).glob("*/main.kept-*/PG_VERSION"))
