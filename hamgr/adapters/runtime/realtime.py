@@ -35,7 +35,11 @@ THREAD_PRIORITY = PRIORITY - 1
 OOM_SCORE = -900
 """The oom_score_adj of the agent. The OOM killer chooses it late, but before the deadman."""
 THREAD_STACK = 512 * 1024
-"""Thread stack size in bytes. Locking would keep the whole default of 8 MiB in memory."""
+"""Thread stack size in bytes. Locking would keep the whole default of 8 MiB in memory.
+
+Only the main thread may decode untrusted data: with Python 3.13, deeply nested JSON needs more than
+2 MiB of stack before the decoder raises RecursionError.
+"""
 
 _MCL_CURRENT, _MCL_FUTURE = 1, 2
 _M_ARENA_MAX = -8

@@ -155,13 +155,17 @@ def test_success_reports_the_last_output_lines() -> None:
             "cannot run /nonexistent/promote: No such file or directory",
         ),
         (("/etc",), "cannot run /etc: Permission denied"),
-        (("/bin/sh\0", "x"), "cannot run '/bin/sh\\x00': embedded null byte"),
         ("printf '\\377\\376'; exit 1", "exit status 1: \ufffd\ufffd"),
     ],
 )
 def test_failure_reports_status_and_output(script: str | tuple[str, ...], reason: str) -> None:
     result = once(script)
     assert (result.ok, result.reason) == (False, reason)
+
+
+def test_program_with_a_null_byte_fails_and_is_quoted() -> None:
+    result = once(("/bin/sh\0", "x"))
+    assert not result.ok and "'/bin/sh\\x00'" in result.reason
 
 
 def test_invalid_executable_is_reported(tmp_path: Path) -> None:
