@@ -22,6 +22,7 @@ _SPAWN = (
     "--register=no",
     "--keep-unit",
     "--capability=CAP_NET_ADMIN",
+    "--system-call-filter=mlock munlock",  # mongod aborts if it cannot lock memory.
     "--resolv-conf=off",
     "--timezone=off",
     "--link-journal=no",
