@@ -99,7 +99,7 @@ class Run:
             self.check(began - RECHECKED)
         except Miss as error:
             miss = str(error)
-            self._check_unrecovered()
+            self.check_unrecovered()
             raise
         finally:
             self.misses += [miss] if miss else []
@@ -122,6 +122,15 @@ class Run:
     def check(self, since: Instant = 0) -> None:
         """Look for lost commits and for commits by former primaries. Raises Miss."""
         self._compare(self.commits(since), self._node(Target.PRIMARY))
+
+    def check_unrecovered(self) -> None:
+        """Count the commits that the VIP's node lacks, or else those that every member lacks."""
+        commits, nodes = self.commits(), self.database.nodes
+        self.by_former_primaries.update(by_former_primaries(commits))
+        asked = [node for node in nodes if node.has_address(VIP)] or nodes
+        with suppress(LabError):
+            missing = [self.database.missing(node, commits) for node in asked]
+            self.lost.update(set(commits).intersection(*missing))
 
     def check_all_members(self) -> None:
         """Look for every acknowledged commit on every member. Raises Miss."""
@@ -188,15 +197,6 @@ class Run:
             return ""
 
         self._wait(compare, time.monotonic() + self._within_s)
-
-    def _check_unrecovered(self) -> None:
-        """Count the commits that the VIP's node lacks, or else those that every member lacks."""
-        commits, nodes = self.commits(), self.database.nodes
-        self.by_former_primaries.update(by_former_primaries(commits))
-        asked = [node for node in nodes if node.has_address(VIP)] or nodes
-        with suppress(LabError):
-            missing = [self.database.missing(node, commits) for node in asked]
-            self.lost.update(set(commits).intersection(*missing))
 
     def _check_clones(self) -> None:
         for node in self.database.nodes:

@@ -1,14 +1,13 @@
 """Takes installed nodes through faults of the soak test, and proves that its checks can fail."""
 
 import time
-from contextlib import suppress
 
 import pytest
 
 from tests.integration.install.nodes import wait_for
-from tests.soak.faults import single
+from tests.soak.faults import cold_start, single
 from tests.soak.postgresql import Postgresql
-from tests.soak.run import Miss, started
+from tests.soak.run import started
 
 pytestmark = [pytest.mark.sample, pytest.mark.timeout(1500)]
 
@@ -58,6 +57,10 @@ def test_soak_finds_the_commits_that_fsync_off_loses(run):
     """This test damages the cluster, so it is the last one."""
     run.database.plant_fsync_off()
     run.recover()
-    with suppress(Miss):
-        run.inject(single("cold-start"))
-    assert run.findings()["lost"]
+    cold_start(run.database, run.database.nodes[0])()
+
+    def has_lost() -> bool:
+        run.check_unrecovered()  # hamgr may notice the loss too, and promote no member.
+        return bool(run.findings()["lost"])
+
+    wait_for(has_lost, "the lost commits to be found")
