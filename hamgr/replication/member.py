@@ -109,6 +109,7 @@ class Member:
         self._recovery: tuple[int, Instant] | None = None
         """The highest offset since the server or this process started, and when it was reached."""
         self._has_recovered = False
+        self._was_started = False
 
     # Queries
 
@@ -350,6 +351,9 @@ class Member:
         if isinstance(self.action, Promote):
             self._may_be_primary = True
         elif isinstance(self.action, Start):
+            # Time spent stopped is no stall, but repeated starts must not prolong the wait.
+            if self._has_recovered or not self._was_started:
+                self._recovery, self._was_started = (0, now), True
             self.local.final = self._has_recovered = False
             self._may_be_primary = self.action.sync_replicas is not None
         return self.action

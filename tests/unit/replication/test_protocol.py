@@ -432,6 +432,41 @@ def test_last_primary_does_not_wait_forever_for_a_hung_replica() -> None:
     assert member(run, "n1").score(run.now).value > 0
 
 
+@pytest.mark.parametrize("reboot", [False, True])
+def test_replica_that_was_stopped_for_long_is_awaited(
+    reboot: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A starting server shows no offset while it syncs its files."""
+    run = restored(WITNESSED, with_state=True)
+    run.switch_off("n1")
+    if reboot:
+        run.site.power_off("n2")
+        run.site.start_worker("n2")
+    member(run, "n2").stop()
+    run.wait(RECOVERY_WAIT / SECOND + 5)
+    observe = run.site.servers["n2"].observe
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            run.site.servers["n2"],
+            "observe",
+            lambda: replace(observe(), offset=0, ready=False, settled=False),
+        )
+        member(run, "n2").run_as_replica()
+        run.heal()
+        assert not try_promotion(run, "n1")
+    assert run.recover() == ""
+
+
+@pytest.mark.xfail(raises=Violation, reason="limitation: a replica awaits no starting member")
+def test_restored_machine_of_a_replica_is_not_promoted_while_the_primary_starts() -> None:
+    run = restored(WITNESSED, "n2", with_state=True)
+    run.site.power_off("n1")
+    primary = run.site.servers["n1"]
+    assert primary.data is not None
+    primary.replays, primary.data.consistent_at = False, len(primary.data.log)
+    assert not try_promotion(run, "n2")
+
+
 SCENARIOS: dict[str, Callable[[], object]] = {
     "own-position-forgotten": promote_restored_replica,
     "positions-of-replicas-ignored": promote_with_restored_machine,
