@@ -12,6 +12,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+_LINKS_MAX = 40
+"""The kernel's limit for one path; see path_resolution(7)."""
+
 
 def write_file(
     path: Path, content: bytes, mode: int = 0o600, *, replace: bool = True, durable: bool = True
@@ -106,17 +109,21 @@ def _directory_of(path: Path) -> Iterator[int]:
     """
     try:
         with ExitStack() as stack:
-            parent = None
-            for name in path.parent.parts or (".",):
+            parent, links, names = None, 0, list(path.absolute().parent.parts)
+            while names:
+                name = names.pop(0)
                 child = stack.enter_context(_opened(name, os.O_PATH | os.O_NOFOLLOW, parent))
-                if stat.S_ISLNK((status := os.fstat(child)).st_mode):
-                    if status.st_uid and not os.geteuid():
-                        raise OSError(
-                            errno.ELOOP,
-                            f"{name} is another user's symbolic link; use the path of its target",
-                        )
-                    child = stack.enter_context(_opened(name, os.O_PATH, parent))
-                parent = child
+                if not stat.S_ISLNK((status := os.fstat(child)).st_mode):
+                    parent = child
+                    continue
+                if status.st_uid and not os.geteuid():
+                    raise OSError(
+                        errno.ELOOP,
+                        f"{name} is another user's symbolic link; use the path of its target",
+                    )
+                if (links := links + 1) > _LINKS_MAX:
+                    raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+                names[:0] = Path(os.readlink("", dir_fd=child)).parts
             assert parent is not None
             yield parent
     except OSError as error:

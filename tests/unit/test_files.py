@@ -76,6 +76,9 @@ def test_root_follows_no_directory_link_of_another_user(tmp_path, monkeypatch):
     for create in (make_directory, lambda path: write_file(path, b"")):
         with pytest.raises(OSError, match="link"):
             create(link / "foreign")
+    (outer := tmp_path / "outer").symlink_to(link)
+    with pytest.raises(OSError, match="link"):
+        write_file(outer / "foreign", b"")
     assert os.listdir(link) == ["own"]
 
 
