@@ -173,7 +173,7 @@ class Kind(NamedTuple):
     is_tolerated: bool = True
     """Whether writes must continue while this is the only fault."""
     onset_s: float = 0.0
-    """How long the fault must last before a successful write shows that it is tolerated."""
+    """How long the fault must last to have its effect."""
     damages_data: bool = False
     """Whether the target loses flushed data, so that a clone is justified."""
 

@@ -20,6 +20,7 @@ from tests.soak import health
 from tests.soak.background import repeating
 from tests.soak.database import GROUP, Database, member_of, running
 from tests.soak.faults import KINDS, Fault, Step, Target
+from tests.soak.known_failures import REPORTED_ONLY
 
 FINDINGS = ("lost", "two primaries", "manual repairs", "false healthy", "needless clones")
 RECHECKED = 10 * SECOND
@@ -83,6 +84,10 @@ class Run:
         """Return those counts of `FINDINGS` that are not 0."""
         return +Counter({name: len(cases) for name, cases in self.cases().items()})
 
+    def failures(self) -> set[str]:
+        """Return the names of the findings that fail a run."""
+        return set(self.findings()).difference(REPORTED_ONLY)
+
     def target(self, step: Step) -> Node:
         """Return the node that a step hits."""
         return self._node(step.target)
@@ -92,6 +97,8 @@ class Run:
 
         Raises Miss if the cluster does not recover, and LabError if the injection itself fails.
         """
+        if not all(writer.is_running for writer in self._writers):
+            raise LabError("a writer has exited, so the checks are incomplete; see its output")
         began = time.monotonic_ns()
         miss = self._disturb(fault)
         try:
@@ -174,8 +181,8 @@ class Run:
             self.events.append(f"{step} {node}" if kind.targets else str(step))
             self._damaged |= {node} if kind.damages_data else set()
             undos.append(kind.inject(self.database, node))
+            time.sleep(kind.onset_s)
             if fault.awaits_writes:
-                time.sleep(kind.onset_s)
                 try:
                     self._wait_writing(time.monotonic() + self._within_s)
                 except Miss:

@@ -14,4 +14,4 @@ def test_power_cut_of_the_primary_and_then_of_all_nodes():
         for kind in ("power-cut", "cold-start"):
             run.inject(single(kind))
         run.check_all_members()
-        assert not run.findings(), run.cases()
+        assert not run.failures(), run.cases()

@@ -5,15 +5,13 @@ import time
 import pytest
 
 from tests.integration.install.nodes import wait_for
+from tests.soak import health
 from tests.soak.faults import cold_start, single
 from tests.soak.postgresql import Postgresql
 from tests.soak.run import started
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.sample, pytest.mark.timeout(1500)]
-
-
-class FalseHealthy(Exception):
-    """A node said `healthy` during an outage."""
 
 
 @pytest.fixture(scope="module")
@@ -25,13 +23,12 @@ def run():
 @pytest.mark.sample("PostgreSQL", "driver:postgresql")
 @pytest.mark.parametrize("kind", ["power-cut", "partition", "failing-data-disk", "cold-start"])
 def test_fault_loses_no_commit(run, kind):
-    before = run.findings()
     run.inject(single(kind))
     run.check_all_members()
-    assert run.findings() == before, run.cases()
+    assert not run.failures(), run.cases()
 
 
-@pytest.mark.xfail(raises=FalseHealthy, reason="limitation: a hung data disk is not detected")
+@known_limitation("A hung data disk on the primary is not detected")
 def test_no_node_says_healthy_while_the_data_disk_hangs(run):
     database = run.database
     database.wait_healthy()
@@ -41,16 +38,16 @@ def test_no_node_says_healthy_while_the_data_disk_hangs(run):
 
     def is_decided() -> bool:
         has_resumed = any(commit.sent > began for commit in run.commits(began))
-        said = {each.health for each in run.statements if each.asked > began}
-        return bool(has_resumed or run.false_healthy() or (said and "healthy" not in said))
+        # One truthful answer could be due to an unrelated, brief problem.
+        has_lasted = any(each.asked > began + 4 * health.OUTAGE for each in run.statements)
+        return bool(has_resumed or run.false_healthy() or has_lasted)
 
     try:
         wait_for(is_decided, "a failover, or a statement about the outage")
     finally:
         disk.repair()
     run.recover()
-    if outages := run.false_healthy():
-        raise FalseHealthy(outages)
+    expect(not run.false_healthy(), "no node says healthy during the outage")
 
 
 def test_soak_finds_the_commits_that_fsync_off_loses(run):

@@ -82,6 +82,10 @@ class Writer:
         gaps = [end - start for start, end in itertools.pairwise(times) if end > since]
         return max(gaps, default=0) / SECOND
 
+    @property
+    def is_running(self) -> bool:
+        return self._process.poll() is None
+
     def pause(self) -> None:
         self._process.send_signal(signal.SIGSTOP)
 
