@@ -222,7 +222,7 @@ def join(file: Path, wanted: str | None, root: Path, no_start: bool) -> None:
 
     changes = Changes(root)
     with _refusals():
-        data = sys.stdin.buffer.read() if str(file) == "-" else files.read_text(file)
+        data = sys.stdin.buffer.read() if str(file) == "-" else bundles.read(file)
         bundle = bundles.decode(data, str(file))
         offered = document.validated(bundle.configuration, f"the configuration in {file}")
         local = host.local_node(offered, wanted)

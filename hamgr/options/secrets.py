@@ -50,8 +50,8 @@ def resolve_path(path: str | Path) -> Path:
     return Path(folder or AGENT_CREDENTIALS) / name
 
 
-def read_private(path: str | Path, remedy: str) -> bytes:
-    """Return the contents (at most 64 KiB) of a file that only its owner can access.
+def read_private(path: str | Path, remedy: str, bytes_max: int = _FILE_MAX) -> bytes:
+    """Return the contents (at most `bytes_max`) of a file that only its owner can access.
 
     Raises SecretFileError if the file is unreadable, or has the wrong owner or mode. `remedy` is
     added to the message for an unreadable file.
@@ -73,7 +73,7 @@ def read_private(path: str | Path, remedy: str) -> bytes:
                 raise SecretFileError(
                     f"{path}: belongs to user {file_stat.st_uid}; run chown root {location}"
                 )
-            return file.read(_FILE_MAX)
+            return file.read(bytes_max)
     except PermissionError:
         raise SecretFileError(f"{path}: only root may read it; run this as root") from None
     except OSError as error:

@@ -6,10 +6,12 @@ from pathlib import Path
 import msgspec
 
 from hamgr.config.schema import Config, Fence, Service
+from hamgr.options.secrets import read_private
 from hamgr.provision import files, zookeeper
 from hamgr.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
 
 FORMAT = 1
+_BYTES_MAX = 16 << 20
 _REMEDY = "create one with `hamgr bundle` on a node of the cluster"
 
 
@@ -61,6 +63,11 @@ def collect(node: Changes, configuration: str, config: Config) -> Bundle:
 def encode(bundle: Bundle) -> str:
     """Return the text of a bundle file."""
     return msgspec.json.format(msgspec.json.encode(bundle)).decode() + "\n"
+
+
+def read(location: Path) -> bytes:
+    """Return a bundle file. Raises SecretFileError if another user could read or change it."""
+    return read_private(location, _REMEDY, _BYTES_MAX)
 
 
 def decode(data: bytes | str, source: str) -> Bundle:

@@ -327,3 +327,11 @@ def test_an_exposed_secret_is_reported() -> None:
     run("n1", "init", *CLUSTER)
     at("n1", files.CA_KEY).chmod(0o644)
     run("n1", "init", status=1)
+
+
+@pytest.mark.parametrize("mode", [0o640, 0o602])
+def test_bundle_that_other_users_can_access_is_refused(mode: int) -> None:
+    run("n1", "init", *CLUSTER)
+    Path("hamgr.bundle").chmod(mode)
+    run("n2", "join", "hamgr.bundle", status=1)
+    assert not Path("n2").exists()
