@@ -48,6 +48,7 @@ def check(file: Path, as_json: bool, no_files: bool, before_init: bool) -> None:
     """
     no_files = no_files or before_init
     parsed = _read_before_init(file) if before_init else read(file, files=not no_files, agent=False)
+    parsed = parsed.as_proposal()
     warnings = [*parsed.warnings]
     if parsed.config is not None and not no_files:
         warnings += _key_file_warnings(parsed.config)

@@ -53,6 +53,7 @@ class ConfigDiff(Struct, frozen=True, kw_only=True):
 def compare(client: ConfigClient, file: Path, proposed: ParseResult) -> ConfigDiff:
     """Return what applying the parsed `file` would change. Raises StateUnknown or AgentRefused."""
     applied = client.read()
+    proposed = proposed.as_proposal(applied.parsed)
     new, old = proposed.config, applied.parsed.config
     errors = [issue.located(str(file)) for issue in proposed.errors]
     errors += [issue.located("applied configuration") for issue in applied.parsed.errors]

@@ -189,6 +189,20 @@ class ParseResult(msgspec.Struct, frozen=True, kw_only=True):
     text: str = ""
     errors: tuple[ConfigIssue, ...] = ()
     warnings: tuple[ConfigIssue, ...] = ()
+    refusals: tuple[ConfigIssue, ...] = ()
+    """The warnings about unsafe settings, which only an applied configuration may have."""
+
+    def as_proposal(self, applied: "ParseResult | None" = None) -> "ParseResult":
+        """Return the result with an error for each refusal that `applied` does not have too."""
+        known = {issue.text for issue in applied.refusals} if applied else set()
+        new = [issue for issue in self.refusals if issue.text not in known]
+        return structs.replace(
+            self,
+            config=None if new else self.config,
+            errors=(*self.errors, *new),
+            warnings=tuple(issue for issue in self.warnings if issue not in new),
+            refusals=tuple(issue for issue in self.refusals if issue not in new),
+        )
 
 
 def load(path: str | Path, *, files: bool = False) -> Config:
@@ -284,6 +298,7 @@ def _parsed(text: str, files: bool, agent: bool, placeholders: bool) -> ParseRes
         text=text,
         errors=issues.errors,
         warnings=issues.warnings,
+        refusals=issues.refusals,
     )
 
 

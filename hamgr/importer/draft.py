@@ -137,7 +137,8 @@ class Draft:
             self.notes.add(location, Kind.MISSING, "ZooKeeper", remedy)
         missing = {note.subject for note in self.notes.sorted() if note.kind is Kind.MISSING}
         # `hamgr init` supplies the servers. The stand-in takes the same line as the comment.
-        for error in parse(self._format(self.options.zookeeper or ["localhost"])).errors:
+        parsed = parse(self._format(self.options.zookeeper or ["localhost"]))
+        for error in parsed.as_proposal().errors:
             if not (missing and error.key.endswith(".addresses")):
                 self.notes.add(
                     Location(OUTPUT, error.line or 0), Kind.INVALID, error.key, error.text

@@ -71,6 +71,7 @@ class Issues:
         self._indexes: dict[KeyPath, tuple[int, ...]] = {}
         self._errors: list[ConfigIssue] = []
         self._warnings: list[ConfigIssue] = []
+        self._refusals: list[ConfigIssue] = []
 
     def reject(self, path: KeyPath, text: str) -> None:
         """Record an error for an unusable value, and suppress later issues about that value."""
@@ -91,6 +92,16 @@ class Issues:
         """Record a warning, unless the value at `path` has been rejected."""
         if not self.rejected(path):
             self._warnings.append(self._issue(path, text))
+
+    def refuse(self, path: KeyPath, text: str) -> None:
+        """Record a setting that works but is unsafe, and that an earlier version accepted.
+
+        It is an error in a proposed configuration and a warning in an applied one, so that an
+        upgrade stops nothing. `text` must name its subject, because list indexes in `path` shift.
+        """
+        if not self.rejected(path):
+            self.warn(path, text)
+            self._refusals.append(self._issue(path, text))
 
     def unusable_file(self, path: KeyPath, error: SecretFileError) -> None:
         """Record that the file named by the key at `path` cannot be used."""
@@ -131,6 +142,11 @@ class Issues:
     def warnings(self) -> tuple[ConfigIssue, ...]:
         """All warnings in file order."""
         return _sorted(self._warnings)
+
+    @property
+    def refusals(self) -> tuple[ConfigIssue, ...]:
+        """The warnings that `refuse` recorded, in file order."""
+        return _sorted(self._refusals)
 
     def _issue(self, path: KeyPath, text: str) -> ConfigIssue:
         known = (self._lines.get(path[:length]) for length in range(len(path), 0, -1))

@@ -132,7 +132,7 @@ def parse_completed(text: str, source: str) -> ParseResult:
     def relocated(issues: Sequence[ConfigIssue]) -> tuple[ConfigIssue, ...]:
         return tuple(replace(issue, line=lines.get(issue.line)) for issue in issues)
 
-    result = parse(completed)
+    result = parse(completed).as_proposal()
     return replace(result, errors=relocated(result.errors), warnings=relocated(result.warnings))
 
 

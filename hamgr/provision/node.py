@@ -12,7 +12,7 @@ import tomllib
 from datetime import timedelta
 
 from hamgr.config.keys import KEY_BYTES_MIN, parse_keys
-from hamgr.config.load import digest
+from hamgr.config.load import digest, parse
 from hamgr.config.schema import Config
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, parse_password
@@ -50,6 +50,8 @@ def create_cluster(
         )
     # A new secret on a node that has been set up would differ from that of its peers.
     if is_new or (in_place and not _has_been_set_up(node, config)):
+        if refusals := parse(text).refusals:
+            raise ProvisionError("\n".join(map(str, refusals)))
         _create_secrets(node, config)
     _add_local_files(node, name, config)
     (node.replace if in_place else node.create)(files.CONFIG, text, PUBLIC)

@@ -27,6 +27,11 @@ _INTEGER = re.compile(r"[+-]?\d+")
 _SECONDS = re.compile(r"\d+\s*(s|sec|ms|m|min|h)?", re.IGNORECASE)
 _COMMON_PARAMETERS = frozenset({"trace_ra", "trace_dir", "trace_file", "OCF_CHECK_LEVEL"})
 """Parameters that ocf-shellfuncs reads for every resource agent. No metadata lists them."""
+_SAFE_DRIVERS = {
+    **dict.fromkeys(("pgsql", "pgsqlms"), 'driver = "postgresql"'),
+    **dict.fromkeys(("mysql", "mariadb"), 'MySQL with driver = "mysql"'),
+}
+"""The replacement for each type of resource agent that can lose data if it is promotable."""
 
 
 class Mismatch(NamedTuple):
@@ -63,6 +68,7 @@ def validate(services: Sequence[OcfService], issues: Issues) -> None:
                 "agent's documentation, such as 10",
             )
         _validate_source_address(service, issues)
+        _validate_replication(service, issues)
         _validate_secrets(service, issues)
         instance = instance_name(*service.key)
         other = instances.setdefault(instance, service)
@@ -89,6 +95,18 @@ def _validate_source_address(service: OcfService, issues: Issues) -> None:
             f"{agent} cannot undo its routes once hamgr has removed their source address; remove "
             'this service, and give the group routes = [{ destination = "0.0.0.0/0", gateway = '
             '"GATEWAY", source = "VIP" }]',
+        )
+
+
+def _validate_replication(service: OcfService, issues: Issues) -> None:
+    agent = service.settings.agent
+    replacement = _SAFE_DRIVERS.get(agent.rpartition(":")[2])
+    if replacement and service.promotable and not service.settings.accept_data_loss:
+        issues.refuse(
+            (*service.path, "agent"),
+            f"with {agent}, {service.group}/{service.name} can lose acknowledged writes in a "
+            f"failover, and can appear healthy while it does not replicate; use {replacement}, "
+            "or write accept_data_loss = true",
         )
 
 

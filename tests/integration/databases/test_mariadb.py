@@ -130,6 +130,7 @@ def service(base: Path, agent: str) -> str:
     )
     return (
         f'name = "db"\ndriver = "ocf"\nagent = "ocf:heartbeat:{agent}"\npromotable = true\n'
+        "accept_data_loss = true\n"
         f"check_level = 10\nparameters = {{ {assignments} }}\n"
         f'secrets = {{ replication_passwd = "{password_file}", test_passwd = "{password_file}" }}\n'
         'monitor = { interval = "2s", timeout = "20s" }\n'

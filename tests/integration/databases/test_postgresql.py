@@ -95,6 +95,7 @@ def service(base: Path) -> str:
     )
     return (
         'name = "db"\ndriver = "ocf"\nagent = "ocf:heartbeat:pgsql"\npromotable = true\n'
+        "accept_data_loss = true\n"
         f'parameters = {{ {assignments} }}\nmonitor = {{ interval = "1s", timeout = "20s" }}\n'
     )
 

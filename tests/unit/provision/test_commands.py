@@ -335,3 +335,19 @@ def test_bundle_that_other_users_can_access_is_refused(mode: int) -> None:
     Path("hamgr.bundle").chmod(mode)
     run("n2", "join", "hamgr.bundle", status=1)
     assert not Path("n2").exists()
+
+
+def test_refused_setting_prevents_a_new_cluster_but_not_a_new_node() -> None:
+    unsafe = (
+        '[[group.web.service]]\nname = "db"\ndriver = "ocf"\nagent = "ocf:heartbeat:pgsql"\n'
+        "promotable = true\n"
+    )
+    accepted = "accept_data_loss = true\n"
+    Path("new.toml").write_text(PREPARED + unsafe)
+    run("n1", "init", "--from-file", "new.toml", status=1)
+    Path("new.toml").write_text(PREPARED + unsafe + accepted)
+    run("n1", "init", "--from-file", "new.toml")
+    installed = at("n1", files.CONFIG)
+    installed.write_text(installed.read_text().replace(accepted, ""))
+    run("n1", "init")
+    run("n2", "join", "hamgr.bundle")
