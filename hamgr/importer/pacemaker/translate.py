@@ -74,8 +74,8 @@ def translate(cib: Path, corosync_file: Path | None, options: Options) -> Result
     is_symmetric = properties.boolean("symmetric-cluster", True)
     groups = Constraints(configuration, resources, draft, is_symmetric=is_symmetric).write_groups()
     covered = add_devices(configuration, resources.devices, properties, draft)
-    if properties.boolean("stonith-enabled", True):
-        _require_fencing(groups, covered)
+    if is_fencing := properties.boolean("stonith-enabled", True):
+        _require_fencing(groups)
     elif covered and (pair := properties.pair("stonith-enabled")):
         pair.note(
             Kind.CHANGED, "hamgr uses the fence devices if a stop fails, unless you remove them"
@@ -85,7 +85,7 @@ def translate(cib: Path, corosync_file: Path | None, options: Options) -> Result
     for group in groups:
         for service in group.table.services:
             is_covered = covered.issuperset(group.table.values["nodes"])
-            if service.values.get("on_failure") == "fence" and not is_covered:
+            if service.values.get("on_failure") == "fence" and not (is_covered or is_fencing):
                 del service.values["on_failure"]
                 group.element.note(Kind.DROPPED, "on-fail=fence needs a fence device for each node")
     report_unhandled(configuration, _explain)
@@ -118,21 +118,12 @@ def _add_nodes(configuration: Element, corosync: Corosync, draft: Draft) -> None
             draft.notes.add(configuration.location, Kind.CHANGED, f"node {entry.name}", text)
 
 
-def _require_fencing(groups: list[Resource], covered: set[str]) -> None:
+def _require_fencing(groups: list[Resource]) -> None:
     for group in groups:
         if group.is_clone:
             continue
-        if missing := [node for node in group.table.values["nodes"] if node not in covered]:
-            group.element.note(
-                Kind.DROPPED,
-                f"stonith-enabled: no imported device fences {missing[0]}, so a failover waits "
-                "only for stop_within; add a [fence.NAME] table if the group uses shared storage",
-            )
-            group.table.set(
-                "fencing", "lease", "Pacemaker required fencing, but a device is missing"
-            )
-        else:
-            group.table.set("fencing", "required", "stonith-enabled")
+        # Without a device, the result is invalid until the operator adds one or gives up fencing.
+        group.table.set("fencing", "required", "stonith-enabled")
 
 
 def _explain(element: Element) -> tuple[Kind, str]:

@@ -179,9 +179,25 @@ def test_topology_can_give_a_device_another_level_for_each_node(run):
     assert levels(config, "n2") == {"fence_apc": 1}
 
 
-def test_lost_fencing_is_reported(run):
-    _, result = run(cib(primitive("a"), stonith__enabled="true"))
-    assert dropped(result) == ["primitive a"]
+@pytest.mark.parametrize("agent", ["fence_sbd", "fence_scsi", "fence_ipmilan"])
+def test_lost_fencing_is_invalid_until_edited(run, agent):
+    device = primitive("d", agent=f"stonith:{agent}", pcmk_host_list="n1")
+    config, result = run(cib(device + primitive("a"), stonith__enabled="true"), is_valid=False)
+    assert config is None
+    assert parse(result.text.replace('"required"', '"lease"')).config is not None
+
+
+def test_clone_that_fences_on_failure_needs_a_device(run):
+    monitor = '<operations><op id="m" name="monitor" interval="9" on-fail="fence"/></operations>'
+    clone = f'<clone id="c">{primitive("a", monitor)}</clone>'
+    run(cib(clone))
+    run(cib(clone, stonith__enabled="true"), is_valid=False)
+
+
+def test_promotable_database_agent_is_invalid(run):
+    database = primitive("db", agent="ocf:heartbeat:pgsql")
+    run(cib(database))
+    run(cib(f'<master id="m">{database}</master>'), is_valid=False)
 
 
 def test_passwords_go_to_private_files_and_are_never_printed(run, tmp_path):
