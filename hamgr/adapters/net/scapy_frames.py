@@ -8,6 +8,7 @@ command as a child process (see `frames`).
 import json
 import os
 import sys
+from importlib import import_module
 from ipaddress import IPv6Address
 
 from hamgr.adapters.net.frames import PLACEHOLDER_ADDRESSES, PLACEHOLDER_MAC
@@ -71,11 +72,21 @@ def _neighbor_discovery(address: str, mac: str) -> dict[str, bytes]:
     }
 
 
+def _ignore_host_network() -> None:
+    """Keep scapy from reading the interfaces and routes, which the frames do not depend on.
+
+    It would fail on an interface name that is not UTF-8. scapy 2.5 has no setting for this.
+    """
+    import_module("scapy.interfaces").NetworkInterfaceDict.reload = lambda _: None
+    vars(import_module("scapy.arch")).update(read_routes=list, read_routes6=list)
+
+
 def main() -> None:
     """Print the templates."""
     # Importing scapy takes about half a second and must not use the agent's real-time priority.
     # The imports are inside the functions so that they run after this call.
     os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+    _ignore_host_network()
     output = {
         version: {name: frame.hex() for name, frame in templates(version).items()}
         for version in (4, 6)
