@@ -31,9 +31,13 @@ from hamgr.replication.summary import Summary
 SOCKET = "control.sock"
 """File name of the control socket in the run directory."""
 STATUS_SOCKET = "status.sock"
-"""File name of the socket that accepts only queries, `monitor`, and `action` with a valid token."""
+"""File name of the socket that accepts only queries, and `action` with a valid token."""
 STATUS_GROUP = "hamgr"
 """The system group whose members may connect to the status socket."""
+MONITOR_SOCKET = "monitor.sock"
+"""File name of a second status socket, for `hamgr web` alone. It also accepts `web_state`."""
+MONITOR_GROUP = "hamgr-monitor"
+"""The system group that may connect to the monitor socket. Only hamgr-web.service has it."""
 SCHEMA = 2
 """Version of the messages. Adding a field does not change it."""
 

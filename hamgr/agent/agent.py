@@ -22,7 +22,13 @@ from msgspec import structs
 from hamgr.agent.actions import ActionSubmitter
 from hamgr.agent.calls import PendingCalls
 from hamgr.agent.cleanup import Cleanup, feed_watchdog_during
-from hamgr.agent.control import AttributesHandler, ControlHandlers, ControlServer, StatusServer
+from hamgr.agent.control import (
+    AttributesHandler,
+    ControlHandlers,
+    ControlServer,
+    MonitorServer,
+    StatusServer,
+)
 from hamgr.agent.disk import DiskWorker
 from hamgr.agent.dispatch import Dispatcher
 from hamgr.agent.fence_test import FenceTester
@@ -175,6 +181,7 @@ class Agent:
         )
         self._control = ControlServer(info.run_dir, handlers)
         self._status_server = StatusServer(info.run_dir, handlers)
+        self._monitor_server = MonitorServer(info.run_dir, handlers)
         ports.peer_status.serve(lambda: encode_for_peers(self._status()))
         self._ended: asyncio.Future[EndCause] = asyncio.get_running_loop().create_future()
         self._stopping = asyncio.Event()
@@ -232,6 +239,7 @@ class Agent:
         return await self._run_steps(
             ("listen on the control socket", self._control.start),
             ("listen on the status socket", self._status_server.start),
+            ("listen on the monitor socket", self._monitor_server.start),
             ("open the flight recorder", self._open_recorder),
             ("prepare the VIPs", ports.addresses.start),
             ("start the deadman", ports.deadman.start),
@@ -434,6 +442,7 @@ class Agent:
         ports = self._ports
         await self._control.close()
         await self._status_server.close()
+        await self._monitor_server.close()
         self._config.close()
         await ports.coordinator.close(CLOSE_S)
         await ports.services.close()

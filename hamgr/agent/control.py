@@ -1,8 +1,8 @@
 """The server for the control socket. `hamgr.control` defines the messages.
 
 The control socket is a Unix stream socket in the run directory that only root can use. A second
-socket lets the members of a system group read the status, publish the state of `hamgr web`, and
-request actions with a token. Line length, number of clients and write time are limited, so that no
+socket lets the members of a system group read the status and request actions with a token, and a
+third serves `hamgr web`. Line length, number of clients and write time are limited, so that no
 client can block the agent or make it use unbounded memory.
 """
 
@@ -20,6 +20,8 @@ from typing import Any, assert_never
 import msgspec
 
 from hamgr.control import (
+    MONITOR_GROUP,
+    MONITOR_SOCKET,
     SOCKET,
     STATUS_GROUP,
     STATUS_SOCKET,
@@ -67,7 +69,7 @@ PROGRESS_MAX = 100
 
 ACCEPT_RETRY_S = 1.0
 STATUS_LOAD_MAX = 0.05
-"""The share of the agent's time that all clients of the status socket together can use."""
+"""The share of the agent's time that all clients of one status socket together can use."""
 STATUS_PAUSE_MIN_S = 0.01
 """The shortest time between two connections or commands on the status socket."""
 
@@ -120,6 +122,8 @@ class _Client:
 
     def __init__(self, writer: asyncio.StreamWriter, write_timeout_s: float) -> None:
         self._writer, self._write_timeout_s = writer, write_timeout_s
+        # An unread reply in the buffer would keep the descriptor open after the client has left.
+        writer.transport.set_write_buffer_limits(0)
         self.must_abort = False
         """The connection must be aborted instead of flushed, for example after a write timeout."""
 
@@ -344,9 +348,11 @@ class ControlServer:
 
 
 class StatusServer(ControlServer):
-    """Serves queries, `web_state` and `action` to the members of STATUS_GROUP at a limited rate."""
+    """Serves queries and `action` to the members of a group at a limited rate."""
 
     socket_name = STATUS_SOCKET
+    group = STATUS_GROUP
+    accepts_web_state = False
     line_bytes_max = 256 << 10  # The largest `WebState` fits.
     idle_timeout_s = 30.0
 
@@ -359,9 +365,11 @@ class StatusServer(ControlServer):
         """Start listening, and admit the group if it exists. Raises OSError."""
         await super().start()
         try:
-            _permit_group(self._path, grp.getgrnam(STATUS_GROUP).gr_gid)
+            _permit_group(self._path, grp.getgrnam(self.group).gr_gid)
         except KeyError:
-            logger.debug("only root can read the status, because there is no group hamgr")
+            logger.debug(
+                "only root can use %s, because there is no group %s", self._path, self.group
+            )
         except OSError as error:
             logger.warning("only root can read the status: %s: %s", self._path, error.strerror)
 
@@ -386,7 +394,7 @@ class StatusServer(ControlServer):
                 reply = self._status_reply(peers)
             case ConfigurationCommand():
                 reply = self._handlers.configuration()
-            case WebStateCommand(state=state):
+            case WebStateCommand(state=state) if self.accepts_web_state:
                 self._handlers.web_state(state)
                 reply = {}
             case ExplainCommand(group=group, node=node):
@@ -398,6 +406,14 @@ class StatusServer(ControlServer):
         pause_s = (time.thread_time() - started) / STATUS_LOAD_MAX
         self._resume_at = max(self._resume_at, time.monotonic()) + pause_s
         await client.send(reply)
+
+
+class MonitorServer(StatusServer):
+    """Serves `hamgr web` with limits of its own, so that no user can delay or suppress an alert."""
+
+    socket_name = MONITOR_SOCKET
+    group = MONITOR_GROUP
+    accepts_web_state = True
 
 
 def _permit_group(path: Path, gid: int) -> None:

@@ -17,6 +17,7 @@ from litestar.openapi import ResponseSpec
 from litestar.params import JSONBody
 from msgspec import Meta, Struct
 
+from hamgr.api.admission import RequestQueue
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.operations import GRACE_S, OperationResult, new_request_id
@@ -63,6 +64,7 @@ class Maintenance(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
 def action_router(source: AgentSource) -> Router:
     """Return the endpoints below /api/v1/actions."""
+    queue = RequestQueue(4)
 
     async def submit(
         request: HttpRequest, kind: RequestKind, group: str | None = None, node: str | None = None
@@ -81,7 +83,8 @@ def action_router(source: AgentSource) -> Router:
             client=request.client.host if request.client else "",
             within_s=TIMEOUT_S,
         )
-        result = await _execute(source, command)
+        async with queue.admitted():
+            result = await _execute(source, command)
         return Response(result, status_code=_STATUS_CODES[result.state])
 
     @post("/switchover", summary="Move a group to another node", **_ENDPOINT)
@@ -112,7 +115,7 @@ def action_router(source: AgentSource) -> Router:
 
 async def _execute(source: AgentSource, command: ActionCommand) -> OperationResult:
     try:
-        answer = (await source.call(command, TIMEOUT_S + GRACE_S))["answer"]
+        answer = (await source.forward(command, TIMEOUT_S + GRACE_S))["answer"]
     except AgentRefused as error:
         if error.code == ErrorCode.PERMISSION_DENIED:
             raise NotAuthorizedException(

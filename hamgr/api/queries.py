@@ -1,14 +1,17 @@
 """The read-only endpoints: status, explanations and the availability report."""
 
+import asyncio
 import sqlite3
 import time
-from typing import Annotated
+from collections.abc import Callable
+from typing import Annotated, TypeVar
 
 from litestar import MediaType, Router, get
 from litestar.exceptions import NotFoundException, ServiceUnavailableException, ValidationException
 from litestar.params import FromPath, Parameter
 from msgspec import Struct
 
+from hamgr.api.admission import RequestQueue
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.config.web import WebSettings
 from hamgr.monitoring import presentation
@@ -19,6 +22,7 @@ from hamgr.monitoring.source import AgentSource
 from hamgr.monitoring.store import ObservedOutage
 from hamgr.status.model import ClusterStatus
 
+T = TypeVar("T")
 Since = Annotated[str, Parameter(description="An age such as 24h, or an ISO 8601 time.")]
 _DASHBOARD_FAILOVERS_MAX = 20
 
@@ -52,19 +56,11 @@ class GroupHistory(Struct, frozen=True, kw_only=True):
 
 def query_router(settings: WebSettings, source: AgentSource, collector: Collector) -> Router:
     """Return the read-only endpoints below /api/v1."""
+    placements, reports = RequestQueue(2), RequestQueue(1)
 
-    def build(since: str) -> Report:
-        now = time.time()
-        try:
-            start = parse_time(since, now)
-        except ValueError as error:
-            raise ValidationException(str(error)) from None
-        if start >= now:
-            raise ValidationException("since must be in the past")
-        try:
-            return collector.report(start, now)
-        except sqlite3.Error as error:
-            raise ServiceUnavailableException(f"cannot read the measurements: {error}") from None
+    async def rendered(since: str, render: Callable[[Report], T]) -> T:
+        async with reports.admitted():
+            return await asyncio.to_thread(lambda: render(_build_report(collector, since)))
 
     @get("/status", summary="Nodes, groups, services and problems")
     async def status() -> CurrentStatus:
@@ -84,40 +80,57 @@ def query_router(settings: WebSettings, source: AgentSource, collector: Collecto
         if not any(row.name == group for row in collector.latest.status.groups):
             raise NotFoundException("no group has this name; see `hamgr status`")
         try:
-            reply = await source.call({"do": "explain", "group": group})
+            async with placements.admitted():
+                reply = await source.forward({"do": "explain", "group": group})
         except (AgentDown, AgentRefused) as error:
             raise ServiceUnavailableException(str(error)) from None
         return Placement(lines=tuple(reply["explanation"]["lines"]))
 
     unavailable = [ServiceUnavailableException]
 
-    @get("/report", summary="The availability report", sync_to_thread=True, raises=unavailable)
-    def report(since: Since = "24h") -> Report:
-        return build(since)
+    @get("/report", summary="The availability report", raises=unavailable)
+    async def report(since: Since = "24h") -> Report:
+        return await rendered(since, lambda built: built)
 
     @get(
         "/report.html",
         summary="The availability report as a page",
         media_type=MediaType.HTML,
-        sync_to_thread=True,
         raises=unavailable,
     )
-    def report_page(since: Since = "24h") -> str:
-        return presentation.as_html(build(since))
+    async def report_page(since: Since = "24h") -> str:
+        return await rendered(since, presentation.as_html)
 
-    @get("/history", include_in_schema=False, sync_to_thread=True)
-    def history(since: Since = "1h") -> list[GroupHistory]:
-        built = build(since)
-        return [
-            GroupHistory(
-                name=group.name,
-                figures=dict(presentation.figures(group)),
-                plots={TITLES[plot.metric]: plot_uri(built, plot) for plot in group.plots},
-                failovers=group.failovers[-_DASHBOARD_FAILOVERS_MAX:],
-                drills=presentation.drill_lines(group)[-_DASHBOARD_FAILOVERS_MAX:],
-            )
-            for group in built.groups
-        ]
+    @get("/history", include_in_schema=False)
+    async def history(since: Since = "1h") -> list[GroupHistory]:
+        return await rendered(since, _histories)
 
     handlers = [status, placement, report, report_page, history]
     return Router("/api/v1", route_handlers=handlers, tags=["queries"])
+
+
+def _build_report(collector: Collector, since: str) -> Report:
+    now = time.time()
+    try:
+        start = parse_time(since, now)
+    except ValueError as error:
+        raise ValidationException(str(error)) from None
+    if start >= now:
+        raise ValidationException("since must be in the past")
+    try:
+        return collector.report(start, now)
+    except sqlite3.Error as error:
+        raise ServiceUnavailableException(f"cannot read the measurements: {error}") from None
+
+
+def _histories(built: Report) -> list[GroupHistory]:
+    return [
+        GroupHistory(
+            name=group.name,
+            figures=dict(presentation.figures(group)),
+            plots={TITLES[plot.metric]: plot_uri(built, plot) for plot in group.plots},
+            failovers=group.failovers[-_DASHBOARD_FAILOVERS_MAX:],
+            drills=presentation.drill_lines(group)[-_DASHBOARD_FAILOVERS_MAX:],
+        )
+        for group in built.groups
+    ]

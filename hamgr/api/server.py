@@ -4,6 +4,7 @@ import asyncio
 import logging
 import signal
 import socket
+import sys
 import time
 from pathlib import Path
 
@@ -21,6 +22,10 @@ from hamgr.monitoring.integration_tasks import IntegrationTasks
 from hamgr.monitoring.source import AgentSource
 
 log = logging.getLogger(__name__)
+
+_SWITCH_INTERVAL_S = 0.0002
+"""While a thread builds a report, the event loop waits this long for the GIL after each system
+call. Python's default of 5 ms would delay the role endpoints."""
 
 
 class WebServer:
@@ -113,6 +118,7 @@ async def serve(config_file: Path, run_dir: Path, state_dir: Path) -> bool:
     The settings come from the agent, or from `config_file` while the agent is down. Raises
     ConfigError, and ListenError if no listener can be opened at the start.
     """
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
     source = AgentSource(run_dir)
     config = await _applied_config(source) or load(config_file)
     collector = Collector(source, state_dir, config.web.retention_days)

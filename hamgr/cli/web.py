@@ -36,7 +36,8 @@ def web(config: Path, run_dir: Path, state_dir: Path, test_alert: bool) -> None:
     """Run the dashboard, the HTTP API and the monitoring integrations.
 
     Start it with `systemctl enable --now hamgr-web` on every node. It needs no privileges except
-    membership in the group `hamgr`, and follows the applied configuration. SIGHUP restarts it.
+    membership in the groups `hamgr` and `hamgr-monitor`, and follows the applied configuration.
+    SIGHUP restarts it.
 
     Exit status: 0 stopped; 1 it cannot start, or a test notice was not delivered.
     """

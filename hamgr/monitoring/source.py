@@ -1,7 +1,8 @@
-"""An asynchronous client for the agent's status socket, with a short-lived cache."""
+"""An asynchronous client for the agent's status sockets, with a short-lived cache."""
 
 import asyncio
 import contextlib
+import functools
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -11,14 +12,12 @@ import msgspec
 
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.control import STATUS_SOCKET, AgentStatus
+from hamgr.control import MONITOR_SOCKET, STATUS_SOCKET, AgentStatus
 from hamgr.model.types import MILLISECOND, Duration, Instant
 
 TIMEOUT_S = 1.0
 """An agent that takes longer to answer counts as frozen."""
 AGE_MAX: Duration = 100 * MILLISECOND
-_CONNECTIONS_MAX = 6
-"""Far below the agent's limit, so that a flood of requests cannot lock out `local_status`."""
 _REPLY_BYTES_MAX = 64 << 20
 
 
@@ -29,7 +28,6 @@ class AgentSource:
         self._path = run_dir / STATUS_SOCKET
         self._latest: AgentStatus | AgentDown = AgentDown("the agent has not been asked yet")
         self._fresh_until: Instant = 0
-        self._connections = asyncio.Semaphore(_CONNECTIONS_MAX)
         self._query: asyncio.Task[None] | None = None
 
     async def local_status(self) -> AgentStatus:
@@ -48,12 +46,15 @@ class AgentSource:
 
     async def call(self, command: object, timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
         """Return the agent's final reply to a command. Raises AgentDown or AgentRefused."""
-        async with self._connections:
-            return await self._exchange(command, timeout_s)
+        return await self._exchange(command, timeout_s, MONITOR_SOCKET)
 
-    async def _exchange(self, command: object, timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
+    async def forward(self, command: object, timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
+        """Like `call`, for a command that an HTTP client has caused. It cannot delay a `call`."""
+        return await self._exchange(command, timeout_s, STATUS_SOCKET)
+
+    async def _exchange(self, command: object, timeout_s: float, socket: str) -> dict[str, Any]:
         try:
-            async with asyncio.timeout(timeout_s), self._connection() as (reader, writer):
+            async with asyncio.timeout(timeout_s), self._connection(socket) as (reader, writer):
                 writer.write(msgspec.json.encode(command) + b"\n")
                 while "progress" in (reply := msgspec.json.decode(await reader.readline())):
                     pass
@@ -71,7 +72,7 @@ class AgentSource:
 
     async def _refresh(self) -> None:
         try:
-            self._latest = status = agent.decode_status(await self._exchange({"do": "status"}))
+            self._latest = status = agent.decode_status(await self.call({"do": "status"}))
         except (AgentDown, AgentRefused) as error:
             self._latest, self._fresh_until = AgentDown(str(error)), time.monotonic_ns() + AGE_MAX
             return
@@ -81,8 +82,15 @@ class AgentSource:
         self._fresh_until = status.timeline.now + lifetime
 
     @contextlib.asynccontextmanager
-    async def _connection(self) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-        reader, writer = await asyncio.open_unix_connection(self._path, limit=_REPLY_BYTES_MAX)
+    async def _connection(
+        self, socket: str
+    ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+        connect = functools.partial(asyncio.open_unix_connection, limit=_REPLY_BYTES_MAX)
+        try:
+            reader, writer = await connect(self._path.with_name(socket))
+        except OSError:
+            # After an upgrade, an agent of version 0.2 may still run. It has only this socket.
+            reader, writer = await connect(self._path)
         try:
             yield reader, writer
         finally:

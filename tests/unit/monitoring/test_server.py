@@ -3,15 +3,18 @@
 import asyncio
 import contextlib
 import socket
+import sqlite3
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from hamgr.agent.control import StatusServer
-from hamgr.api import listener
+from hamgr.agent.control import MonitorServer, StatusServer
+from hamgr.api import admission, listener
 from hamgr.api.server import WebServer
+from hamgr.client.agent import AgentRefused
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
 from hamgr.control import (
@@ -147,10 +150,49 @@ def test_agent_accepts_the_largest_web_state(tmp_path: Path) -> None:
     published: list[WebState] = []
 
     async def run() -> None:
-        agent = StatusServer(tmp_path, handlers(web_state=published.append))
+        agent = MonitorServer(tmp_path, handlers(web_state=published.append))
         await agent.start()
         await AgentSource(tmp_path).call(WebStateCommand(state), 60)
         await agent.close()
 
     asyncio.run(run())
     assert published == [state]
+
+
+def test_status_socket_alone_serves_the_status_but_takes_no_web_state(tmp_path: Path) -> None:
+    async def run() -> None:
+        agent, source = StatusServer(tmp_path, handlers()), AgentSource(tmp_path)
+        await agent.start()
+        assert "status" in await source.call({"do": "status"}, 60)
+        with pytest.raises(AgentRefused):
+            await source.call(WebStateCommand(WebState()), 60)
+        await agent.close()
+
+    asyncio.run(run())
+
+
+def test_excess_reports_are_refused_while_the_disk_hangs(
+    config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk, started = threading.Event(), []
+
+    def report(*arguments: object) -> None:
+        started.append(arguments)
+        disk.wait(120)
+        raise sqlite3.Error
+
+    monkeypatch.setattr(Collector, "report", report)
+
+    async def run() -> None:
+        async with running(config, tmp_path):
+            clients = [await connect(config.web.listen) for _ in range(admission.WAITING_MAX + 3)]
+            replies = [asyncio.create_task(get(each, "/api/v1/report")) for each in clients[1:]]
+            done, _ = await asyncio.wait(replies, return_when=asyncio.FIRST_COMPLETED)
+            assert [reply.result() for reply in done] == [503]
+            assert await get(clients[0]) == 200 and len(started) <= 1
+            disk.set()
+            await asyncio.wait(replies)
+            for _, writer in clients:
+                writer.close()
+
+    asyncio.run(run())
