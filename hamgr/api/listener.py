@@ -1,4 +1,4 @@
-"""An HTTP listener that can change its application and that limits idle connections."""
+"""An HTTP listener that can change its application and its address."""
 
 import asyncio
 import contextlib
@@ -6,18 +6,15 @@ import math
 import socket
 import ssl
 from collections.abc import Iterator
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 
 import uvicorn
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
+from hamgr.api import connections
 from hamgr.config.web import parse_listener
 from hamgr.options.secrets import SecretFileError, resolve_path
 
-CONNECTIONS_MAX = 512
-"""At this number, each new connection of a listener replaces an old one."""
-IDLE_TIMEOUT_S = 5.0
-"""How long a client may take to send a complete request."""
+_BACKLOG = 2048
 
 
 class ListenError(Exception):
@@ -38,46 +35,16 @@ class _Server(uvicorn.Server):
         """Leave the signals to the caller, which stops several servers."""
         yield
 
-
-class _Connection(HttpToolsProtocol):
-    """Closes idle connections. uvicorn would keep them, and answer 503 to all other clients."""
-
-    timers: ClassVar[dict["_Connection", asyncio.TimerHandle]]
-    """The connections of one listener, with the least recently used one first."""
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(transport)
-        if len(self.timers) >= CONNECTIONS_MAX:
-            idle = (other for other in self.timers if not other._is_busy())
-            oldest = next(idle, next(iter(self.timers)))
-            oldest._stop_timer()
-            oldest.transport.abort()
-        self._start_timer()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._stop_timer()
-        super().connection_lost(exc)
-
-    def on_response_complete(self) -> None:
-        super().on_response_complete()
-        if self in self.timers:
-            self._start_timer()
-
-    def _is_busy(self) -> bool:
-        """Return whether a complete request waits for its response."""
-        return bool(self.cycle) and not (self.cycle.more_body or self.cycle.response_complete)
-
-    def _start_timer(self) -> None:
-        self._stop_timer()
-        self.timers[self] = self.loop.call_later(IDLE_TIMEOUT_S, self._close_if_idle)
-
-    def _stop_timer(self) -> None:
-        if timer := self.timers.pop(self, None):
-            timer.cancel()
-
-    def _close_if_idle(self) -> None:
-        if not self._is_busy():
-            self.transport.close()
+    async def serve_on(self, listener: socket.socket) -> None:
+        """Serve until `should_exit` is set, and close the socket."""
+        clients = connections.Connections(self)
+        with listener:
+            async with asyncio.TaskGroup() as tasks:
+                accepting = tasks.create_task(clients.accept(listener))
+                await self.serve(sockets=[])
+                accepting.cancel()
+        for connection in [*clients.open]:
+            connection.drop()
 
 
 class Listener:
@@ -102,13 +69,10 @@ class Listener:
         self.endpoint = self._running = None
         if endpoint is not None:
             server = _Server(self._settings(endpoint))
-            self._running = server, self._tasks.create_task(server.serve([_bind(endpoint.listen)]))
+            self._running = server, self._tasks.create_task(server.serve_on(_bind(endpoint.listen)))
             self.endpoint = endpoint
 
     def _settings(self, endpoint: Endpoint) -> uvicorn.Config:
-        class Connection(_Connection):
-            timers: ClassVar[dict[_Connection, asyncio.TimerHandle]] = {}
-
         async def app(scope: Any, receive: Any, send: Any) -> None:
             await self.app(scope, receive, send)
 
@@ -116,15 +80,15 @@ class Listener:
         try:
             settings = uvicorn.Config(
                 app,
-                http=Connection,
+                http="httptools",
                 lifespan="off",
                 log_config=None,
-                log_level="warning",
+                log_level="error",  # Any client could fill the log with warnings.
                 access_log=False,
                 ws="none",
                 proxy_headers=False,
                 server_header=False,
-                timeout_keep_alive=math.ceil(IDLE_TIMEOUT_S),
+                timeout_keep_alive=math.ceil(connections.IDLE_TIMEOUT_S),
                 timeout_graceful_shutdown=1,
                 ssl_certfile=resolve_path(cert_file) if cert_file else None,
                 ssl_keyfile=resolve_path(key_file) if key_file else None,
@@ -144,6 +108,7 @@ def _bind(listen: str) -> socket.socket:
         sock = socket.create_server(
             (str(address), port),
             family=socket.AF_INET6 if address.version == 6 else socket.AF_INET,
+            backlog=_BACKLOG,
             dualstack_ipv6=address.version == 6 and address.is_unspecified,
         )
     except OSError as error:
@@ -152,4 +117,5 @@ def _bind(listen: str) -> socket.socket:
         ) from None
     # asyncio disables Nagle's algorithm only on sockets that it has created itself.
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    sock.setblocking(False)
     return sock

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import socket
 import sqlite3
+import ssl
 import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.agent.control import MonitorServer, StatusServer
-from hamgr.api import admission, listener
+from hamgr.api import admission, connections
 from hamgr.api.server import WebServer
 from hamgr.client.agent import AgentRefused
 from hamgr.config.load import parse
@@ -28,6 +29,7 @@ from hamgr.control import (
 from hamgr.monitoring.collector import Collector
 from hamgr.monitoring.source import AgentSource
 from hamgr.options.values import Command
+from hamgr.provision import certificates
 from tests.unit.agent.test_control import handlers
 
 SAMPLE = Path(__file__).parents[3] / "etc/examples/postgresql.toml"
@@ -36,7 +38,7 @@ Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 @pytest.fixture
 def config(monkeypatch: pytest.MonkeyPatch) -> Config:
-    monkeypatch.setattr(listener, "IDLE_TIMEOUT_S", 600)
+    monkeypatch.setattr(connections, "IDLE_TIMEOUT_S", 600)
     sample = parse(SAMPLE.read_text(), placeholders=True).config
     with socket.create_server(("127.0.0.1", 0)) as a, socket.create_server(("127.0.0.1", 0)) as b:
         main, probe = (f"127.0.0.1:{sock.getsockname()[1]}" for sock in (a, b))
@@ -111,14 +113,14 @@ def test_missing_certificate_leaves_the_probe_listener_open(config: Config, tmp_
 def test_idle_connections_make_room_for_a_request(
     config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listener, "CONNECTIONS_MAX", 4)
+    monkeypatch.setattr(connections, "CONNECTIONS_MAX", 4)
 
     async def run() -> None:
         async with running(config, tmp_path):
-            connections = [await connect(config.web.probe_listen) for _ in range(8)]
-            assert await get(connections[-1]) == 200
-            assert [await reader.read() for reader, _ in connections[:4]] == [b""] * 4
-            for _, writer in connections:
+            clients = [await connect(config.web.probe_listen) for _ in range(8)]
+            assert await get(clients[-1]) == 200
+            assert [await reader.read() for reader, _ in clients[:4]] == [b""] * 4
+            for _, writer in clients:
                 writer.close()
 
     asyncio.run(run())
@@ -128,7 +130,7 @@ def test_idle_connections_make_room_for_a_request(
 def test_connection_without_a_complete_request_is_closed(
     config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
-    monkeypatch.setattr(listener, "IDLE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(connections, "IDLE_TIMEOUT_S", 0.2)
 
     async def run() -> None:
         async with running(config, tmp_path):
@@ -193,6 +195,67 @@ def test_excess_reports_are_refused_while_the_disk_hangs(
             disk.set()
             await asyncio.wait(replies)
             for _, writer in clients:
+                writer.close()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [
+        b"GET /" + b"x" * 40_000,
+        b"GET /metrics HTTP/1.1\r\nx: " + b"x" * 40_000,
+        b"GET /metrics HTTP/1.1\r\n" + b"x: x\r\n" * 200,
+        b"GET /metrics HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n" + b"1\r\nx\r\n" * 200,
+        b"GET /metrics HTTP/1.1\r\n\r\n" * 200,
+    ],
+    ids=["path", "header", "headers", "chunks", "pipeline"],
+)
+def test_excessive_request_ends_the_connection_without_a_log_message(
+    config: Config, tmp_path: Path, sent: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def run() -> None:
+        async with running(config, tmp_path):
+            reader, writer = await connect(config.web.probe_listen)
+            writer.write(sent)
+            with contextlib.suppress(ConnectionResetError):
+                assert b" 200 " not in await reader.read()
+            writer.close()
+
+    asyncio.run(run())
+    assert not [record for record in caplog.records if record.levelname != "INFO"]
+
+
+def test_limits_apply_to_each_request_and_not_to_the_connection(
+    config: Config, tmp_path: Path
+) -> None:
+    async def run() -> None:
+        async with running(config, tmp_path):
+            client = await connect(config.web.probe_listen)
+            assert {await get(client, host="x" * 1000) for _ in range(120)} == {200}
+            client[1].close()
+
+    asyncio.run(run())
+
+
+def test_unfinished_handshakes_displace_only_connections_of_their_own_address(
+    config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connections, "TLS_CONNECTIONS_MAX", 4)
+    authority, pem = certificates.authority(certificates.new_key()), tmp_path / "web.pem"
+    pem.write_text(certificates.issue(authority, "n1", ["127.0.0.1"]).combined)
+    web = replace(config.web, cert_file=str(pem), key_file=str(pem))
+    context = ssl.create_default_context(cadata=authority.certificate)
+
+    async def run() -> None:
+        async with running(replace(config, web=web), tmp_path):
+            operator = await asyncio.open_connection(
+                *web.listen.split(":"), ssl=context, local_addr=("127.0.0.2", 0)
+            )
+            flood = [await connect(web.listen) for _ in range(8)]
+            assert [await reader.read() for reader, _ in flood[:5]] == [b""] * 5
+            assert await get(operator) == 200
+            for _, writer in (operator, *flood):
                 writer.close()
 
     asyncio.run(run())
