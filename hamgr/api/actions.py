@@ -1,6 +1,6 @@
 """The endpoints that change the cluster.
 
-The agent verifies the token, so this process stores no credential. It does see each token that a
+The agent verifies the token, so this process does not store it. It does see each token that a
 client sends.
 """
 
@@ -18,6 +18,7 @@ from litestar.params import JSONBody
 from msgspec import Meta, Struct
 
 from hamgr.api.admission import RequestQueue
+from hamgr.api.login import RefusalLog
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.operations import GRACE_S, OperationResult, new_request_id
@@ -64,7 +65,7 @@ class Maintenance(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
 def action_router(source: AgentSource) -> Router:
     """Return the endpoints below /api/v1/actions."""
-    queue = RequestQueue(4)
+    queue, refusals = RequestQueue(4), RefusalLog("token")
 
     async def submit(
         request: HttpRequest, kind: RequestKind, group: str | None = None, node: str | None = None
@@ -84,7 +85,11 @@ def action_router(source: AgentSource) -> Router:
             within_s=TIMEOUT_S,
         )
         async with queue.admitted():
-            result = await _execute(source, command)
+            try:
+                result = await _execute(source, command)
+            except NotAuthorizedException:
+                refusals.add(request)
+                raise
         return Response(result, status_code=_STATUS_CODES[result.state])
 
     @post("/switchover", summary="Move a group to another node", **_ENDPOINT)

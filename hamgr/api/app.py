@@ -6,7 +6,7 @@ from importlib.resources import files
 from ipaddress import ip_address
 from typing import Any
 
-from litestar import Litestar, Response, get
+from litestar import Litestar, Response, Router, get
 from litestar.connection import ASGIConnection
 from litestar.exceptions import PermissionDeniedException
 from litestar.handlers import BaseRouteHandler, HTTPRouteHandler
@@ -17,6 +17,7 @@ from litestar.types import Guard
 
 import hamgr
 from hamgr.api.actions import SECURITY_SCHEME, action_router
+from hamgr.api.login import PASSWORD_SCHEME, password_guard
 from hamgr.api.metrics import metrics_router
 from hamgr.api.queries import query_router
 from hamgr.api.roles import role_router
@@ -45,15 +46,21 @@ def full_app(config: Config, source: AgentSource, collector: Collector) -> Lites
     machine = os.uname().nodename
     names = ("localhost", machine, machine.partition(".")[0], *config.node, *config.web.host_names)
     guard = _host_guard({name.lower() for name in names})
-    routers = [
-        query_router(config.web, source, collector),
-        action_router(source),
-        metrics_router(config.cluster.name, collector),
-    ]
-    for router in routers:
-        router.guards.append(guard)
+    password_file = config.web.password_file
+    readers = Router(
+        "/",
+        route_handlers=[
+            query_router(config.web, source, collector),
+            metrics_router(config.cluster.name, collector),
+            *map(_asset, _ASSETS),
+        ],
+        guards=[guard, password_guard(password_file)] if password_file else [guard],
+        security=[{PASSWORD_SCHEME: []}] if password_file else None,
+    )
+    actions = action_router(source)
+    actions.guards.append(guard)
     return Litestar(
-        [role_router(source), *routers, *(_asset(path, guard) for path in _ASSETS)],
+        [role_router(source), readers, actions],
         response_headers=HEADERS,
         request_max_body_size=_REQUEST_BYTES_MAX,
         logging_config=None,
@@ -63,7 +70,10 @@ def full_app(config: Config, source: AgentSource, collector: Collector) -> Lites
             path="/api/v1",
             render_plugins=[JsonRenderPlugin()],
             components=Components(
-                security_schemes={SECURITY_SCHEME: SecurityScheme(type="http", scheme="bearer")}
+                security_schemes={
+                    SECURITY_SCHEME: SecurityScheme(type="http", scheme="bearer"),
+                    PASSWORD_SCHEME: SecurityScheme(type="http", scheme="basic"),
+                }
             ),
         ),
     )
@@ -75,11 +85,11 @@ def probe_app(config: Config, source: AgentSource, collector: Collector) -> Lite
     return Litestar(routers, openapi_config=None, logging_config=None)
 
 
-def _asset(path: str, guard: Guard) -> HTTPRouteHandler:
+def _asset(path: str) -> HTTPRouteHandler:
     package, name, media_type = _ASSETS[path]
     content = (files(package) / name).read_bytes()
 
-    @get(path, include_in_schema=False, guards=[guard], name=name)
+    @get(path, include_in_schema=False, name=name)
     async def asset() -> Response[bytes]:
         return Response(content, media_type=media_type)
 

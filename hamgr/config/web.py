@@ -27,6 +27,11 @@ class WebSettings(Struct, frozen=True, kw_only=True):
     `/etc/hamgr/web`, from where systemd passes them to the unprivileged process."""
     key_file: Annotated[str, Meta(examples=['"/etc/hamgr/web/key.pem"'])] = ""
     """Private key of `cert_file`."""
+    password_file: Annotated[str, Meta(examples=['"/etc/hamgr/web/password"'])] = ""
+    """File in `/etc/hamgr/web` with the password for the dashboard, the queries and the metrics on
+    `listen`. It is required unless that is a loopback address or `anonymous` is set."""
+    anonymous: bool = False
+    """Lets anyone who reaches `listen` over the network read without a password."""
     token_file: Annotated[str, Meta(examples=['"/etc/hamgr/web.token"'])] = ""
     """File or systemd credential with the token that permits actions, such as a switchover. Only
     the agent reads it. Without a token, the API is read-only."""
@@ -63,11 +68,20 @@ def check_web(web: WebSettings, issues: Issues) -> None:
         missing = "key_file" if web.cert_file else "cert_file"
         issues.error(("web", missing), "is missing; TLS needs both cert_file and key_file")
     is_exposed = "listen" in listeners and not listeners["listen"][0].is_loopback
-    if web.token_file and is_exposed and not web.cert_file:
-        issues.error(
-            ("web", "token_file"),
-            "the token would cross the network unencrypted; set cert_file and key_file, or listen "
-            "on 127.0.0.1 behind a TLS proxy",
+    for secret in ("token", "password"):
+        if getattr(web, f"{secret}_file") and is_exposed and not web.cert_file:
+            issues.error(
+                ("web", f"{secret}_file"),
+                f"the {secret} would cross the network unencrypted; set cert_file and key_file, or "
+                "listen on 127.0.0.1 behind a TLS proxy",
+            )
+    if web.password_file and web.anonymous:
+        issues.error(("web", "anonymous"), "contradicts password_file; remove one of them")
+    if is_exposed and not (web.password_file or web.anonymous):
+        issues.refuse(
+            ("web", "listen"),
+            f"anyone who reaches {web.listen} can read the dashboard and run its queries; set "
+            "password_file, or write anonymous = true",
         )
     if not 1 <= web.retention_days <= RETENTION_DAYS_MAX:
         issues.error(("web", "retention_days"), f"write a number from 1 to {RETENTION_DAYS_MAX}")

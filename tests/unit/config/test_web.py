@@ -41,3 +41,18 @@ def test_rejected_keys(table: str, rejected: list[str]) -> None:
 )
 def test_rejected_keys_of_integrations(tables: str, rejected: list[str]) -> None:
     assert [error.key for error in parse(f"{GOOD}{tables}\n").errors] == rejected
+
+
+@pytest.mark.parametrize(
+    ("keys", "rejected"),
+    [
+        (TLS, ["web.listen"]),
+        ("anonymous = true", []),
+        (f'{TLS}password_file = "/p"', []),
+        ('password_file = "/p"', ["web.password_file"]),
+        (f'{TLS}password_file = "/p"\nanonymous = true', ["web.anonymous"]),
+    ],
+)
+def test_new_dashboard_on_the_network_needs_a_password(keys: str, rejected: list[str]) -> None:
+    proposal = parse(f'{GOOD}[web]\nlisten = "[::]:443"\n{keys}\n').as_proposal()
+    assert [error.key for error in proposal.errors] == rejected

@@ -1,6 +1,7 @@
 """The listeners of `hamgr web` and its exchange with the agent, in one process."""
 
 import asyncio
+import base64
 import contextlib
 import socket
 import sqlite3
@@ -60,9 +61,11 @@ async def connect(listen: str) -> Connection:
     return await asyncio.open_connection(*listen.split(":"))
 
 
-async def get(connection: Connection, path: str = "/metrics", host: str = "localhost") -> int:
+async def get(
+    connection: Connection, path: str = "/metrics", host: str = "localhost", headers: str = ""
+) -> int:
     reader, writer = connection
-    writer.write(f"GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+    writer.write(f"GET {path} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n".encode())
     head = await reader.readuntil(b"\r\n\r\n")
     await reader.readexactly(int(head.partition(b"content-length:")[2].split()[0]))
     return int(head.split()[1])
@@ -256,6 +259,33 @@ def test_unfinished_handshakes_displace_only_connections_of_their_own_address(
             assert [await reader.read() for reader, _ in flood[:5]] == [b""] * 5
             assert await get(operator) == 200
             for _, writer in (operator, *flood):
+                writer.close()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("stored", "sent", "status"),
+    [("p" * 16, "p" * 16, 200), ("p" * 16, "p" * 15, 401), ("", "", 503), (None, "", 503)],
+)
+def test_password_protects_reading_but_not_the_probe_listener(
+    config: Config, tmp_path: Path, stored: str | None, sent: str, status: int
+) -> None:
+    if stored is not None:
+        (tmp_path / "password").write_text(f"{stored}\n")
+    web = replace(config.web, password_file=str(tmp_path / "password"))
+    login = f"Authorization: Basic {base64.b64encode(f'me:{sent}'.encode()).decode()}\r\n"
+
+    async def run() -> None:
+        async with running(replace(config, web=web), tmp_path):
+            main, probe = await connect(web.listen), await connect(web.probe_listen)
+            for path in ("/", "/metrics", "/api/v1/status"):
+                assert await get(main, path, headers=login) == status
+            for path in ("report", "report.html", "history", "groups/crm/placement"):
+                for headers in ("", "Authorization: Basic é\r\n"):
+                    assert await get(main, f"/api/v1/{path}", headers=headers) == max(status, 401)
+            assert await get(probe) == 200
+            for _, writer in (main, probe):
                 writer.close()
 
     asyncio.run(run())
