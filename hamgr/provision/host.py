@@ -5,6 +5,7 @@ The functions raise ProvisionError.
 
 import errno
 import os
+import pwd
 import shutil
 import socket
 import subprocess
@@ -107,6 +108,15 @@ def _check_server(server: Server) -> None:
 def is_active(unit: str) -> bool:
     """Return whether a unit is running."""
     return _systemctl("show", "--value", "--property=ActiveState", unit) == "active"
+
+
+def unit_user_id(unit: str) -> int:
+    """Return the ID of a unit's User=, or 0 if the user database does not have it."""
+    user = _systemctl("show", "--value", "--property=User", unit)
+    try:
+        return int(user) if user.isdigit() else pwd.getpwnam(user).pw_uid
+    except KeyError:
+        return 0
 
 
 def start(names: Sequence[str]) -> None:

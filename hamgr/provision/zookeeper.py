@@ -122,6 +122,14 @@ def weak_settings(zoo_cfg: str) -> list[str]:
     ]
 
 
+def server_hosts(zoo_cfg: str) -> list[str]:
+    """Return the host of the local server in a zoo.cfg, followed by those of all servers."""
+    found = _properties(zoo_cfg.splitlines())
+    servers = (value for key, value in found.items() if key.startswith("server."))
+    hosts = (server.rsplit(":", 2)[0].strip("[]") for server in servers)
+    return [found.get("secureClientPortAddress", ""), *hosts]
+
+
 def _properties(lines: Sequence[str]) -> dict[str, str]:
     return {key.strip(): value.strip() for key, _, value in (line.partition("=") for line in lines)}
 

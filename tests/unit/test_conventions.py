@@ -13,7 +13,9 @@ SIMULATION = PACKAGE / "simulation"
 
 RULES = frozenset(range(1, 31))
 
-STARTED_BY_NAME = frozenset({"hamgr.__main__", "hamgr.deadman", "hamgr.lab.breaker"})
+STARTED_BY_NAME = frozenset(
+    {"hamgr.__main__", "hamgr.deadman", "hamgr.lab.breaker", "hamgr.provision.quorum_filter"}
+)
 """Modules that are run as programs and never imported."""
 
 TEXT_SUFFIXES = frozenset({".py", ".md", ".toml", ".sh", ".service", ".conf", ".txt", ".yml", ""})

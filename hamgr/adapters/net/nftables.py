@@ -1,4 +1,4 @@
-"""Scripts for `nft --file`, with which drills and the lab inject network faults.
+"""Scripts for `nft --file`, which protect ZooKeeper's ports and inject network faults.
 
 nft applies a script as one transaction, so no packet meets a partial table.
 """
