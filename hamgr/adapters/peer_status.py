@@ -12,45 +12,37 @@ import time
 import zlib
 from collections.abc import Callable, Iterable
 
-from msgspec import MsgspecError, Struct, msgpack
+from msgspec import Struct
 
+from hamgr.adapters.datagram.calls import Call, Calls
+from hamgr.adapters.datagram.channel import Channel, Topic
 from hamgr.model.types import NodeName
 from hamgr.ports import PEER_STATUS_TIMEOUT_S
 
 PART_BYTES = 1100
 PARTS_MAX = 256
 STATUS_BYTES_MAX = 4 << 20
-RETRY_S = 0.2
 LOAD_MAX = 0.05
 """The largest share of its time that the agent spends on building its status for peers."""
 
 
-class _Request(Struct, array_like=True, tag=0):
+class _Request(Struct, array_like=True):
     transfer: int
-    """A random number, so that a replayed part cannot pass for a current one."""
+    """A random number. All parts of one transfer come from the same status."""
     index: int
-
-
-class _Part(Struct, array_like=True, tag=1):
-    transfer: int
-    index: int
-    count: int
-    data: bytes
 
 
 class PeerStatusExchange:
     """Implements the port `PeerStatus`."""
 
-    def __init__(self, send: Callable[[NodeName, bytes, int | None], None]) -> None:
-        """`send` authenticates and sends a message on the given ring, or with None on all."""
-        self._send = send
+    def __init__(self, channel: Channel) -> None:
+        self._calls = Calls(channel, Topic.STATUS, Call[_Request, bytes], self._part)
         self._build: Callable[[], bytes] | None = None
         self._own = b""
         self._rebuild_at = 0.0
         self._served: dict[NodeName, tuple[int, bytes]] = {}
         """The number and the content of each peer's latest transfer."""
         self._fetching: dict[NodeName, asyncio.Task[bytes | None]] = {}
-        self._awaited: dict[tuple[NodeName, int, int], asyncio.Future[_Part]] = {}
 
     def serve(self, build: Callable[[], bytes]) -> None:
         """Answer the requests of peers with the result of `build`."""
@@ -67,56 +59,31 @@ class PeerStatusExchange:
             await asyncio.wait(tasks.values())
         return {node: status for node, task in tasks.items() if (status := task.result())}
 
-    def receive(self, peer: NodeName, body: bytes, ring: int) -> None:
-        """Handle an authenticated message. An invalid one is ignored."""
-        try:
-            message = msgpack.decode(body, type=_Request | _Part)
-        except (MsgspecError, UnicodeDecodeError, RecursionError):
-            return
-        if isinstance(message, _Request):
-            self._answer(peer, message, ring)
-        elif awaited := self._awaited.pop((peer, message.transfer, message.index), None):
-            awaited.set_result(message)
-
-    def _answer(self, peer: NodeName, request: _Request, ring: int) -> None:
+    async def _part(self, peer: NodeName, request: _Request) -> bytes:
+        """Return a part of the compressed status, or nothing if there is no such part."""
         if self._build is None:
-            return
+            return b""
         transfer, content = self._served.get(peer, (None, b""))
         if transfer != request.transfer:
             if request.index:
-                return
+                return b""
             if time.monotonic() >= self._rebuild_at:
                 started = time.thread_time()
                 self._own = zlib.compress(self._build(), 1)
                 self._rebuild_at = time.monotonic() + (time.thread_time() - started) / LOAD_MAX
             content = self._own
             self._served[peer] = (request.transfer, content)
-        count, start = -(-len(content) // PART_BYTES), request.index * PART_BYTES
-        if 0 <= request.index < count:
-            part = _Part(request.transfer, request.index, count, content[start:][:PART_BYTES])
-            self._send(peer, msgpack.encode(part), ring)
+        return content[request.index * PART_BYTES :][:PART_BYTES]
 
     async def _fetch(self, node: NodeName) -> bytes | None:
         transfer, inflater, status = secrets.randbits(63), zlib.decompressobj(), b""
         with contextlib.suppress(TimeoutError, zlib.error):
             async with asyncio.timeout(PEER_STATUS_TIMEOUT_S):
                 for index in range(PARTS_MAX):
-                    part = await self._fetch_part(node, _Request(transfer, index))
-                    status += inflater.decompress(part.data, STATUS_BYTES_MAX)
+                    part = await self._calls.call(node, _Request(transfer, index))
+                    status += inflater.decompress(part, STATUS_BYTES_MAX)
                     if inflater.eof:
                         return status
-                    if len(status) >= STATUS_BYTES_MAX or index + 1 >= part.count:
+                    if len(status) >= STATUS_BYTES_MAX or not part:
                         break
         return None
-
-    async def _fetch_part(self, node: NodeName, request: _Request) -> _Part:
-        key = (node, request.transfer, request.index)
-        part: asyncio.Future[_Part] = asyncio.get_running_loop().create_future()
-        self._awaited[key] = part
-        try:
-            while not part.done():
-                self._send(node, msgpack.encode(request), None)
-                await asyncio.wait([part], timeout=RETRY_S)
-        finally:
-            self._awaited.pop(key, None)
-        return part.result()

@@ -7,6 +7,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
+from hamgr.adapters.datagram.heartbeats import UdpTransport
 from hamgr.adapters.deadman import DeadmanProcess, KillRule
 from hamgr.adapters.drill.faults import LocalFaults, Surroundings
 from hamgr.adapters.drill.participant import DrillParticipant
@@ -27,7 +28,6 @@ from hamgr.adapters.store import (
     write_copy,
 )
 from hamgr.adapters.systemd import Notifier
-from hamgr.adapters.udp import UdpTransport
 from hamgr.adapters.watchdog import KernelWatchdog
 from hamgr.adapters.watchdog.feeder import Settings
 from hamgr.adapters.zookeeper import RecordCodec, ZooKeeper, deadline_for
@@ -96,8 +96,7 @@ class Adapters:
             startup.node, rings(config), config.heartbeat.port, self._codec, gossip.intercept(post)
         )
         self.transport.add = gossip.add
-        self.peer_status = PeerStatusExchange(self.transport.send_status_message)
-        self.transport.on_status_message = self._on_peer_message
+        self.peer_status = PeerStatusExchange(self.transport.channel)
         drill_results = DrillResults()
         self._current_engine: Callable[[], Engine | None] = lambda: None
         self.addresses = create_addresses(startup, post, self._interfaces_changed, self._is_managed)
@@ -133,7 +132,7 @@ class Adapters:
         self.drivers = create_drivers(startup, post, attributes)
         self.devices = Devices(configured_devices(config), post)
         self.drills = DrillParticipant(
-            startup.node, self.transport.send_status_message, self._local_faults(), drill_results
+            startup.node, self.transport.channel, self._local_faults(), drill_results
         )
         self.protections = ProtectionMonitor(
             startup.node,
@@ -281,10 +280,6 @@ class Adapters:
             None if device is None else Settings(device=device, timeout=int(timeout)),
             {name: self._merged.stop_within(name) for name in self._merged.group},
         )
-
-    def _on_peer_message(self, peer: NodeName, body: bytes, ring: int) -> None:
-        self.peer_status.receive(peer, body, ring)
-        self.drills.receive(peer, body, ring)
 
     def _local_faults(self) -> LocalFaults:
         surroundings = Surroundings(

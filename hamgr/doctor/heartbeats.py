@@ -1,4 +1,4 @@
-"""Checks of the heartbeats that the agent receives on each ring."""
+"""Checks of the heartbeats that the agent receives on each ring, and of the workers' reports."""
 
 from collections.abc import Iterator
 
@@ -6,6 +6,8 @@ from hamgr.control import AgentStatus
 from hamgr.doctor.finding import Finding, fault, note, ok, warning
 from hamgr.model.snapshot import PeerView
 from hamgr.model.types import SECOND, Duration, NodeName
+from hamgr.status.datagrams import report_port_problems
+from hamgr.status.model import ProblemCode
 
 RINGS = "rings_last_minute"
 LOSS_NOTE, LOSS_WARNING, LOSS_FAULT = 0.001, 0.01, 0.05
@@ -62,6 +64,18 @@ def loss(agent: AgentStatus) -> Iterator[Finding]:
             sent = lost + counted.get(f"heard.{node}.{ring}", 0)
             if sent >= SAMPLE_MIN:
                 yield _lost(f"{node}, ring {ring + 1}", lost, sent)
+
+
+def database_reports(agent: AgentStatus) -> Iterator[Finding]:
+    """Check that the database workers have their ports and accept their peers' datagrams."""
+    for problem in report_port_problems(agent):
+        yield fault(
+            agent.node,
+            problem.text,
+            "stop the process that occupies the port, which `ss -uapn` shows"
+            if problem.code is ProblemCode.REPORT_PORT_UNAVAILABLE
+            else "give both nodes the same version of hamgr and the same key file",
+        )
 
 
 def _lost(where: str, lost: int, sent: int) -> Finding:

@@ -31,6 +31,7 @@ CHECKS: tuple[Check, ...] = (
     cluster.voters,
     heartbeats.rings,
     heartbeats.loss,
+    heartbeats.database_reports,
     network.ring_links,
     network.ring_routes,
     network.vip_links,

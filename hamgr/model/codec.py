@@ -1,8 +1,8 @@
-"""Encoding of heartbeat datagrams and ZooKeeper records.
+"""Encoding of datagrams and ZooKeeper records.
 
-A heartbeat datagram has these fields (sizes in bytes):
+Every datagram has these fields (sizes in bytes):
 
-    magic 4 | format 1 | cluster 4 | key 4 | other key 4 | MAC 16 | msgpack body, up to 1,171
+    magic 4 | format 1 | cluster 4 | key 4 | other key 4 | MAC 16 | msgpack body
 
 The MAC is keyed BLAKE2b (RFC 7693, section 2.9). It covers the datagram and the receiver's name,
 so that an attacker cannot redirect an ack to another node (rule 3.1). The MAC key is derived from
@@ -28,7 +28,7 @@ import struct
 from collections.abc import Sequence
 from enum import Enum
 from hashlib import blake2b
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -55,19 +55,15 @@ from hamgr.model.records import (
 )
 from hamgr.model.types import NEVER, LeaseState, NodeName
 
-MAGIC = b"hamg"
-STATUS_MAGIC = b"hams"
-"""Replaces MAGIC in the datagrams of a status transfer (rule 1.9). The MAC covers it."""
-WIRE_FORMAT = 2
 DATAGRAM_MAX = 1204
-"""The maximum datagram size in bytes. With 48 bytes of UDP and IPv6 headers, it fits the minimum
-IPv6 MTU of 1,280 (RFC 8200, section 5), so IP never fragments a heartbeat.
+"""The size limit of agents' datagrams in bytes. With 48 bytes of UDP and IPv6 headers, it fits the
+minimum IPv6 MTU of 1,280 (RFC 8200, section 5), so IP never fragments a heartbeat.
 """
 FRAGMENTS_MAX = 100
 KEY_MIN = 32
 """The minimum key length in bytes."""
 
-_HEADER = struct.Struct("!4sB4s4s4s")
+_HEADER = struct.Struct("!4sB4s8s")
 KEYS = slice(9, 17)
 """The position of the two key IDs in a datagram: the signing key, then the other key."""
 _NO_KEY = bytes(4)
@@ -75,6 +71,25 @@ _MAC_SIZE = 16
 _BODY_AT = _HEADER.size + _MAC_SIZE
 assert _BODY_AT + BODY_MAX == DATAGRAM_MAX
 _LEASE_STATES = frozenset(("", *(state.value for state in LeaseState)))
+
+
+T = TypeVar("T")
+
+
+class WireFormat(NamedTuple):
+    """One kind of datagram. The MAC covers the magic number and the version."""
+
+    magic: bytes
+    version: int
+    size_max: int
+    """In bytes, including the header."""
+
+
+HEARTBEATS = WireFormat(b"hamg", 2, DATAGRAM_MAX)
+AGENT_MESSAGES = WireFormat(b"hams", 3, DATAGRAM_MAX)
+"""Status transfers and drills (rules 1.9 and 1.10)."""
+WORKER_MESSAGES = WireFormat(b"hamw", 2, 65507)
+"""The reports and operations of database workers. IP may fragment them."""
 
 
 class DropReason(str, Enum):
@@ -92,10 +107,12 @@ class DropReason(str, Enum):
     """The MAC is wrong. The datagram is corrupted, forged, or addressed to another node."""
     MALFORMED = "malformed"
     """The MAC is correct but the body is invalid. The sender is faulty or incompatible."""
+    STALE = "stale"
+    """The message is authentic, but echoes no recent stamp of the receiver (rule 1.11)."""
 
 
-class HeartbeatCodec:
-    """Encodes, signs, verifies and decodes the heartbeats of one cluster."""
+class DatagramCodec:
+    """Signs and verifies the datagrams of one cluster."""
 
     def __init__(self, cluster: str, keys: Sequence[bytes]) -> None:
         """Sign with the first of `keys` and accept any of them.
@@ -111,50 +128,27 @@ class HeartbeatCodec:
         self._cluster = _short_hash(cluster.encode(), b"hamgr-cluster")
         self._macs = {_key_id(key): mac_state(cluster, key, b"hamgr-heartbeat") for key in keys}
         ids = [*map(_key_id, keys), _NO_KEY]
-        self._header = _HEADER.pack(MAGIC, WIRE_FORMAT, self._cluster, ids[0], ids[1])
+        self._key_ids = ids[0] + ids[1]
         self._signing_key = ids[0]
-        self._encoder = msgspec.msgpack.Encoder()
-        self._decoder = msgspec.msgpack.Decoder(Heartbeat)
 
     @property
     def keys(self) -> tuple[str, ...]:
         """The fingerprints of the keys, starting with the signing key."""
-        return fingerprints(self._header[KEYS])
+        return fingerprints(self._key_ids)
 
-    def encode(self, heartbeat: Heartbeat, to: NodeName) -> bytes:
-        """Return the signed datagram for receiver `to`.
-
-        The heartbeat must fit into `BODY_MAX` bytes. `Fragmenter` ensures this.
-        """
-        body = self._encoder.encode(heartbeat)
-        assert len(body) <= BODY_MAX, f"heartbeat of {len(body)} bytes exceeds {BODY_MAX}"
-        return self.sign(body, to, MAGIC)
-
-    def decode(self, datagram: bytes, to: NodeName) -> Heartbeat | DropReason:
-        """Return the heartbeat addressed to node `to`, or the reason to drop the datagram.
-
-        This method raises no exception for any input.
-        """
-        body = self.verify(datagram, to, MAGIC)
-        if isinstance(body, DropReason):
-            return body
-        try:
-            heartbeat = self._decoder.decode(body)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            return DropReason.MALFORMED
-        return heartbeat if _is_valid(heartbeat) else DropReason.MALFORMED
-
-    def sign(self, body: bytes, to: NodeName, magic: bytes) -> bytes:
-        """Return the signed datagram for receiver `to`, with a body of up to `BODY_MAX` bytes."""
-        header = magic + self._header[len(magic) :]
+    def sign(self, body: bytes, to: str, kind: WireFormat) -> bytes:
+        """Return the signed datagram for receiver `to`."""
+        header = _HEADER.pack(kind.magic, kind.version, self._cluster, self._key_ids)
         return header + self._mac(self._signing_key, header, to, body) + body
 
-    def verify(self, datagram: bytes, to: NodeName, magic: bytes) -> bytes | DropReason:
-        """Return the body of an authentic datagram for node `to`, or the reason to drop it."""
-        if not (_BODY_AT < len(datagram) <= DATAGRAM_MAX and datagram.startswith(magic)):
-            return DropReason.FOREIGN
-        _, wire_format, cluster, key, _ = _HEADER.unpack_from(datagram)
-        if wire_format != WIRE_FORMAT:
+    def verify(self, datagram: bytes, to: str, kind: WireFormat) -> bytes | DropReason:
+        """Return the body of an authentic datagram for receiver `to`, or the reason to drop it."""
+        if not (_BODY_AT < len(datagram) <= kind.size_max and datagram.startswith(kind.magic)):
+            is_outdated = kind is WORKER_MESSAGES and _is_unversioned_report(datagram)
+            return DropReason.FORMAT if is_outdated else DropReason.FOREIGN
+        _, version, cluster, key_ids = _HEADER.unpack_from(datagram)
+        key = key_ids[:4]
+        if version != kind.version:
             return DropReason.FORMAT
         if cluster != self._cluster:
             return DropReason.CLUSTER
@@ -167,12 +161,57 @@ class HeartbeatCodec:
             return DropReason.MAC
         return body
 
-    def _mac(self, key: bytes, header: bytes, to: NodeName, body: bytes) -> bytes:
+    def _mac(self, key: bytes, header: bytes, to: str, body: bytes) -> bytes:
         mac = self._macs[key].copy()
         mac.update(header)
         mac.update(to.encode() + b"\0")  # Names contain no NUL, so the boundary is unambiguous.
         mac.update(body)
         return mac.digest()
+
+
+class HeartbeatCodec(DatagramCodec):
+    """Also encodes and decodes heartbeats."""
+
+    def __init__(self, cluster: str, keys: Sequence[bytes]) -> None:
+        super().__init__(cluster, keys)
+        self._encoder = msgspec.msgpack.Encoder()
+        self._decoder = msgspec.msgpack.Decoder(Heartbeat)
+
+    def encode(self, heartbeat: Heartbeat, to: NodeName) -> bytes:
+        """Return the signed datagram for receiver `to`.
+
+        The heartbeat must fit into `BODY_MAX` bytes. `Fragmenter` ensures this.
+        """
+        body = self._encoder.encode(heartbeat)
+        assert len(body) <= BODY_MAX, f"heartbeat of {len(body)} bytes exceeds {BODY_MAX}"
+        return self.sign(body, to, HEARTBEATS)
+
+    def decode(self, datagram: bytes, to: NodeName) -> Heartbeat | DropReason:
+        """Return the heartbeat addressed to node `to`, or the reason to drop the datagram.
+
+        This method raises no exception for any input.
+        """
+        body = self.verify(datagram, to, HEARTBEATS)
+        if isinstance(body, DropReason):
+            return body
+        heartbeat = unpack(self._decoder, body)
+        return heartbeat if heartbeat is not None and _is_valid(heartbeat) else DropReason.MALFORMED
+
+
+def unpack(decoder: "msgspec.msgpack.Decoder[T]", body: bytes) -> T | None:
+    """Return the value in an authenticated MessagePack body, or None if it is invalid."""
+    try:
+        return decoder.decode(body)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return None
+
+
+def _is_unversioned_report(datagram: bytes) -> bool:
+    """Return whether a datagram looks like a worker's report of hamgr 0.2, which had no header.
+
+    A MAC of 32 bytes preceded an array of seven items, whose first was a string of 16 bytes.
+    """
+    return datagram[32:34] == b"\x97\xb0"
 
 
 def fingerprint(key: bytes) -> str:

@@ -34,6 +34,17 @@ class MemberSummary(Struct, frozen=True, kw_only=True):
     """Values that are specific to the driver, such as the progress of a clone."""
 
 
+class Traffic(Struct, frozen=True, kw_only=True):
+    """The state of the UDP port on which one node's worker exchanges reports."""
+
+    dropped: dict[str, int] = {}
+    """The datagrams that were dropped in the last minute, by "cause.peer" or "source"."""
+    connected: tuple[NodeName, ...] = ()
+    """The peers with which datagrams pass in both directions."""
+    bind_error: str = ""
+    """Why the port cannot be bound on some ring, or ""."""
+
+
 class Summary(Struct, frozen=True, kw_only=True):
     """A replicated database, as one node sees it."""
 
@@ -44,6 +55,7 @@ class Summary(Struct, frozen=True, kw_only=True):
     """With an `obstacle`, the reporting member that has the newest data, if there is any."""
     self_electing: bool = False
     """The database elects its primary, so a member that restarts may return in another role."""
+    traffic: Traffic = Traffic()
 
 
 def _end(report: Report) -> Position:

@@ -50,6 +50,8 @@ class ProblemCode(StrEnum):
     LINK_DOWN = auto()
     RING_DOWN = auto()
     HEARTBEATS_DROPPED = auto()
+    REPORTS_DROPPED = auto()
+    REPORT_PORT_UNAVAILABLE = auto()
     KEY_MISSING = auto()
     CERTIFICATE_EXPIRING = auto()
     FENCE_TEST_DUE = auto()

@@ -18,28 +18,14 @@ from hamgr.options.secrets import expiry_notice
 from hamgr.ports import Protection
 from hamgr.status import peers
 from hamgr.status.checks import check_notes, check_problems
-from hamgr.status.formatting import format_duration, plural
+from hamgr.status.datagrams import drop_notes, heartbeat_port_problems, report_port_problems
+from hamgr.status.formatting import format_duration
 from hamgr.status.group_problems import group_notes, group_problems
 from hamgr.status.identity import identity_notes, identity_problems
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import GroupRow, NodeRow, Problem, ProblemCode, degraded, failed, unknown
 from hamgr.status.rejected_records import rejected_record_problems
 
-RECENT_DROPS = "dropped_last_minute"
-"""The agent's counters of dropped datagrams, keyed by "cause.peer"."""
-_MISMATCH_DROPS = {
-    "key": "signed with a key that {node} does not have",
-    "cluster": "addressed to a cluster with another name",
-    "format": "in a wire format that version {version} does not support",
-    "malformed": "authentic, but not a heartbeat that version {version} can decode",
-}
-"""Causes that persist until an operator corrects a node. They are reported as problems."""
-_TRANSIENT_DROPS = {
-    "foreign": "not in hamgr's format",
-    "mac": "corrupted, forged, or addressed to another node",
-    "repeated": "duplicated, reordered or replayed on the same ring",
-}
-"""Causes in the network or in other hosts. They are reported as notes."""
 _PROTECTIONS = {
     Protection.DEADMAN: (ProblemCode.DEADMAN_MISSING, "the deadman cannot guard {node}"),
     Protection.KILL: (
@@ -78,7 +64,9 @@ def find_problems(
         yield from _disk_problems(agent)
         yield from _zookeeper_problems(agent, snapshot)
         yield from _config_problems(agent, snapshot.plan)
-        yield from _drop_problems(agent)
+        yield from heartbeat_port_problems(agent)
+        for each in inputs.agents.values():
+            yield from report_port_problems(each)
         yield from _key_problems(agent)
         yield from _certificate_problems(agent)
         yield from _protection_problems(agent)
@@ -101,7 +89,7 @@ def find_notes(
         for group in groups:
             yield from group_notes(inputs, group)
         yield from check_notes(inputs)
-        yield from _drop_notes(agent)
+        yield from drop_notes(agent)
         for name, each in inputs.agents.items():
             yield from (f"anomaly on {name}: {anomaly.text}" for anomaly in each.web.anomalies)
         yield from identity_notes(agent.snapshot)
@@ -373,29 +361,6 @@ def _timing(timing: Timing) -> str:
         "lease_ttl": timing.lease_ttl,
     }
     return ", ".join(f"{name} {value / MILLISECOND:g} ms" for name, value in settings.items())
-
-
-def _drop_problems(agent: AgentStatus) -> Iterator[Problem]:
-    for cause, summary in _recent_drops(agent):
-        if cause in _MISMATCH_DROPS:
-            detail = _MISMATCH_DROPS[cause].format(node=agent.node, version=agent.process.version)
-            yield degraded(ProblemCode.HEARTBEATS_DROPPED, f"{summary}: {detail}")
-
-
-def _drop_notes(agent: AgentStatus) -> Iterator[str]:
-    for cause, summary in _recent_drops(agent):
-        if cause == "source":
-            yield f"{summary}, including any that overflowed the receive buffer"
-        elif cause not in _MISMATCH_DROPS:
-            yield f"{summary}: {_TRANSIENT_DROPS.get(cause, cause)}"
-
-
-def _recent_drops(agent: AgentStatus) -> Iterator[tuple[str, str]]:
-    """Yield the cause and a summary for each counter of recently dropped datagrams."""
-    for key, count in sorted(agent.counters.get(RECENT_DROPS, {}).items()):
-        cause, _, peer = key.partition(".")
-        datagrams = f"{plural(count, 'datagram')} from {peer or 'unknown addresses'}"
-        yield cause, f"{agent.node} dropped {datagrams} in the last minute"
 
 
 def _stopped_server_problems(inputs: StatusInputs) -> Iterator[Problem]:

@@ -1,4 +1,4 @@
-"""Fuzz the code that receives heartbeats and ZooKeeper records, with atheris.
+"""Fuzz the code that receives datagrams and ZooKeeper records, with atheris.
 
     make fuzz DATAGRAMS=10000000 FUZZ="--target wire --keep"
 
@@ -35,6 +35,7 @@ HANGS_AFTER_S = 20
     default="wire",
     type=click.Choice(sorted(TARGETS)),
     help="wire: decoder and cluster view (10,000 datagrams/s); engine: whole engine (1,000/s); "
+    "messages: status transfers, drills, and the reports and operations of database workers; "
     "records: ZooKeeper records, through to the engine and the status.",
 )
 @click.option("--seed", default=0, help="Random seed for libFuzzer; 0 picks a new one.")

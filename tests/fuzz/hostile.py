@@ -11,7 +11,7 @@ from functools import cache
 import msgspec
 from msgspec.structs import replace
 
-from hamgr.adapters.udp import UdpTransport
+from hamgr.adapters.datagram.heartbeats import UdpTransport
 from hamgr.engine.engine import Engine
 from hamgr.engine.view import ClusterView
 from hamgr.model import effects as fx

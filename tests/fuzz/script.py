@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from hamgr.model.codec import DATAGRAM_MAX, HeartbeatCodec
+from hamgr.model.codec import DATAGRAM_MAX, HEARTBEATS, HeartbeatCodec
 from hamgr.model.heartbeat import (
     BODY_MAX,
     Echo,
@@ -68,7 +68,7 @@ _ENCODE = msgspec.msgpack.Encoder().encode
 
 def signed(body: bytes, to: str) -> bytes:
     """Return an authentic datagram with an arbitrary body."""
-    return WIRE._header + WIRE._mac(WIRE._signing_key, WIRE._header, to, body) + body
+    return WIRE.sign(body, to, HEARTBEATS)
 
 
 def saying(body: bytes) -> bytes:

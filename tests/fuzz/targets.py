@@ -1,6 +1,12 @@
 """The fuzz targets by name."""
 
 from tests.fuzz.hostile import Receiver, Victim
+from tests.fuzz.messages import MessageVictim
 from tests.fuzz.records import RecordVictim
 
-TARGETS: dict[str, type[Receiver]] = {"wire": Receiver, "engine": Victim, "records": RecordVictim}
+TARGETS: dict[str, type[Receiver]] = {
+    "wire": Receiver,
+    "engine": Victim,
+    "records": RecordVictim,
+    "messages": MessageVictim,
+}

@@ -14,13 +14,15 @@ from tests.fuzz.reach import fewest
 from tests.fuzz.targets import TARGETS
 
 
-@pytest.mark.parametrize("target", ["wire", "engine"])
+@pytest.mark.parametrize("target", ["wire", "engine", "messages"])
 def test_stored_inputs_violate_no_invariant(target: str) -> None:
     total = Counter[str]()
     for data in (*load(target), *seeds()):
         total.update(seen(play(TARGETS[target], data)))
     assert datagrams(total) > 50
-    assert total.keys() == {"received", *(f"dropped.{drop.value}" for drop in DropReason)}, (
+    # The engine checks the freshness of heartbeats.
+    drops = {*DropReason} - (set() if target == "messages" else {DropReason.STALE})
+    assert total.keys() == {"received", *(f"dropped.{drop.value}" for drop in drops)}, (
         "the corpus must cover every drop reason"
     )
 

@@ -5,11 +5,10 @@ import contextlib
 import logging
 import secrets
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from msgspec import MsgspecError, Struct, msgpack
-
+from hamgr.adapters.datagram.calls import Call, Calls
+from hamgr.adapters.datagram.channel import Channel, Topic
 from hamgr.adapters.drill.faults import Action, LocalFaults
 from hamgr.adapters.drill.results import DrillResults
 from hamgr.model.drill import (
@@ -28,23 +27,10 @@ from hamgr.model.types import NodeName
 log = logging.getLogger(__name__)
 
 CALL_TIMEOUT_S = 10.0
-RETRY_S = 0.1
 INJECTION_DELAY_S = 0.3
 """Lets the reply, or a repetition of it, leave before the fault makes that impossible."""
-_ANSWERS_MAX = 32
 _ERROR_LENGTH_MAX = 250
 """A reply must fit into one datagram."""
-
-
-# The tags follow those of adapters.peer_status, which uses the same datagrams.
-class _Call(Struct, array_like=True, tag=2):
-    number: int
-    step: Reserve | Inject | Release
-
-
-class _Answer(Struct, array_like=True, tag=3):
-    number: int
-    reply: DrillReply
 
 
 @dataclass
@@ -68,18 +54,16 @@ class DrillParticipant:
     """Implements the port `Drills`."""
 
     def __init__(
-        self,
-        node: NodeName,
-        send: Callable[[NodeName, bytes, int | None], None],
-        faults: LocalFaults,
-        results: DrillResults,
+        self, node: NodeName, channel: Channel, faults: LocalFaults, results: DrillResults
     ) -> None:
-        """`send` authenticates and sends a message on the given ring, or with None on all."""
-        self._node, self._send, self._faults, self._results = node, send, faults, results
+        self._node, self._faults, self._results = node, faults, results
         self._reservation: _Reservation | None = None
-        self._awaited: dict[tuple[NodeName, int], asyncio.Future[DrillReply]] = {}
-        self._answers: dict[tuple[NodeName, int], asyncio.Task[DrillReply]] = {}
-        """The latest calls of peers, so that a repeated call is not executed again."""
+        self._calls = Calls(
+            channel,
+            Topic.DRILL,
+            Call[Reserve | Inject | Release, DrillReply],
+            lambda peer, step: self._execute(step),
+        )
 
     def results(self) -> tuple[DrillResult, ...]:
         """Return the results of the latest drills, oldest first."""
@@ -92,43 +76,11 @@ class DrillParticipant:
             return DrillReply()
         if node == self._node:
             return await self._execute(step)
-        call = _Call(secrets.randbits(63), step)
-        reply: asyncio.Future[DrillReply] = asyncio.get_running_loop().create_future()
-        self._awaited[node, call.number] = reply
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
-                while not reply.done():
-                    self._send(node, msgpack.encode(call), None)
-                    await asyncio.wait([reply], timeout=RETRY_S)
+                return await self._calls.call(node, step)
         except TimeoutError:
             return None
-        finally:
-            self._awaited.pop((node, call.number), None)
-        return reply.result()
-
-    def receive(self, peer: NodeName, body: bytes, ring: int) -> None:
-        """Handle an authenticated message. An invalid one is ignored."""
-        try:
-            message = msgpack.decode(body, type=_Call | _Answer)
-        except (MsgspecError, UnicodeDecodeError, RecursionError):
-            return
-        key = (peer, message.number)
-        if isinstance(message, _Answer):
-            if awaited := self._awaited.pop(key, None):
-                awaited.set_result(message.reply)
-            return
-
-        def answer(task: asyncio.Task[DrillReply]) -> None:
-            if not task.cancelled():
-                self._send(peer, msgpack.encode(_Answer(message.number, task.result())), ring)
-
-        if key not in self._answers:
-            self._answers[key] = asyncio.create_task(self._execute(message.step))
-            self._answers[key].add_done_callback(answer)
-            if len(self._answers) > _ANSWERS_MAX:
-                del self._answers[next(iter(self._answers))]
-        elif self._answers[key].done():
-            answer(self._answers[key])
 
     async def _execute(self, step: Reserve | Inject | Release) -> DrillReply:
         if isinstance(step, Reserve):

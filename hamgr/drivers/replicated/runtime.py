@@ -1,11 +1,10 @@
 """The part of a database's worker that is independent of who elects the primary.
 
-It serves the agent's requests, and exchanges reports and operators' orders with the peers.
+It serves the agent's requests, and exchanges reports and operators' requests with the peers.
 """
 
 import asyncio
 import os
-import secrets
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
@@ -16,7 +15,7 @@ from msgspec import Struct
 from hamgr.adapters.process.worker_server import Handler
 from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Request, Status
 from hamgr.drivers.replicated.system import ServerError
-from hamgr.drivers.replicated.transport import Envelope, Order, ReportT, Transport
+from hamgr.drivers.replicated.transport import Envelope, ReportT, Transport
 from hamgr.model.effects import RunService
 from hamgr.model.types import NodeName
 from hamgr.replication.actions import Result
@@ -36,20 +35,16 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
         self._unavailable = "this node is not in the group"
         """Why there is no `_server`."""
         self._status: Status | None = None
-        self._transport = Transport(configure.port, report_type, self._receive)
-        self._run, self._sequence = secrets.token_hex(8), 0
-        self._ticket, self._answer = secrets.token_hex(8), ("", "")
-        self._orders: dict[str, Order] = {}
+        self._transport = Transport(configure, report_type, self._receive, self._send, self._serve)
         self._envelopes: dict[NodeName, Envelope[ReportT]] = {}
         self._published = asyncio.Event()
         """Set and replaced whenever the member may have changed."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     def configure(self, configure: Configure) -> None:
-        """Apply a configuration. Raises OSError."""
+        """Apply a configuration."""
         self._config = configure
-        peers = {node: at for node, at in configure.addresses.items() if node != configure.node}
-        self._transport.configure(peers, configure.keys)
+        self._transport.configure(configure)
 
     @abstractmethod
     async def act(self, run: RunService) -> Result:
@@ -61,14 +56,7 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
             return await self._execute(operation)
         if not self._is_reachable(node):
             return f"{node} does not answer"
-        order = Order(secrets.token_hex(8), operation, self._envelopes[node].ticket)
-        self._orders[order.id] = order
-        try:
-            self._send()
-            await self._until(lambda: self._envelopes[node].answer[0] == order.id or None)
-            return self._envelopes[node].answer[1]
-        finally:
-            del self._orders[order.id]
+        return await self._transport.operations.call(node, operation)
 
     @abstractmethod
     async def _execute(self, operation: Operation) -> str:
@@ -100,24 +88,19 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
             self._handler.push(status)
 
     def _send_report(self, report: ReportT, details: dict[str, str]) -> None:
-        self._sequence += 1
-        orders = tuple(self._orders.values())
-        self._transport.send(
-            Envelope(self._run, self._sequence, report, details, self._ticket, orders, self._answer)
-        )
+        self._transport.send(Envelope(report, details))
 
     def _receive(self, envelope: Envelope[ReportT], key: bytes) -> None:
         report, before = envelope.report, self._envelopes.get(envelope.report.node)
         self._envelopes[report.node] = envelope
-        for order in envelope.orders:
-            if order.ticket == self._ticket:
-                self._ticket = secrets.token_hex(8)
-                self._spawn(self._execute_order(order))
         self._on_report(report, before.report if before is not None else None, key)
 
-    async def _execute_order(self, order: Order) -> None:
-        self._answer = order.id, await self._execute(order.operation)
-        self._send()
+    async def _serve(self, operation: Operation) -> str:
+        execution = asyncio.create_task(self._execute(operation))
+        execution.add_done_callback(exit_if_failed)
+        refusal = await execution
+        self._send()  # The caller looks for the operation in the report as soon as it has a reply.
+        return refusal
 
     async def _until(self, condition: Callable[[], T | None]) -> T:
         while (result := condition()) is None:
@@ -168,7 +151,7 @@ class RuntimeHandler(Handler, Generic[ServerT]):
         return await self._runtime.act(request.run) if isinstance(request, Act) else None
 
 
-def exit_if_failed(task: asyncio.Task[None]) -> None:
+def exit_if_failed(task: asyncio.Task[Any]) -> None:
     """End the worker if a background task has ended with an exception."""
     if not task.cancelled() and (error := task.exception()):
         exit_worker("".join(traceback.format_exception(error)))

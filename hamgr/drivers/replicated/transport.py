@@ -1,23 +1,17 @@
-"""Exchanges the members' reports as authenticated UDP datagrams.
+"""A worker's UDP port, which carries the members' reports and operators' requests."""
 
-A datagram is an HMAC-SHA256 followed by a MessagePack `Envelope`. The protocol tolerates delayed
-and repeated reports, so replaying a datagram cannot lose a commit.
-"""
-
-import asyncio
-import contextlib
-import hmac
-import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine
 from typing import Any, Generic, Protocol, TypeVar
 
-from msgspec import DecodeError, Struct, msgpack
+from msgspec import Struct
 
-from hamgr.drivers.replicated.messages import Operation
+from hamgr.adapters.datagram.calls import Call, Calls
+from hamgr.adapters.datagram.channel import Channel, Topic
+from hamgr.adapters.datagram.endpoint import Addresses, Endpoint
+from hamgr.drivers.replicated.messages import Configure, Operation
+from hamgr.model.codec import WORKER_MESSAGES, DatagramCodec, DropReason, fingerprint
 from hamgr.model.types import NodeName
-
-_MAC_BYTES = 32
-_DATAGRAM_MAX = 65535
+from hamgr.replication.summary import Traffic
 
 
 class NodeReport(Protocol):
@@ -31,100 +25,76 @@ class NodeReport(Protocol):
 ReportT = TypeVar("ReportT", bound=NodeReport)
 
 
-class Order(Struct, frozen=True, array_like=True):
-    """An operator's request to another member. It is repeated until that member has answered."""
-
-    id: str
-    operation: Operation
-    ticket: str
-    """The `Envelope.ticket` of the member. A ticket is valid once, which prevents replays."""
-
-
 class Envelope(Struct, Generic[ReportT], frozen=True, array_like=True):
-    """The content of a datagram."""
+    """A report, and further values for `hamgr status`."""
 
-    run: str
-    """Identifies the sending process."""
-    sequence: int
     report: ReportT
     details: dict[str, str]
-    ticket: str
-    orders: tuple[Order, ...]
-    answer: tuple[str, str]
-    """The ID of the last order that the sender has executed, and its refusal or ""."""
 
 
 class Transport(Generic[ReportT]):
-    """Sends to all addresses of all peers, and passes on the newest envelopes that arrive."""
+    """Connects a worker to its peers. Without a socket, it behaves like a failed network."""
 
     def __init__(
         self,
-        port: int,
+        configure: Configure,
         report_type: type[ReportT],
         deliver: Callable[[Envelope[ReportT], bytes], None],
+        resend: Callable[[], None],
+        execute: Callable[[Operation], Coroutine[Any, Any, str]],
     ) -> None:
-        """`deliver` receives an envelope and the key that signed it."""
-        self._port, self._report_type, self._deliver = port, report_type, deliver
-        self._sockets: dict[socket.AddressFamily, socket.socket] = {}
-        self._peers: Mapping[NodeName, Sequence[str]] = {}
-        self._keys: Sequence[bytes] = ()
-        self._newest: dict[NodeName, tuple[str, int]] = {}
+        """Create the transport. The first call of `configure` opens the sockets.
 
-    def configure(self, peers: Mapping[NodeName, Sequence[str]], keys: Sequence[bytes]) -> None:
-        """Set the peers and keys, and open the sockets that they need. Raises OSError."""
-        self._peers, self._keys = peers, keys
-        families = {_family(address) for addresses in peers.values() for address in addresses}
-        for family in families - self._sockets.keys():
-            endpoint = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-            try:
-                if family is socket.AF_INET6:
-                    endpoint.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-                endpoint.bind(("", self._port))
-            except OSError as error:
-                endpoint.close()
-                raise OSError(f"cannot use UDP port {self._port}: {error.strerror}") from None
-            self._sockets[family] = endpoint
-            asyncio.get_running_loop().add_reader(endpoint, self._receive, endpoint)
+        `deliver` receives a fresh envelope and the key that signed it. `resend` must send the
+        current report, and `execute` returns the refusal of a peer's request, or "".
+        """
+        node, self._deliver = configure.node, deliver
+        self._addresses: Addresses = {node: ()}
+        self._keys: dict[str, bytes] = {}
+        self._endpoint = Endpoint(
+            node, self._addresses, configure.port, WORKER_MESSAGES.size_max, self._receive
+        )
+        codec = DatagramCodec(configure.cluster, configure.keys)
+        self._channel = Channel(self._endpoint, WORKER_MESSAGES, codec)
+        envelope_type = Envelope[report_type]  # type: ignore[valid-type]
+        self._channel.subscribe(Topic.REPORT, envelope_type, self._on_report, lambda _: resend())
+        self.operations = Calls(
+            self._channel, Topic.OPERATION, Call[Operation, str], lambda _, each: execute(each)
+        )
+
+    def configure(self, configure: Configure) -> None:
+        """Set the peers and keys. A port that cannot be bound is no error, so a stop works."""
+        node, keys, addresses = configure.node, configure.keys, configure.addresses
+        self._keys = {fingerprint(key): key for key in keys}
+        self._channel.codec = DatagramCodec(configure.cluster, keys)
+        if node not in addresses or len(addresses) == 1:
+            addresses = {node: ()}
+        if addresses != self._addresses:
+            self._addresses = addresses
+            self._endpoint.configure(addresses)
 
     def send(self, envelope: Envelope[ReportT]) -> None:
         """Send an envelope to every peer. Errors count as lost datagrams."""
-        datagram = sign(envelope, self._keys[0])
-        for addresses in self._peers.values():
-            for address in addresses:
-                with contextlib.suppress(OSError, KeyError):
-                    self._sockets[_family(address)].sendto(datagram, (address, self._port))
+        for peer in self._endpoint.peers:
+            self._channel.send(peer, Topic.REPORT, envelope)
 
-    def _receive(self, endpoint: socket.socket) -> None:
-        try:
-            opened = verify(endpoint.recv(_DATAGRAM_MAX), self._keys, self._report_type)
-        except OSError:
-            return
-        if opened is None or opened[0].report.node not in self._peers:
-            return
-        envelope, key = opened
-        run, sequence = self._newest.get(envelope.report.node, ("", 0))
-        if envelope.run != run or envelope.sequence > sequence:
-            self._newest[envelope.report.node] = envelope.run, envelope.sequence
-            self._deliver(envelope, key)
+    def traffic(self) -> Traffic:
+        """Return what `hamgr status` needs to know about the port."""
+        return Traffic(
+            dropped=dict(self._endpoint.recent_drops()),
+            connected=tuple(filter(self._channel.is_established, self._endpoint.peers)),
+            bind_error=self._endpoint.bind_error,
+        )
 
+    async def close(self) -> None:
+        """Close the sockets."""
+        await self._endpoint.close()
 
-def sign(envelope: Envelope[Any], key: bytes) -> bytes:
-    """Return the datagram for an envelope."""
-    body = msgpack.encode(envelope)
-    return hmac.digest(key, body, "sha256") + body
+    def _receive(self, datagram: bytes, ring: int, peer: NodeName) -> None:
+        self._channel.receive(datagram, ring, peer)
 
-
-def verify(
-    datagram: bytes, keys: Sequence[bytes], report_type: type[ReportT]
-) -> tuple[Envelope[ReportT], bytes] | None:
-    """Return the envelope in a datagram and the key that signed it, or None if it is invalid."""
-    mac, body = datagram[:_MAC_BYTES], datagram[_MAC_BYTES:]
-    for key in keys:
-        if hmac.compare_digest(mac, hmac.digest(key, body, "sha256")):
-            with contextlib.suppress(DecodeError):
-                return msgpack.decode(body, type=Envelope[report_type]), key  # type: ignore[valid-type]
-    return None
-
-
-def _family(address: str) -> socket.AddressFamily:
-    return socket.AF_INET6 if ":" in address else socket.AF_INET
+    def _on_report(self, peer: NodeName, envelope: Envelope[ReportT]) -> None:
+        if envelope.report.node == peer:
+            self._deliver(envelope, self._keys[self._channel.signing_key(peer)])
+        else:
+            self._endpoint.count_drop(DropReason.MALFORMED, peer)

@@ -100,7 +100,7 @@ class Runtime(BaseRuntime[Report, Server]):
             self._spawn(self._save_positions(positions))
 
     def configure(self, configure: Configure) -> None:
-        """Apply a configuration, and open the server if that is possible. Raises OSError."""
+        """Apply a configuration, and open the server if that is possible."""
         member = self._member
         member.local.policy, member.paused = configure.policy, configure.paused
         super().configure(configure)
@@ -263,7 +263,8 @@ class Runtime(BaseRuntime[Report, Server]):
             reports = {each.node: each for each in (*member.local.peers(now), report)}
             details = {node: envelope.details for node, envelope in self._envelopes.items()}
             details[report.node] = self._details()
-            status = replace(status, summary=summarize(member.local.policy, reports, details))
+            summary = summarize(member.local.policy, reports, details)
+            status = replace(status, summary=replace(summary, traffic=self._transport.traffic()))
         self._push_status(status)
         self._wake_waiters()
 

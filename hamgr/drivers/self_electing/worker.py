@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import logging
 import pwd
+import secrets
 import shutil
 import time
 from abc import abstractmethod
@@ -82,7 +83,7 @@ class Runtime(BaseRuntime[Report, Server]):
     def __init__(self, configure: Configure, handler: SelfElectingHandler) -> None:
         super().__init__(configure, Report, handler)
         members = configure.policy.members
-        self._member = Member(configure.node, members, self._run, time.monotonic_ns())
+        self._member = Member(configure.node, members, secrets.token_hex(8), time.monotonic_ns())
         self._observing = asyncio.Lock()
         """Keeps an earlier observation from replacing a later one."""
         self._is_observed = False
@@ -94,7 +95,7 @@ class Runtime(BaseRuntime[Report, Server]):
         self._spawn(self._report_periodically())
 
     def configure(self, configure: Configure) -> None:
-        """Apply a configuration, and open the server if that is possible. Raises OSError."""
+        """Apply a configuration, and open the server if that is possible."""
         self._member.members, self._member.paused = configure.policy.members, configure.paused
         if configure.should_run and self._member.wanted is None:
             self._member.wanted = True
@@ -284,7 +285,7 @@ class Runtime(BaseRuntime[Report, Server]):
             score_reason=reason,
             is_primary=score > 0,
             failure="",
-            summary=summarize(member, details, now),
+            summary=replace(summarize(member, details, now), traffic=self._transport.traffic()),
             primary_term=member.report.server.term if score > 0 else 0,
         )
 
@@ -295,7 +296,7 @@ class Runtime(BaseRuntime[Report, Server]):
         return details
 
     def _send(self) -> None:
-        if self._config.node in self._member.members:
+        if self._is_observed and self._config.node in self._member.members:
             self._send_report(self._member.report, self._details())
 
     def _log_changes(self) -> None:

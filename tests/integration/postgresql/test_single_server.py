@@ -1,7 +1,6 @@
 """Tests the worker with one real server and no agent."""
 
 import asyncio
-import itertools
 import os
 import shutil
 import signal
@@ -13,6 +12,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -25,7 +25,7 @@ from hamgr.drivers.postgresql.programs import parse_lsn
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Status
 from hamgr.drivers.replicated.store import StateFile
-from hamgr.drivers.replicated.transport import Envelope, sign
+from hamgr.drivers.replicated.transport import Envelope, Transport
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
@@ -50,7 +50,7 @@ class Machine:
         }
         self.state_file = base / "state/db"
         self.statuses: list[Status] = []
-        self.members: tuple[str, ...] = ("n1",)
+        self.addresses: dict[str, tuple[str, ...]] = {"n1": ("127.0.0.1",)}
         self.pg_hba: tuple[str, ...] = ()
 
     @asynccontextmanager
@@ -65,7 +65,7 @@ class Machine:
             await self.worker.close()
             await runner.close()
 
-    async def act(self, action: str, epoch: int = 0) -> Result:
+    def configuration(self) -> Configure:
         settings = PostgresqlSettings(
             bin_directory=str(self.programs),
             data_directory=str(self.data),
@@ -74,12 +74,12 @@ class Machine:
             parameters=self.parameters,
             pg_hba=self.pg_hba,
         )
-        configure = Configure(
+        return Configure(
             cluster="test",
             name="db",
             node="n1",
-            policy=Policy(members=self.members, voters=("n1",)),
-            addresses=dict.fromkeys(self.members, ("127.0.0.1",)),
+            policy=Policy(members=tuple(self.addresses), voters=("n1",)),
+            addresses=self.addresses,
             port=self.port,
             keys=(KEY,),
             state_file=str(self.state_file),
@@ -87,6 +87,8 @@ class Machine:
             paused=False,
             settings=PostgresqlDriver.worker_settings(settings),
         )
+
+    async def act(self, action: str, epoch: int = 0) -> Result:
         run = RunService(
             run=1,
             group="g",
@@ -97,7 +99,7 @@ class Machine:
             active=bool(epoch),
             planned=True,
         )
-        return await self.worker.call(Act(configure, run), Result, WAIT_S)
+        return await self.worker.call(Act(self.configuration(), run), Result, WAIT_S)
 
     async def promote(self, epoch: int) -> None:
         assert (await self.act("start")).ok
@@ -128,13 +130,17 @@ class Machine:
         )
 
         async def send() -> None:
-            with socket.socket(type=socket.SOCK_DGRAM) as endpoint:
-                for sequence in itertools.count(1):
-                    envelope = Envelope("run", sequence, report, {}, "", (), ("", ""))
-                    endpoint.sendto(sign(envelope, KEY), ("127.0.0.1", self.port))
+            configure = replace(self.configuration(), node="n2")
+            transport = Transport(configure, Report, Mock(), Mock(), Mock())
+            transport.configure(configure)
+            try:
+                while True:
+                    transport.send(Envelope(report, {}))
                     await asyncio.sleep(0.1)
+            finally:
+                await transport.close()
 
-        self.members = ("n1", "n2")
+        self.addresses = {"n1": ("127.0.0.2",), "n2": ("127.0.0.1",)}
         task = asyncio.create_task(send())
         try:
             yield
@@ -401,6 +407,7 @@ def test_private_configuration_file_is_read_without_the_capabilities_of_root(
     machine.base.chmod(0o755)
     script = f"""
 from pathlib import Path
+from unittest.mock import Mock
 from types import SimpleNamespace
 from hamgr.drivers.postgresql import layout, server, worker
 layout.DEBIAN_CONFIG = Path("{machine.base}")

@@ -73,7 +73,7 @@ class Machine:
             policy=Policy(members=self.members, voters=()),
             addresses={node: (f"127.0.0.{node[1:]}",) for node in self.members},
             port=self.port,
-            keys=(b"key",),
+            keys=(b"k" * 32,),
             state_file="",
             cgroup="",
             paused=self.paused,

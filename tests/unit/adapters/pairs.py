@@ -6,7 +6,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from hamgr.adapters.udp import UdpTransport
+from hamgr.adapters.datagram.heartbeats import UdpTransport
 from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.events import Event, HeartbeatReceived
 

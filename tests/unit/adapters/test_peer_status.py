@@ -5,22 +5,21 @@ import os
 
 from hamgr.adapters import peer_status
 from hamgr.adapters.peer_status import PeerStatusExchange
-from hamgr.model.heartbeat import BODY_MAX
+from tests.support.channels import Network
 
 
 def connect(status, deliver):
-    """Return an exchange whose peer n2 serves `status`. `deliver` filters the parts."""
-    soon = asyncio.get_running_loop().call_soon
+    """Return an exchange whose peer n2 serves `status`. `deliver` filters the datagrams of n2."""
+    network = Network()
 
-    def to_client(to, body, ring):
-        assert len(body) <= BODY_MAX
-        for copy in deliver(body):
-            soon(client.receive, "n2", copy, 0)
+    def passes(datagram):
+        for data in deliver(datagram.data) if datagram.sender == "n2" else ():
+            network.deliver(datagram._replace(data=data))
+        return datagram.sender == "n1"
 
-    server = PeerStatusExchange(to_client)
-    client = PeerStatusExchange(lambda to, body, ring: soon(server.receive, "n1", body, 0))
-    server.serve(lambda: status)
-    return client
+    network.passes = passes
+    PeerStatusExchange(network.start("n2")).serve(lambda: status)
+    return PeerStatusExchange(network.start("n1"))
 
 
 def test_a_large_status_survives_loss_duplication_and_garbage(monkeypatch):
@@ -40,12 +39,12 @@ def test_a_large_status_survives_loss_duplication_and_garbage(monkeypatch):
 def test_a_replayed_part_is_not_accepted():
     seen = []
 
-    def first_only(body):
+    def first_transfer_only(body):
         seen.append(body)
-        return seen[:1]
+        return seen[:3]  # The challenge, a new stamp and the only part.
 
     async def main():
-        client = connect(b"healthy", first_only)
+        client = connect(b"healthy", first_transfer_only)
         assert [await client.fetch(["n2"]) for _ in range(2)] == [{"n2": b"healthy"}, {}]
 
     asyncio.run(main())

@@ -8,9 +8,10 @@ import time
 import pytest
 from msgspec.structs import replace
 
+from hamgr.adapters.datagram.endpoint import DRAINED_MAX
+from hamgr.adapters.datagram.heartbeats import OUTAGE, UdpTransport
 from hamgr.adapters.net.port_owner import describe_udp_owner
 from hamgr.adapters.net.source_filter import accept_only, kernel_drops
-from hamgr.adapters.udp import DRAINED_MAX, OUTAGE, UdpTransport
 from hamgr.model.codec import HeartbeatCodec, fingerprint
 from hamgr.model.types import SECOND
 from tests.support.heartbeats import heartbeat
@@ -188,7 +189,7 @@ def test_recent_drops_expire_after_a_minute(monkeypatch: pytest.MonkeyPatch) -> 
         async with pair(rings=1) as both:
             (target,), (source,) = both.addresses["n2"], both.addresses["n1"]
             clock = time.monotonic_ns()
-            monkeypatch.setattr("hamgr.adapters.udp.time.monotonic_ns", lambda: clock)
+            monkeypatch.setattr("hamgr.adapters.datagram.endpoint.time.monotonic_ns", lambda: clock)
             for posted in (1, 2, 1):
                 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
                     sock.bind((source, 0))

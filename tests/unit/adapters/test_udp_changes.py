@@ -2,7 +2,7 @@
 
 import asyncio
 
-from hamgr.adapters.udp import UdpTransport
+from hamgr.adapters.datagram.heartbeats import UdpTransport
 from tests.support.heartbeats import heartbeat
 from tests.unit.adapters.pairs import WIRE, Inbox, loopback, pair
 

@@ -32,6 +32,7 @@ from hamgr.doctor.network import UNROUTED_ADDRESS
 from hamgr.doctor.registry import CHECKS, examine, name_of, verdict
 from hamgr.model.records import Voters
 from hamgr.model.types import SECOND
+from hamgr.replication.summary import Summary, Traffic
 from tests.unit.doctor.healthy import (
     NET,
     RING2,
@@ -205,6 +206,17 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         WARNING,
         "K",
         f"has key {NEW}, but the agent uses key {KEY}",
+    ),
+    (
+        "database reports",
+        {
+            "agent": agent(
+                databases={"crm": {"db": Summary(traffic=Traffic(dropped={"format.n3": 9}))}}
+            )
+        },
+        FAULT,
+        agent().node,
+        "9 datagrams from n3",
     ),
     (
         "key on all nodes",
@@ -909,6 +921,7 @@ def test_non_voters_in_a_large_cluster_need_not_reach_each_other() -> None:
             {
                 "configuration in use",
                 "agent running",
+                "database reports",
                 "key in use",
                 "key on all nodes",
                 "voters",

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from hamgr.adapters.datagram import calls
 from hamgr.adapters.drill import participant
 from hamgr.adapters.drill.participant import DrillParticipant
 from hamgr.adapters.drill.results import RECORD, RESULTS_MAX, DrillResults
@@ -17,6 +18,7 @@ from hamgr.model.drill import (
     Release,
     Reserve,
 )
+from tests.support.channels import Network
 
 FAULT = DrillFault(kind=DrillKind.ISOLATE, group="g", node="n2", duration_s=300)
 RESERVE = Reserve(FAULT, "root@n1")
@@ -26,12 +28,14 @@ class Pair:
     """The observer n1 and the target n2, whose faults are recorded instead of injected."""
 
     def __init__(self):
-        self.events, self.datagrams, self.obstacle, self.replies_to_lose = [], [], "", 0
-        self.observer = DrillParticipant("n1", self._to_target, self, DrillResults())
+        self.events, self.obstacle, self.replies_to_lose = [], "", 0
+        self.network = Network()
+        self.network.passes = self._passes
+        self.observer = DrillParticipant("n1", self.network.start("n1"), self, DrillResults())
         self.restart_target()
 
     def restart_target(self):
-        self.target = DrillParticipant("n2", self._to_observer, self, DrillResults())
+        self.target = DrillParticipant("n2", self.network.start("n2"), self, DrillResults())
 
     def call(self, step):
         return self.observer.call("n2", step)
@@ -53,20 +57,15 @@ class Pair:
     async def undo(self, fault):
         self.events.append("undo")
 
-    def _to_target(self, node, body, ring):
-        self.datagrams.append(body)
-        self.target.receive("n1", body, 0)
-
-    def _to_observer(self, node, body, ring):
-        self.replies_to_lose -= 1
-        if self.replies_to_lose < 0:
-            self.observer.receive("n2", body, 0)
+    def _passes(self, datagram):
+        self.replies_to_lose -= datagram.sender == "n2"
+        return datagram.sender == "n1" or self.replies_to_lose < 0
 
 
 @pytest.fixture
 def pair(monkeypatch):
     monkeypatch.setattr(participant, "INJECTION_DELAY_S", 0)
-    monkeypatch.setattr(participant, "RETRY_S", 0.001)
+    monkeypatch.setattr(calls, "RETRY_S", 0.001)
     return Pair()
 
 
@@ -110,15 +109,16 @@ def test_delayed_injection_is_refused(pair, monkeypatch):
     asyncio.run(scenario())
 
 
-def test_replayed_drill_injects_nothing(pair):
+def test_replayed_drill_injects_and_reserves_nothing(pair):
     async def scenario():
         await pair.call(Inject((await pair.call(RESERVE)).token))
         await pair.wait_for(["inject"])
         pair.restart_target()
-        for datagram in pair.datagrams:
-            pair.target.receive("n1", datagram, 0)
+        for datagram in pair.network.captured[:]:
+            pair.network.deliver(datagram)
             await asyncio.sleep(0.01)
         assert pair.events == ["inject"]
+        assert (await pair.call(RESERVE)).token
 
     asyncio.run(scenario())
 

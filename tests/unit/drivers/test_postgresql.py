@@ -14,10 +14,9 @@ from hamgr.drivers.postgresql.layout import LayoutError, find_layout, read_param
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.store import SLOT_BYTES, StateFile
-from hamgr.drivers.replicated.transport import Envelope, sign, verify
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.model.types import SECOND
-from hamgr.replication.model import Ballot, Policy, Report, State, Stored, SyncReplicas
+from hamgr.replication.model import Ballot, Policy, Stored, SyncReplicas
 
 SAMPLE = (Path(__file__).parents[3] / "etc/examples/postgresql.toml").read_text()
 EXAMPLE = SAMPLE[SAMPLE.index("\n[group.") :]
@@ -184,15 +183,6 @@ def test_interrupted_write_leaves_the_previous_state(tmp_path: Path) -> None:
     path.write_bytes(bytes(2 * SLOT_BYTES))
     with pytest.raises(OSError, match="damaged"):
         promised()
-
-
-def test_report_needs_one_of_the_keys() -> None:
-    report = Report(node="n1", state=State.PRIMARY, promised=Ballot(3, 1), sync_set=None)
-    envelope = Envelope("run", 1, report, {}, "ticket", (), ("", ""))
-    datagram = sign(envelope, b"old")
-    assert verify(datagram, (b"new", b"old"), Report) == (envelope, b"old")
-    assert verify(datagram, (b"new",), Report) is None
-    assert verify(datagram.replace(b"n1", b"n2"), (b"old",), Report) is None
 
 
 @pytest.mark.parametrize(("mode", "is_valid"), [("synchronous", True), ("asynchronous", False)])

@@ -331,6 +331,6 @@ def _sized(value: object) -> object:
 @given(st.binary(min_size=1, max_size=BODY_MAX), st.binary(max_size=1300))
 def test_any_datagram_gives_a_heartbeat_or_a_drop_reason(body: bytes, noise: bytes) -> None:
     """This holds for authentic and for unauthenticated datagrams."""
-    signed = CODEC._header + CODEC._mac(CODEC._signing_key, CODEC._header, "n2", body) + body
+    signed = CODEC.sign(body, "n2", codec.HEARTBEATS)
     assert isinstance(CODEC.decode(signed, "n2"), Heartbeat | DropReason)
     assert isinstance(CODEC.decode(noise, "n2"), DropReason)

@@ -238,7 +238,7 @@ def test_other_cluster_with_the_same_key_is_reported() -> None:
 def test_mac_depends_on_the_cluster_name() -> None:
     """The MAC still separates two clusters if their short name hashes collide."""
     theirs = HeartbeatCodec("crm2", [KEY])
-    theirs._header = CODEC._header
+    theirs._cluster = CODEC._cluster
     assert CODEC.decode(theirs.encode(heartbeat(), "n2"), "n2") is DropReason.MAC
 
 

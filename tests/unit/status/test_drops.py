@@ -1,9 +1,10 @@
-"""Problems and notes about dropped heartbeats."""
+"""Problems and notes about dropped datagrams."""
 
 import pytest
 
 from hamgr.cli import render
 from hamgr.model.codec import DropReason
+from hamgr.replication.summary import Summary, Traffic
 from hamgr.status.model import ProblemCode
 from tests.unit.status import cluster
 from tests.unit.status.cluster import codes, from_agent
@@ -39,3 +40,18 @@ def test_old_drops_are_not_reported() -> None:
     counters = {"heartbeats": {"dropped.key": 700}, "dropped_last_minute": {}}
     status = from_agent(cluster.status(counters=counters))
     assert (status.health, status.notes) == ("healthy", ())
+
+
+@pytest.mark.parametrize(
+    ("traffic", "expected"),
+    [
+        (Traffic(dropped={"format.n3": 7}), [ProblemCode.REPORTS_DROPPED]),
+        (Traffic(dropped={"format.n3": 7}, connected=("n3",)), []),
+        (Traffic(dropped={"stale.n3": 7}), []),
+        (Traffic(bind_error="cannot use the port"), [ProblemCode.REPORT_PORT_UNAVAILABLE]),
+    ],
+)
+def test_workers_drops_are_problems_or_notes(traffic: Traffic, expected: list[str]) -> None:
+    status = from_agent(cluster.status(databases={"crm": {"db": Summary(traffic=traffic)}}))
+    assert codes(status) == expected
+    assert bool(status.notes) != bool(expected)

@@ -1,4 +1,4 @@
-"""The UDP transport for heartbeats, with one socket per ring.
+"""One UDP port of a node, with one socket per ring.
 
 Ring n consists of the n-th address of every node. Each socket is bound to this node's address on
 its ring, so a failure of one ring does not affect another. If the address does not exist yet,
@@ -9,30 +9,18 @@ flood cannot delay the lease timers. The kernel drops datagrams from addresses o
 """
 
 import asyncio
-import contextlib
 import errno
 import logging
 import socket
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from weakref import WeakKeyDictionary
 
-from hamgr.adapters.hardware import read_hardware_id
 from hamgr.adapters.net.port_owner import describe_udp_owner
 from hamgr.adapters.net.source_filter import accept_only, kernel_drops
-from hamgr.model.codec import (
-    DATAGRAM_MAX,
-    KEYS,
-    STATUS_MAGIC,
-    DropReason,
-    HeartbeatCodec,
-    fingerprints,
-)
-from hamgr.model.events import HeartbeatReceived
-from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.types import MICROSECOND, SECOND, NodeName
-from hamgr.ports import Post
+from hamgr.model.codec import DropReason
+from hamgr.model.types import SECOND, NodeName
 
 log = logging.getLogger(__name__)
 
@@ -48,72 +36,77 @@ PRIORITY = 6
 WINDOW_S = 60
 COUNT_DROPS_S = 5
 """The interval at which the kernel's drop counters are read."""
-OUTAGE = 50
-"""A gap of this many heartbeats counts as a ring outage, not as packet loss."""
-TRANSIT_AGE_MAX = 2 * SECOND
+
+Addresses = Mapping[NodeName, tuple[str, ...]]
+"""The addresses of all nodes, including this one, in ring order."""
 
 
-class UdpTransport:
-    """Implements the port Transport for one node."""
+class Endpoint:
+    """Sends datagrams to peers, and passes on those that come from a peer's address."""
 
     def __init__(
         self,
         node: NodeName,
-        addresses: Mapping[NodeName, tuple[str, ...]],
+        addresses: Addresses,
         port: int,
-        wire: HeartbeatCodec,
-        post: Post,
+        size_max: int,
+        receive: Callable[[bytes, int, NodeName], None],
     ) -> None:
-        """`addresses` holds the addresses of all nodes, including this one, in ring order.
+        """`receive` gets each datagram, cut to `size_max` + 1 bytes, with its ring and its peer.
 
-        Raises KeyError if this node is missing, and ValueError if an address is not numeric.
+        Raises KeyError if this node has no entry, and ValueError if an address is not numeric.
         """
-        self._node = node
-        self._port = port
+        self.node = node
+        self._port, self._size_max, self._receive = port, size_max, receive
         self._route(addresses)
-        self._wire = wire
-        self._post = post
-        self.add: Callable[[NodeName, Heartbeat], Heartbeat] = lambda to, heartbeat: heartbeat
-        """A hook that adds data, such as attribute updates, to each outgoing heartbeat."""
-        self.on_status_message: Callable[[NodeName, bytes, int], None] = lambda *message: None
-        """Receives the sender, body and ring of each authentic datagram of a status transfer."""
         self._sockets: list[socket.socket | None] = [None] * len(self._own)
+        self._bind_errors: dict[int, str] = {}
         self._counters: Counter[str] = Counter()
-        self._recent_drops = _WindowCounter()
-        self._rings = _WindowCounter()
-        self._newest: dict[tuple[NodeName, int], tuple[int, int, int]] = {}
-        """The incarnation, sequence and fragment of the newest datagram, by peer and ring."""
-        self._arrivals: dict[tuple[NodeName, int], tuple[int, int, int]] = {}
-        """By peer and ring: the number of heartbeats, and when the newest was sent and arrived."""
-        self._keys: dict[NodeName, bytes] = {}
-        """The key identifiers in each peer's last authenticated datagram."""
+        self._recent_drops = WindowCounter()
         self._kernel_drops: WeakKeyDictionary[socket.socket, int] = WeakKeyDictionary()
         """The drop counter of each socket, as last read."""
         self._drops_counted_at = 0
         self._binding: list[asyncio.Task[None]] = []
 
-    def _route(self, addresses: Mapping[NodeName, tuple[str, ...]]) -> None:
-        own = addresses[self._node]
-        self._own = [_endpoint(address, self._port) for address in own]
+    @property
+    def peers(self) -> Collection[NodeName]:
+        """The other nodes."""
+        return self._peers.keys()
+
+    @property
+    def own_addresses(self) -> list[str]:
+        """This node's address on each ring."""
+        return [end[0] for _, end in self._own]
+
+    @property
+    def bind_error(self) -> str:
+        """Why an existing address cannot be bound, or "". Binding is retried."""
+        return next(iter(self._bind_errors.values()), "")
+
+    def _route(self, addresses: Addresses) -> None:
+        own = addresses[self.node]
+        self._own = [_socket_address(address, self._port) for address in own]
         self._peers = {
-            name: [_endpoint(address, self._port) for address in theirs[: len(own)]]
+            name: [_socket_address(address, self._port) for address in theirs[: len(own)]]
             for name, theirs in addresses.items()
-            if name != self._node
+            if name != self.node
         }
         self._sources = {
             end[0].partition("%")[0]: name for name, ends in self._peers.items() for _, end in ends
         }
 
-    def configure(self, addresses: Mapping[NodeName, tuple[str, ...]]) -> None:
+    def configure(self, addresses: Addresses) -> None:
         """Switch to a new set of nodes and addresses. Raises like the constructor.
 
-        The socket of a ring stays open if this node's address on it is unchanged.
+        The socket of a ring stays open if this node's address on it is unchanged. The others are
+        opened now or, if that fails, as soon as possible.
         """
         before = list(zip(self._own, self._sockets, strict=True))
         self._route(addresses)
         for task in self._binding:
             task.cancel()
         self._binding.clear()
+        self._bind_errors.clear()
         kept = [old for (end, old), new in zip(before, self._own, strict=False) if end == new]
         for _, sock in before:
             if sock is not None and sock not in kept:
@@ -129,9 +122,15 @@ class UdpTransport:
 
     def _reopened(self, ring: int) -> bool:
         """Try to open a ring's socket and return whether it succeeded. Errors are counted."""
+        before = self._bind_errors.pop(ring, None)
         try:
             return self._open(ring)
         except OSError as error:
+            self._bind_errors[ring] = (
+                f"cannot use UDP port {self._port} of {self.own_addresses[ring]}: {error.strerror}"
+            )
+            if self._bind_errors[ring] != before:
+                log.error("%s; retrying every second", self._bind_errors[ring])
             self._counters[f"unbound.{ring}.{_name(error)}"] += 1
             return False
 
@@ -158,12 +157,13 @@ class UdpTransport:
                 log.warning("ring %d: local address %s does not exist yet; waiting", ring, end[0])
                 self._binding.append(asyncio.create_task(self._retry_open(ring)))
 
-    def send(self, to: NodeName, heartbeat: Heartbeat) -> None:
-        """Send a heartbeat on every ring. Failures are counted by peer, ring and error."""
+    def send_datagram(self, to: NodeName, datagram: bytes, only_ring: int | None = None) -> None:
+        """Send a datagram on every ring, or on one. Errors are counted by peer, ring and cause."""
         if time.monotonic_ns() >= self._drops_counted_at + COUNT_DROPS_S * SECOND:
             self._count_kernel_drops()
-        datagram = self._wire.encode(self.add(to, heartbeat), to)
         for ring, (_, end) in enumerate(self._peers.get(to, ())):
+            if only_ring not in (None, ring):
+                continue
             sock = self._sockets[ring]
             if sock is None:
                 self._counters[f"unsent.{to}.{ring}.unbound"] += 1
@@ -175,47 +175,34 @@ class UdpTransport:
             else:
                 self._counters["sent"] += 1
 
-    def send_status_message(self, to: NodeName, body: bytes, ring: int | None) -> None:
-        """Send a datagram of a status transfer on one ring, or on all. Errors are ignored."""
-        datagram = self._wire.sign(body, to, STATUS_MAGIC)
-        for index, (_, end) in enumerate(self._peers.get(to, ())):
-            if ring in (None, index) and (sock := self._sockets[index]) is not None:
-                with contextlib.suppress(OSError):
-                    sock.sendto(datagram, end)
+    def count(self, name: str, amount: int = 1) -> None:
+        """Increase one of the `counters`."""
+        self._counters[name] += amount
+
+    def count_drop(self, reason: DropReason, peer: NodeName) -> None:
+        """Count a datagram that the receiver has refused."""
+        self._counters[f"dropped.{reason.value}"] += 1
+        self._recent_drops.count(f"{reason.value}.{peer}")
+
+    def count_repetition(self, peer: NodeName) -> None:
+        """Count a datagram that is not newer than an earlier one on the same ring."""
+        self._counters["repeated"] += 1
+        self._recent_drops.count(f"repeated.{peer}")
 
     def has_address(self) -> bool:
         """Return whether this machine has the node's address on at least one ring."""
         return any(_is_local(family, end) for family, end in self._own)
-
-    def hardware_id(self) -> str:
-        """Return what identifies this machine across boots, or "" if unknown (rule 26.5)."""
-        return read_hardware_id([end[0] for _, end in self._own])
 
     def source_addresses(self) -> tuple[str, ...]:
         """Return the local addresses from which this machine would reach its peers."""
         sources = (_source(*end) for ends in self._peers.values() for end in ends)
         return tuple(dict.fromkeys(filter(None, sources)))
 
-    def use(self, wire: HeartbeatCodec) -> None:
-        """Use a codec with different keys for all further datagrams."""
-        self._wire = wire
-
-    def keys(self) -> dict[NodeName, tuple[str, ...]]:
-        """Return the key fingerprints of each node, with the signing key first.
-
-        A peer's keys come from its last authenticated heartbeat. Peers without one are omitted.
-        """
-        return {
-            self._node: self._wire.keys,
-            **{peer: fingerprints(ids) for peer, ids in self._keys.items()},
-        }
-
     def counters(self) -> Mapping[str, int]:
         """Return the counters of sent, unsent, received, dropped, lost and repeated datagrams.
 
         `lost` counts gaps in the sequence numbers, by peer and ring. `repeated` counts duplicated,
-        late or replayed datagrams, which are still passed to the engine (rule 3). A late datagram
-        counts as both.
+        late or replayed datagrams. A late heartbeat counts as both.
         """
         self._count_kernel_drops()
         return dict(self._counters)
@@ -228,27 +215,6 @@ class UdpTransport:
         """
         self._count_kernel_drops()
         return self._recent_drops.sum()
-
-    def recent_ring_counts(self) -> Mapping[str, int]:
-        """Return the last minute's counts `heard.<peer>.<ring>` and `lost.<peer>.<ring>`.
-
-        An outage of a whole ring does not count as loss.
-        """
-        return self._rings.sum()
-
-    def link_statistics(self) -> Mapping[str, int]:
-        """Return the counter `received.<peer>.<ring>` and the time `transit_us.<peer>.<ring>`.
-
-        The transit time is that of the newest heartbeat, if it is recent. It includes the
-        difference between the monotonic clocks of the two nodes.
-        """
-        statistics, now = {}, time.monotonic_ns()
-        for (peer, ring), (count, sent, arrived) in self._arrivals.items():
-            if peer in self._peers:
-                statistics[f"received.{peer}.{ring}"] = count
-                if now - arrived < TRANSIT_AGE_MAX:
-                    statistics[f"transit_us.{peer}.{ring}"] = (arrived - sent) // MICROSECOND
-        return statistics
 
     async def close(self) -> None:
         """Close the sockets."""
@@ -285,7 +251,7 @@ class UdpTransport:
         except OSError as error:
             log.warning(
                 "ring %d: cannot filter source addresses in the kernel (%s), so a flood can "
-                "displace heartbeats; raise net.core.optmem_max or filter with nftables",
+                "displace datagrams; raise net.core.optmem_max or filter with nftables",
                 ring,
                 error.strerror,
             )
@@ -309,7 +275,7 @@ class UdpTransport:
     def _drain(self, sock: socket.socket, ring: int) -> None:
         for _ in range(DRAINED_MAX):
             try:
-                datagram, source = sock.recvfrom(DATAGRAM_MAX + 1)
+                datagram, source = sock.recvfrom(self._size_max + 1)
             except BlockingIOError:
                 return
             except OSError as error:
@@ -322,58 +288,22 @@ class UdpTransport:
                 self._counters["dropped.source"] += 1
                 self._recent_drops.count("source")
 
-    def _receive(self, datagram: bytes, ring: int, peer: NodeName) -> None:
-        if datagram.startswith(STATUS_MAGIC):
-            body = self._wire.verify(datagram, self._node, STATUS_MAGIC)
-            if not isinstance(body, DropReason):
-                self.on_status_message(peer, body, ring)
-                return
-        heartbeat = self._wire.decode(datagram, self._node)
-        if isinstance(heartbeat, DropReason):
-            self._counters[f"dropped.{heartbeat.value}"] += 1
-            self._recent_drops.count(f"{heartbeat.value}.{peer}")
-            return
-        self._counters["received"] += 1
-        if heartbeat.sender == peer:
-            self._track_sequence(heartbeat, ring, datagram[KEYS])
-        self._post(HeartbeatReceived(heartbeat=heartbeat, ring=ring))
 
-    def _track_sequence(self, heartbeat: Heartbeat, ring: int, keys: bytes) -> None:
-        """Update the loss and repetition counters from a heartbeat's sequence number."""
-        peer = heartbeat.sender
-        number = (heartbeat.incarnation, heartbeat.sequence, heartbeat.fragment)
-        newest = self._newest.get((peer, ring), (0, 0, 0))
-        if number <= newest:
-            self._counters["repeated"] += 1
-            self._recent_drops.count(f"repeated.{peer}")
-            return
-        self._newest[peer, ring] = number
-        self._keys[peer] = keys
-        if number[:2] == newest[:2]:
-            return  # This is another fragment of the same heartbeat.
-        self._rings.count(f"heard.{peer}.{ring}")
-        count = self._arrivals.get((peer, ring), (0, 0, 0))[0]
-        self._arrivals[peer, ring] = (count + 1, heartbeat.sent, time.monotonic_ns())
-        lost = heartbeat.sequence - newest[1] - 1
-        if heartbeat.incarnation == newest[0] and lost:
-            self._counters[f"lost.{peer}.{ring}"] += lost
-            if lost < OUTAGE:
-                self._rings.count(f"lost.{peer}.{ring}", lost)
-
-
-class _WindowCounter:
+class WindowCounter:
     """Counters over a sliding window of one minute."""
 
     def __init__(self) -> None:
         self._seconds: deque[tuple[int, Counter[str]]] = deque(maxlen=WINDOW_S)
 
     def count(self, name: str, amount: int = 1) -> None:
+        """Increase a counter."""
         second = time.monotonic_ns() // SECOND
         if not self._seconds or self._seconds[-1][0] != second:
             self._seconds.append((second, Counter()))
         self._seconds[-1][1][name] += amount
 
     def sum(self) -> dict[str, int]:
+        """Return the counts of the last minute."""
         since = time.monotonic_ns() // SECOND - WINDOW_S
         found: Counter[str] = Counter()
         for second, counted in self._seconds:
@@ -382,7 +312,7 @@ class _WindowCounter:
         return dict(found)
 
 
-def _endpoint(address: str, port: int) -> tuple[socket.AddressFamily, tuple[str, int]]:
+def _socket_address(address: str, port: int) -> tuple[socket.AddressFamily, tuple[str, int]]:
     """Return family and socket address. Raises ValueError if the address is not numeric."""
     try:
         found = socket.getaddrinfo(
