@@ -17,6 +17,7 @@ from hamgr.replication.model import (
     Policy,
     Position,
     Report,
+    State,
     SyncSet,
 )
 
@@ -35,6 +36,11 @@ def newest_sync_set(reports: Iterable[Report]) -> SyncSet | None:
     """Return the newest sync set in the reports, or None if the database has not been set up."""
     records = [report.sync_set for report in reports if report.sync_set is not None]
     return max(records, key=lambda record: record.order, default=None)
+
+
+def is_superseded(report: Report, promised: Ballot) -> bool:
+    """Return whether the report is that of a primary which a later ballot has ended (rule R1)."""
+    return report.state is State.PRIMARY and report.promised < promised
 
 
 def has_majority(record: SyncSet, reports: Iterable[Report]) -> bool:

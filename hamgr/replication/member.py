@@ -209,7 +209,8 @@ class Member:
             return Score(-1, self.problem(now) or f"the database is {state}")
         if not forced and (problem := self._follower.data_problem(now)):
             return Score(-1, problem)
-        own, peers = local.report(state), local.peers(now)
+        own = local.report(state)
+        peers = [p for p in local.peers(now) if not election.is_superseded(p, own.promised)]
         if primary := next((peer for peer in peers if peer.state is State.PRIMARY), None):
             return self._score_as_successor(own, primary)
         evaluation = election.evaluate(
@@ -289,7 +290,7 @@ class Member:
         ):
             # Only a new promotion can replace the voters that keep the sync set from changing.
             self._fail("an operator has accepted the loss of the other voters")
-        elif self.is_primary or any(peer.state is State.PRIMARY for peer in peers):
+        elif self.is_primary or local.primary(now) is not None:
             return "the database has a primary; use `hamgr switchover` to move it"
         if not local.is_recovered:
             return f"the database on {local.node} is {self.state()}, so it cannot be promoted"

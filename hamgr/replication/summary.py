@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from hamgr.model.types import NodeName
 from hamgr.replication import election, history
-from hamgr.replication.model import NO_POSITION, Policy, Position, Report, State
+from hamgr.replication.model import NO_BALLOT, NO_POSITION, Policy, Position, Report, State
 
 ERROR = "error"
 """The detail that holds an error of the driver's background work."""
@@ -71,11 +71,9 @@ def summarize(
     details: Mapping[NodeName, dict[str, str]],
 ) -> Summary:
     """Summarize the current reports of all nodes, including the local one."""
-    primary = max(
-        (report for report in reports.values() if report.state is State.PRIMARY),
-        key=lambda report: report.promised,
-        default=None,
-    )
+    promised = max((report.promised for report in reports.values()), default=NO_BALLOT)
+    reports = {n: each for n, each in reports.items() if not election.is_superseded(each, promised)}
+    primary = next((report for report in reports.values() if report.state is State.PRIMARY), None)
     record = election.newest_sync_set(reports.values())
     members = tuple(
         MemberSummary(

@@ -18,6 +18,7 @@ from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
 from hamgr.replication import actions
 from hamgr.replication.actions import Result
+from hamgr.replication.election import is_superseded
 from hamgr.replication.local import REPORT_INTERVAL, without_offsets
 from hamgr.replication.member import SAVE_INTERVAL, Member
 from hamgr.replication.model import Action, Data, Observation, Report, State, Stop, Stored, describe
@@ -227,7 +228,7 @@ class Runtime(BaseRuntime[Report, Server]):
 
     def _on_report(self, report: Report, before: Report | None, key: bytes) -> None:
         self._member.receive(report, time.monotonic_ns())
-        if self._server is not None:
+        if self._server is not None and not is_superseded(report, self._member.stored.promised):
             self._server.receive(report, key)
         if before is None or without_offsets(before) != without_offsets(report):
             self._observe_soon()

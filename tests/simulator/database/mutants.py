@@ -62,6 +62,11 @@ def sync_set_changed_in_wrong_order(stack: ExitStack) -> None:
     stack.enter_context(patch.object(sync_set, "needs_barrier", mutated))
 
 
+def superseded_primary_believed(stack: ExitStack) -> None:
+    """Replicas rate themselves against a primary of an earlier ballot, which blocks a failover."""
+    stack.enter_context(patch.object(election, "is_superseded", lambda *_: False))
+
+
 def barrier_skipped(stack: ExitStack) -> None:
     """The record changes before a synchronous replica has the earlier commits."""
     stack.enter_context(
@@ -130,6 +135,7 @@ MUTANTS: dict[str, Callable[[ExitStack], None]] = {
         detach_forgotten_at_restart,
         offset_compared_without_epoch,
         sync_set_changed_in_wrong_order,
+        superseded_primary_believed,
         barrier_skipped,
         too_few_members_detached,
         sync_set_read_from_minority,

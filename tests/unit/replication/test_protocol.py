@@ -15,6 +15,7 @@ from hamgr.replication.model import (
     Mode,
     Observation,
     Policy,
+    Report,
     SetSyncReplicas,
     Start,
     State,
@@ -273,6 +274,43 @@ def lose_primary_while_replica_joins() -> None:
     run.wait(3)
 
 
+def supersede_lone_primary() -> tuple[Adversary, Report]:
+    """Return a database, and a report of an earlier ballot in which n1 alone is the sync set."""
+    run = started()
+    for name in ("n2", "n3"):
+        run.cut("log", "n1", name)
+    run.wait(10)
+    report = member(run, "n1").report(run.now)
+    assert report.sync_set and report.sync_set.members == ("n1",)
+    run.heal()
+    run.promote("n1")
+    assert run.recover() == ""
+    return run, report
+
+
+def fail_over_while_superseded_primary_reports() -> None:
+    """The last primary fails, and its report of an earlier ballot keeps arriving."""
+    run, report = supersede_lone_primary()
+    run.switch_off("n1")
+    for _ in range(40):
+        for name in ("n2", "n3"):
+            member(run, name).receive(report, run.now)
+        run._promote_if_needed()
+        run.wait(0.25)
+    if not commits_during(run, 1):
+        raise Violation("no recovery", member(run, "n2").score(run.now).reason)
+
+
+def test_superseded_primary_is_not_shown_and_does_not_prevent_accept_loss() -> None:
+    run, report = supersede_lone_primary()
+    run.switch_off("n1")
+    run.switch_off("n3")
+    run.wait(5)
+    member(run, "n2").receive(report, run.now)
+    assert summary(run, "n2").members[0].state is None and summary(run, "n2").obstacle
+    assert member(run, "n2").accept_loss(run.now) == ""
+
+
 def promote_replica_that_missed_a_change() -> None:
     """n2 is alone, and does not know that it has left the sync set."""
     run = started(WITNESSED)
@@ -475,6 +513,7 @@ SCENARIOS: dict[str, Callable[[], object]] = {
     "partial-record-remembered": cut_power_during_a_write,
     "detach-forgotten-at-restart": restart_detached_member,
     "offset-compared-without-epoch": promote_longer_abandoned_branch,
+    "superseded-primary-believed": fail_over_while_superseded_primary_reports,
     "barrier-skipped": lose_primary_while_replica_joins,
     "sync-set-read-from-minority": promote_replica_that_missed_a_change,
 }
