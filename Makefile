@@ -131,7 +131,7 @@ sim: $(COMPILED) ## simulate SEEDS=1000 clusters under random faults
 soak: $(COMPILED) ## simulate new seeds for HOURS=n (0: no limit); progress is in build/soak.json
 	@$(SIMULATE_COMPILED) soak --jobs $(JOBS) --hours $(HOURS) --seconds 16
 
-fuzz: $(VENV) ## fuzz heartbeats with DATAGRAMS=100000; FUZZ="--target engine" or "--target records"
+fuzz: $(VENV) ## fuzz heartbeats with DATAGRAMS=100000; FUZZ="--target engine", messages or records
 	@$(BIN)/python -m tests.fuzz --datagrams $(DATAGRAMS) $(FUZZ)
 
 fence-soak: $(VENV) ## inject FAULTS=100 random faults into a lab with fencing (needs root)
