@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamgr.model.types import NodeName
 from hamgr.replication import election, history
@@ -16,6 +17,7 @@ TRANSACTIONS = "transactions"
 """The detail that counts the finished transactions, for the throughput in `hamgr report`."""
 OPERATION = "operation"
 """The detail that names a restart or reinitialization that has been ordered and not finished."""
+_INCOMPATIBLE = "its worker runs an incompatible version of hamgr; upgrade all nodes"
 
 
 class MemberSummary(Struct, frozen=True, kw_only=True):
@@ -43,6 +45,8 @@ class Traffic(Struct, frozen=True, kw_only=True):
     """The peers with which datagrams pass in both directions."""
     bind_error: str = ""
     """Why the port cannot be bound on some ring, or ""."""
+    incompatible: tuple[NodeName, ...] = ()
+    """The peers that are not connected, and have sent another wire format in the last minute."""
 
 
 class Summary(Struct, frozen=True, kw_only=True):
@@ -56,6 +60,17 @@ class Summary(Struct, frozen=True, kw_only=True):
     self_electing: bool = False
     """The database elects its primary, so a member that restarts may return in another role."""
     traffic: Traffic = Traffic()
+
+    def with_traffic(self, traffic: Traffic) -> "Summary":
+        """Return the summary with the state of the port, and with incompatible members marked."""
+        if not traffic.incompatible:
+            return replace(self, traffic=traffic)
+        members = tuple(
+            replace(each, problem=_INCOMPATIBLE) if each.node in traffic.incompatible else each
+            for each in self.members
+        )
+        # Such a peer is running and may be the primary, so nobody is advised to accept its loss.
+        return replace(self, traffic=traffic, members=members, obstacle="", newest="")
 
 
 def _end(report: Report) -> Position:

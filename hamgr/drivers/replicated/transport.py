@@ -80,9 +80,13 @@ class Transport(Generic[ReportT]):
 
     def traffic(self) -> Traffic:
         """Return what `hamgr status` needs to know about the port."""
+        dropped, peers = dict(self._endpoint.recent_drops()), self._endpoint.peers
+        connected = tuple(filter(self._channel.is_established, peers))
+        refused = (peer for peer in peers if f"{DropReason.FORMAT.value}.{peer}" in dropped)
         return Traffic(
-            dropped=dict(self._endpoint.recent_drops()),
-            connected=tuple(filter(self._channel.is_established, self._endpoint.peers)),
+            dropped=dropped,
+            connected=connected,
+            incompatible=tuple(peer for peer in refused if peer not in connected),
             bind_error=self._endpoint.bind_error,
         )
 

@@ -265,7 +265,7 @@ class Runtime(BaseRuntime[Report, Server]):
             details = {node: envelope.details for node, envelope in self._envelopes.items()}
             details[report.node] = self._details()
             summary = summarize(member.local.policy, reports, details)
-            status = replace(status, summary=replace(summary, traffic=self._transport.traffic()))
+            status = replace(status, summary=summary.with_traffic(self._transport.traffic()))
         self._push_status(status)
         self._wake_waiters()
 

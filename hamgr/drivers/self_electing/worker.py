@@ -285,7 +285,7 @@ class Runtime(BaseRuntime[Report, Server]):
             score_reason=reason,
             is_primary=score > 0,
             failure="",
-            summary=replace(summarize(member, details, now), traffic=self._transport.traffic()),
+            summary=summarize(member, details, now).with_traffic(self._transport.traffic()),
             primary_term=member.report.server.term if score > 0 else 0,
         )
 

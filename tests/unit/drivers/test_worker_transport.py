@@ -11,6 +11,7 @@ from hamgr.drivers.replicated.messages import Configure, Operation
 from hamgr.drivers.replicated.transport import Envelope, Transport
 from hamgr.replication.membership import Report
 from hamgr.replication.model import Policy
+from hamgr.replication.summary import MemberSummary, Summary
 from tests.unit.adapters.pairs import free_port, loopback
 
 OLD, NEW = b"o" * 32, b"n" * 32
@@ -114,7 +115,7 @@ def test_worker_of_a_removed_node_raises_no_error():
     asyncio.run(scenario())
 
 
-def test_report_of_version_0_2_counts_as_another_format():
+def test_worker_of_version_0_2_is_incompatible_and_not_lost():
     report = bytes(32) + msgpack.encode(("0" * 16, 1, Report(node="n1"), {}, "", (), ("", "")))
 
     async def scenario():
@@ -127,5 +128,8 @@ def test_report_of_version_0_2_counts_as_another_format():
                     sender.sendto(report, (addresses["n2"][0], n2.config.port))
             expected = {"source": 1, "format.n1": 1}
             await n2.report_until(lambda: n2.transport.traffic().dropped == expected)
+            silent = Summary(members=(MemberSummary(node="n1", state=None),), obstacle="no quorum")
+            summary = silent.with_traffic(n2.transport.traffic())
+            assert summary.members[0].problem and not summary.obstacle
 
     asyncio.run(scenario())
