@@ -314,9 +314,11 @@ def renew(days: int, no_restart: bool, wanted: str | None, root: Path) -> None:
 
 @contextmanager
 def _refusals() -> Iterator[None]:
+    from hamgr.adapters.certificates import CertificateError
+
     try:
         yield
-    except (ProvisionError, SecretFileError) as error:
+    except (ProvisionError, SecretFileError, CertificateError) as error:
         for line in str(error).splitlines():
             screen.echo(line, err=True)
         sys.exit(EXIT_REFUSED)

@@ -22,7 +22,7 @@ def prepare(directory: Path, servers: Mapping[str, Sequence[str]]) -> None:
 
     The CA and the client each get NAME.pem and NAME.key. Raises ProvisionError.
     """
-    from hamgr.provision import certificates  # Only secure labs need the cryptography library.
+    from hamgr.adapters import certificates  # Only secure labs need the cryptography library.
 
     authority = certificates.authority(certificates.new_key())
     for name, pair in ((CA, authority), (CLIENT, certificates.issue(authority, CLIENT))):

@@ -53,7 +53,16 @@ class Changes:
         if path in self.pending:
             return self.pending[path].text
         location = self.locate(path)
-        return read_text(location) if os.path.lexists(location) or _hidden(location) else None
+        if not os.path.lexists(location) and not _hidden(location):
+            return None
+        text = read_text(location)
+        owners = {location.lstat().st_uid, location.stat().st_uid} - {0, os.geteuid()}
+        if owners:
+            raise ProvisionError(
+                f"{location} belongs to user {owners.pop()}, who may have chosen its content; "
+                f"remove it, or check it and run chown root {location}"
+            )
+        return text
 
     def require(self, path: str) -> str:
         """Return the text of a file that every node has. Raises ProvisionError."""

@@ -11,12 +11,13 @@ import secrets
 import tomllib
 from datetime import timedelta
 
+from hamgr.adapters import certificates
 from hamgr.config.keys import KEY_BYTES_MIN, parse_keys
 from hamgr.config.load import digest, parse
 from hamgr.config.schema import Config
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, parse_password
-from hamgr.provision import certificates, files, zookeeper
+from hamgr.provision import files, zookeeper
 from hamgr.provision.bundle import Bundle, required_files, shared_files
 from hamgr.provision.document import validated
 from hamgr.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
@@ -82,6 +83,12 @@ def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Confi
             f"{node.locate(key_file)} lacks a key of the bundle, so nothing was changed; if the "
             "key has been rotated and the bundle is the newer one, move that file away and "
             "repeat this command; otherwise create a current bundle with `hamgr bundle`"
+        )
+    if own is not None and offered != _keys(key_file, own):
+        raise ProvisionError(
+            f"{node.locate(key_file)} has a key that the bundle lacks, so nothing was changed; if "
+            "the cluster has dropped that key, move the file away and repeat this command; "
+            "otherwise create a current bundle with `hamgr bundle`"
         )
     for path, mode in shared_files(config).items():
         if path in bundle.files:

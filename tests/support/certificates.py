@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from datetime import timedelta
 from pathlib import Path
 
+from hamgr.adapters import certificates
+from hamgr.adapters.certificates import KeyPair
 from hamgr.lab import secured
-from hamgr.provision import certificates
-from hamgr.provision.certificates import KeyPair
 from hamgr.provision.files import PRIVATE, PUBLIC, File, write_file
 
 CA = secured.CA

@@ -8,10 +8,11 @@ from datetime import timedelta
 import pytest
 import tomli_w
 
+from hamgr.adapters import certificates
 from hamgr.doctor.registry import CHECKS, name_of
 from hamgr.lab import secured
 from hamgr.lab.netns import run
-from hamgr.provision import certificates, files, zookeeper
+from hamgr.provision import files, zookeeper
 from tests.integration.install import guide
 from tests.integration.install.cluster import VIP, Cluster, status
 from tests.integration.install.nodes import Node, Site, fresh_nodes, wait_for

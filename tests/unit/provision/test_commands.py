@@ -1,6 +1,7 @@
 """`hamgr init`, `join`, `bundle` and `certificate renew`, each node in its own directory."""
 
 import json
+import os
 import ssl
 import stat
 from contextlib import suppress
@@ -10,11 +11,12 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from hamgr.adapters import certificates
 from hamgr.cli import screen
 from hamgr.cli.main import main
 from hamgr.config.load import load, read
 from hamgr.options.secrets import client_context, expiry_dates
-from hamgr.provision import certificates, document, files, zookeeper
+from hamgr.provision import document, files, zookeeper
 
 NODES = ["--node", "n1=10.0.0.11", "--node", "n2=10.0.0.12", "--node", "n3=10.0.0.13"]
 CLUSTER = ["--name", "crm", *NODES, "--vip", "10.0.0.100/24"]
@@ -351,3 +353,20 @@ def test_refused_setting_prevents_a_new_cluster_but_not_a_new_node() -> None:
     installed.write_text(installed.read_text().replace(accepted, ""))
     run("n1", "init")
     run("n2", "join", "hamgr.bundle")
+
+
+def test_join_refuses_to_keep_a_dropped_key() -> None:
+    three_nodes()
+    key = at("n2", files.CLUSTER_KEY)
+    key.write_text(key.read_text() + "ab" * 32 + "\n")
+    run("n2", "join", "hamgr.bundle", status=1)
+
+
+def test_files_of_another_user_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    three_nodes()
+    if os.geteuid():
+        monkeypatch.setattr(os, "geteuid", lambda: 0)
+    else:
+        os.chown(at("n1", files.CA_KEY), 65534, -1)
+    run("n1", "init", *CLUSTER, status=1)
+    run("n1", "join", "hamgr.bundle", status=1)

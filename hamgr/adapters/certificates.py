@@ -1,4 +1,4 @@
-"""The cluster's certificate authority (CA) and the certificates that it issues (RFC 5280).
+"""Certificate authorities (CAs) and the certificates that they issue (RFC 5280).
 
 Keys use the curve P-256. All values are PEM text, and private keys are unencrypted PKCS #8, which
 both OpenSSL and ZooKeeper read.
@@ -15,13 +15,15 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from hamgr.provision.files import ProvisionError
-
 AUTHORITY_LIFETIME = timedelta(days=7300)
 NODE_LIFETIME = timedelta(days=1825)
 _BACKDATING = timedelta(days=2)
 """A new machine's clock may be wrong, for example by its time zone."""
 _COMMON_NAME_MAX = 64
+
+
+class CertificateError(Exception):
+    """A CA cannot be used. The message gives the cause and the remedy."""
 
 
 class KeyPair(NamedTuple):
@@ -38,19 +40,27 @@ class KeyPair(NamedTuple):
 
 def new_key() -> str:
     """Return a new private key."""
-    return (
-        ec.generate_private_key(ec.SECP256R1())
-        .private_bytes(
-            serialization.Encoding.PEM,
-            serialization.PrivateFormat.PKCS8,
-            serialization.NoEncryption(),
-        )
-        .decode()
-    )
+    return _encoded(ec.generate_private_key(ec.SECP256R1()))
 
 
-def authority(key: str, lifetime: timedelta = AUTHORITY_LIFETIME) -> KeyPair:
-    """Return a CA with a new self-signed certificate for `key`. Raises ProvisionError.
+def derive_key(secret: bytes) -> str:
+    """Return the private key that belongs to 32 random bytes."""
+    # A number of 255 bits is below the order of the curve.
+    return _encoded(ec.derive_private_key(int.from_bytes(secret) // 2 + 1, ec.SECP256R1()))
+
+
+def _encoded(key: ec.EllipticCurvePrivateKey) -> str:
+    return key.private_bytes(
+        serialization.Encoding.PEM,
+        serialization.PrivateFormat.PKCS8,
+        serialization.NoEncryption(),
+    ).decode()
+
+
+def authority(
+    key: str, lifetime: timedelta = AUTHORITY_LIFETIME, valid_from: datetime | None = None
+) -> KeyPair:
+    """Return a CA with a new self-signed certificate for `key`. Raises CertificateError.
 
     The subject depends only on the key. All certificates for one key are therefore interchangeable
     as trust anchors (RFC 5280, section 6.1.1), and each node can renew its copy independently.
@@ -59,7 +69,7 @@ def authority(key: str, lifetime: timedelta = AUTHORITY_LIFETIME) -> KeyPair:
     identifier = x509.SubjectKeyIdentifier.from_public_key(private.public_key())
     subject = _name(f"hamgr CA {identifier.digest[:8].hex()}")
     builder = (
-        _builder(subject, subject, private, lifetime)
+        _builder(subject, subject, private, lifetime, valid_from)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_usage(signs_certificates=True), critical=True)
     )
@@ -67,16 +77,22 @@ def authority(key: str, lifetime: timedelta = AUTHORITY_LIFETIME) -> KeyPair:
 
 
 def issue(
-    issuer: KeyPair, name: str, addresses: Iterable[str] = (), lifetime: timedelta = NODE_LIFETIME
+    issuer: KeyPair,
+    name: str,
+    addresses: Iterable[str] = (),
+    lifetime: timedelta = NODE_LIFETIME,
+    valid_from: datetime | None = None,
 ) -> KeyPair:
     """Return a new key with a certificate for a TLS client and server at the IP `addresses`.
 
-    Raises ProvisionError if the issuer's key or certificate is unusable.
+    Raises CertificateError if the issuer's key or certificate is unusable.
     """
     key, signer = new_key(), _private(issuer.key)
     purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     builder = (
-        _builder(_name(name), _issuer_certificate(issuer).subject, _private(key), lifetime)
+        _builder(
+            _name(name), _issuer_certificate(issuer).subject, _private(key), lifetime, valid_from
+        )
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
@@ -106,7 +122,7 @@ def _private(key: str) -> ec.EllipticCurvePrivateKey:
     except (ValueError, TypeError, UnsupportedAlgorithm):
         private = None
     if not isinstance(private, ec.EllipticCurvePrivateKey):
-        raise ProvisionError("the key of the cluster's CA is damaged; copy it from another node")
+        raise CertificateError("the key of the cluster's CA is damaged; copy it from another node")
     return private
 
 
@@ -119,7 +135,7 @@ def _issuer_certificate(issuer: KeyPair) -> x509.Certificate:
     for certificate in certificates:
         if certificate.public_key() == public:
             return certificate
-    raise ProvisionError(
+    raise CertificateError(
         "the certificate of the cluster's CA is damaged or does not match its key; copy both "
         "from another node"
     )
@@ -130,7 +146,11 @@ def _name(common_name: str) -> x509.Name:
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, lifetime: timedelta
+    subject: x509.Name,
+    issuer: x509.Name,
+    key: ec.EllipticCurvePrivateKey,
+    lifetime: timedelta,
+    valid_from: datetime | None,
 ) -> x509.CertificateBuilder:
     now = datetime.now(UTC)
     return (
@@ -139,7 +159,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _BACKDATING)
+        .not_valid_before(valid_from or now - _BACKDATING)
         .not_valid_after(now + lifetime)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
