@@ -78,6 +78,8 @@ class Observation(Struct, frozen=True, kw_only=True, array_like=True):
     """A number that is not lower after a later election. It is positive on a primary."""
     problem: str = ""
     is_disk_full: bool = False
+    credential: str = ""
+    """What a joining member needs to verify the group, in the driver's format. It is public."""
 
 
 class Report(Struct, frozen=True, kw_only=True, array_like=True):

@@ -26,6 +26,8 @@ from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.uri_parser import parse_host
 
 from hamgr.drivers.mongodb.settings import MongodbSettings
+from hamgr.drivers.mongodb.tls import ACCEPTING, VERIFYING, MemberTls
+from hamgr.drivers.replicated.identity import authority_secrets
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.self_electing.server import QUERY_S, SWITCHOVER_S, Server
@@ -99,6 +101,9 @@ class MongodbServer(Server):
         self._clients: dict[tuple[str, str], Client] = {}
         """The lasting connections to the local server, by address and password."""
         self._system = ""
+        self._tls = MemberTls(self._private)
+        self._loaded = ""
+        """The version of hamgr's certificates that the server is known to use."""
 
     def configure(self, configure: Configure) -> None:
         """Use a new configuration."""
@@ -141,11 +146,14 @@ class MongodbServer(Server):
 
     # Connections
 
-    def _connect(self, host: str, password: str, timeout_s: float) -> Client:
+    def _connect(self, host: str, password: str, timeout_s: float, **login: str) -> Client:
         options: Document = {"username": DATABASE_USER, "password": password} if password else {}
+        options |= login
         if (tls := self.settings.tls) is not None and not host.startswith("/"):
             options |= {"tlsCAFile": tls.ca_file, "tlsCertificateKeyFile": tls.pem_file}
             options |= {"tls": True, "tlsAllowInvalidHostnames": host == self._loopback}
+        elif host != self._loopback and not host.startswith("/"):
+            options |= self._tls.client_options()
         with _translated("connecting"):
             return pymongo.MongoClient(
                 "mongodb://" + host.replace("/", "%2F"),
@@ -162,8 +170,22 @@ class MongodbServer(Server):
     def _loopback(self) -> str:
         return f"127.0.0.1:{self.settings.port}"
 
+    @property
+    def _login_address(self) -> str:
+        """Where to log in to the local server. Any user can take the TCP port of a stopped one."""
+        if self.has_argument(self._tls.marker) or not self.pid():
+            return f"{self._private}/mongodb-{self.settings.port}.sock"
+        return self._loopback
+
+    def _as_member(self) -> Client:
+        """Return a new local client that logs in with the members' key, and so needs no account."""
+        is_managed = self.has_argument(self._key_argument)
+        key = "".join((self._private / "key").read_text().split()) if is_managed else ""
+        login = {"username": "__system", "authSource": "local"} if key else {}
+        return self._connect(self._login_address, key, SWITCHOVER_S, **login)
+
     def _local(self, password: str = "", host: str = "") -> Client:
-        key = host or self._loopback, password
+        key = host or (self._login_address if password else self._loopback), password
         if key not in self._clients:
             self._clients[key] = self._connect(*key, QUERY_S)
         return self._clients[key]
@@ -184,7 +206,10 @@ class MongodbServer(Server):
         if is_managed and not is_working and (self._private / "key").read_text() != self._key():
             return Observation(phase=Phase.FAILED)  # The server reads its key only at its start.
         if "setName" not in hello:
-            if not is_managed:
+            is_too_strict = self._tls.mode == ACCEPTING and self.has_argument(
+                f"--tlsMode={VERIFYING}"
+            )
+            if not is_managed or is_too_strict:
                 return Observation(phase=Phase.FAILED)
             # A member that was removed from its set answers like one that has never been in it.
             if origin := self._origin:
@@ -203,7 +228,12 @@ class MongodbServer(Server):
         # An election ID ends with the term.
         term = int.from_bytes(hello["electionId"].binary[4:]) if "electionId" in hello else 0
         return Observation(
-            phase=phase, transactions=SET_DATA, system=self._system, term=term, problem=problem
+            phase=phase,
+            transactions=SET_DATA,
+            system=self._system,
+            term=term,
+            problem=problem,
+            credential=self._tls.mode,
         )
 
     @property
@@ -254,9 +284,11 @@ class MongodbServer(Server):
             for name, value in settings.parameters.items()
             if value is not False
         ]
-        arguments += [f"--dbpath={self.data}", f"--port={settings.port}", "--nounixsocket"]
+        arguments += [f"--dbpath={self.data}", f"--port={settings.port}"]
         if is_initialized and not self._origin:
-            self.launch([*arguments, self._examine_argument, *_NO_BACKGROUND_WRITES])
+            self.launch(
+                [*arguments, "--nounixsocket", self._examine_argument, *_NO_BACKGROUND_WRITES]
+            )
             return
         (self._private / "key").write_text(key)
         arguments += [f"--replSet={settings.replica_set}", self._key_argument, "--bind_ip_all"]
@@ -264,14 +296,41 @@ class MongodbServer(Server):
         arguments.append("--setParameter=shutdownTimeoutMillisForSignaledShutdown=1000")
         if any(":" in address for address in self.config.addresses[self.config.node]):
             arguments.append("--ipv6")
-        if settings.tls is not None:
+        # Otherwise any local user could create the first account.
+        arguments.append("--setParameter=enableLocalhostAuthBypass=false")
+        if settings.tls is None:
+            self._loaded = self._tls.renew(self.config, authority_secrets(self.config))
+            self._tls.set_mode(
+                self._tls.mode or (ACCEPTING if self._origin == _MEMBER else VERIFYING)
+            )
+            arguments += [*self._tls.arguments(), f"--unixSocketPrefix={self._private}"]
+        else:
             arguments += [
+                "--nounixsocket",
                 "--tlsMode=requireTLS",
                 "--tlsAllowConnectionsWithoutCertificates",
                 f"--tlsCAFile={settings.tls.ca_file}",
                 f"--tlsCertificateKeyFile={settings.tls.pem_file}",
             ]
         self.launch(arguments)
+
+    def renew_certificates(self) -> None:
+        """Load new certificates, and begin to verify the members once all of them have one."""
+        tls = self._tls
+        if not self.has_argument(tls.marker):
+            return
+        if (version := tls.renew(self.config, authority_secrets(self.config))) != self._loaded:
+            with self._as_member() as client:
+                command(client, "rotateCertificates")
+            self._loaded = version
+        if tls.mode == VERIFYING or "setName" not in command(self._local(), "hello"):
+            return
+        with self._as_member() as client:
+            members = command(client, "replSetGetConfig")["config"]["members"]
+            if tls.are_verifiable(member["host"] for member in members):
+                if command(client, "getParameter", tlsMode=1)["tlsMode"] != VERIFYING:
+                    command(client, "setParameter", tlsMode=VERIFYING)
+                tls.set_mode(VERIFYING)
 
     def _key(self) -> str:
         """Return the key with which the members authenticate each other."""
@@ -307,11 +366,7 @@ class MongodbServer(Server):
                 "heartbeatTimeoutSecs": timeout_ms // 1000,
             },
         }
-        # A server without accounts admits local clients. Adopted data may have accounts.
-        with self._remote(self._loopback) as client, suppress(AuthenticationError):
-            command(client, "replSetInitiate", configuration)
-            return
-        with self._connect(self._loopback, "", SWITCHOVER_S) as client:
+        with self._as_member() as client:
             command(client, "replSetInitiate", configuration)
 
     def clone(self, source: Report) -> None:
@@ -320,6 +375,10 @@ class MongodbServer(Server):
 
     def join(self, source: Report) -> None:
         """Have the primary add this member, and wait until the server knows that."""
+        is_set_verifying = source.server.credential == VERIFYING
+        if self.settings.tls is None and self._tls.mode == VERIFYING and not is_set_verifying:
+            self._tls.set_mode(ACCEPTING)  # `observe` now has the server restarted.
+            return
         with self._remote(self.endpoint(source.node, self.settings.port)) as client:
             primary = command(client, "hello").get("primary")
         if primary is None:
@@ -379,11 +438,8 @@ class MongodbServer(Server):
         try:
             members = command(client, "replSetGetConfig")["config"]["members"]
         except AuthenticationError as error:
-            # The server allows this only if it has no account yet.
             try:
-                command(
-                    self._local(), "createUser", DATABASE_USER, pwd=self.password, roles=["root"]
-                )
+                self._create_first_account()
             except ServerError:
                 raise error from None
             return
@@ -392,6 +448,14 @@ class MongodbServer(Server):
             if node not in (None, self.config.node, *self.config.policy.members):
                 _change_members(client, remove=member)
                 break
+
+    def _create_first_account(self) -> None:
+        with self._as_member() as client:
+            # The server itself refuses an anonymous client once it has an account.
+            is_member = self.has_argument(self._key_argument)
+            if is_member and command(client, "usersInfo", {"forAllDBs": True})["users"]:
+                raise ServerError("the database already has accounts")
+            command(client, "createUser", DATABASE_USER, pwd=self.password, roles=["root"])
 
     def measure(self) -> dict[str, str]:
         """Return the lag, the number of operations and the rollbacks."""
@@ -411,6 +475,12 @@ class MongodbServer(Server):
             details["lag_s"] = str(max(0, int(lag.total_seconds())))
         operations = command(client, "serverStatus")["opcounters"]
         details[TRANSACTIONS] = str(sum(operations[name] for name in _COUNTED_OPERATIONS))
+        is_verifying = self._tls.mode == VERIFYING and self.has_argument(self._tls.marker)
+        if self.settings.tls is None and not is_verifying:
+            details[ERROR] = (
+                "this member does not verify the others, because not all of them have hamgr's "
+                "certificates yet; run `hamgr database restart`"
+            )
         if files := list((self.data / "rollback").glob("*/*.bson")):
             details["rollback_files"] = str(len(files))
             details[ERROR] = (

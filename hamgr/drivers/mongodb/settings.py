@@ -50,7 +50,8 @@ class MongodbSettings(Struct, frozen=True, kw_only=True):
     """Number of files and connections that the server may have open, at least 1024. The default is
     that of MongoDB's own systemd unit. It applies when a server starts."""
     tls: Tls | None = None
-    """Certificates. With them, all members and clients must use TLS."""
+    """Your own certificates, with which clients must use TLS too. By default, hamgr issues
+    certificates for the members."""
     port: int = 27017
     """TCP port of the server. hamgr uses the UDP port with the same number."""
     user: str = "mongodb"

@@ -20,6 +20,7 @@ from pymysql.converters import escape_string
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.mysql import settings as keys
 from hamgr.drivers.mysql.settings import MysqlSettings
+from hamgr.drivers.mysql.tls import GroupTls
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.system import ServerError, run
 from hamgr.drivers.self_electing.server import QUERY_S, STOP_S, SWITCHOVER_S, Server
@@ -28,7 +29,7 @@ from hamgr.files import sync_directory, sync_tree
 from hamgr.options.values import Scalar
 from hamgr.replication import transactions
 from hamgr.replication.membership import Observation, Phase, Report
-from hamgr.replication.summary import TRANSACTIONS
+from hamgr.replication.summary import ERROR, TRANSACTIONS
 
 JOIN_S = 180.0
 """The timeout of statements that wait for the group. The server gives up a join after a minute."""
@@ -45,7 +46,8 @@ _UNSAFE_IF_PERSISTED = {
     "read_only": "OFF",
 }
 _USERS = """\
-ALTER USER root@localhost IDENTIFIED BY '{password}';
+INSERT INTO mysql.plugin VALUES ('auth_socket', 'auth_socket.so');
+UPDATE mysql.user SET plugin = 'auth_socket' WHERE user = 'root';
 CREATE USER {name}@localhost IDENTIFIED BY '{password}', {name}@'%' IDENTIFIED BY '{password}';
 GRANT ALL ON *.* TO {name}@localhost;
 GRANT REPLICATION SLAVE, CONNECTION_ADMIN, BACKUP_ADMIN ON *.* TO {name}@'%';
@@ -208,7 +210,11 @@ class MysqlServer(Server):
             # A view's ID ends with a counter of the membership changes.
             term=int((view or "").partition(":")[2] or 1),
             problem=problem,
+            credential=self._tls(session).credential(),
         )
+
+    def _tls(self, session: Session) -> GroupTls:
+        return GroupTls(self.data, self.config, session.query)
 
     async def start(self) -> None:
         """Create the data directory if it is empty, and start the server read-only."""
@@ -333,6 +339,7 @@ class MysqlServer(Server):
             [(executed, _, _, received, _, _)] = session.query(_STATE)
             if not transactions.subtract(received or "", executed):
                 _discard_relay_log(session)
+            self._tls(session).prepare_bootstrap()
             try:
                 self._start_replication(session, str(uuid4()), bootstrap=True)
             finally:
@@ -342,6 +349,7 @@ class MysqlServer(Server):
         """Join the group of `source`."""
         with self._session(JOIN_S) as session:
             _discard_relay_log(session)  # The group has its transactions (M5).
+            self._tls(session).prepare_join(source.server.credential)
             self._start_replication(session, source.server.system, bootstrap=False)
 
     def _start_replication(self, session: Session, group: str, *, bootstrap: bool) -> None:
@@ -361,12 +369,13 @@ class MysqlServer(Server):
         """Copy the data of `source`. The server then exits, and is started again."""
         host, port = self.config.addresses[source.node][0], self.settings.port
         with self._session(None) as session:
+            needs_tls = self._tls(session).prepare_join(source.server.credential)
             session.query("SET GLOBAL clone_valid_donor_list = %s", f"{host}:{port}")
             # read_only stays on, and this empty server has no accounts for clients.
             session.query("SET GLOBAL super_read_only = OFF")
             try:
                 statement = "CLONE INSTANCE FROM %s@%s:%s IDENTIFIED BY %s"
-                statement += " REQUIRE SSL" if self.settings.tls else ""
+                statement += " REQUIRE SSL" if needs_tls or self.settings.tls else ""
                 session.query(statement, DATABASE_USER, host, port, self.password)
             except StatementError as error:
                 if error.number not in (ER_CLONE_RESTART, CR_SERVER_LOST):
@@ -411,11 +420,12 @@ class MysqlServer(Server):
                 session.query(f"ALTER USER {DATABASE_USER}@localhost ACCOUNT UNLOCK")
 
     def measure(self) -> dict[str, str]:
-        """Return the lag and the number of transactions."""
+        """Return the lag, the number of transactions, and whether verification is missing."""
         with self._session(QUERY_S) as session:
+            details = {ERROR: problem} if (problem := self._tls(session).problem()) else {}
             for lag, proposed in session.query(_QUEUE):
-                return {"lag_transactions": str(lag), TRANSACTIONS: str(proposed)}
-        return {}
+                details |= {"lag_transactions": str(lag), TRANSACTIONS: str(proposed)}
+        return details
 
 
 def _discard_relay_log(session: Session) -> None:

@@ -64,7 +64,7 @@ class MysqlSettings(Struct, frozen=True, kw_only=True):
     parameters: dict[str, Scalar] = {}
     """Server options. They override `config_file`, and apply when a server starts."""
     tls: Tls | None = None
-    """Certificates. With them, members must use TLS with each other and verify the authority."""
+    """Your own certificates, for clients and members. By default, hamgr issues certificates."""
     port: int = 3306
     """TCP port of the server. hamgr uses the UDP port with the same number."""
     group_port: int = 33061

@@ -75,7 +75,8 @@ class PostgresqlSettings(Struct, frozen=True, kw_only=True):
     parameters: dict[str, Scalar] = {}
     """Server parameters. They override `postgresql.conf`."""
     tls: Tls | None = None
-    """Certificates for replication. With them, replicas verify the primary and must use TLS."""
+    """Your own certificates, for clients and replication. Members verify each other without
+    them too."""
     version: Annotated[int | None, Meta(examples=["15"])] = None
     """Major version in Debian's layout. The default is that of the only matching cluster, or else
     the newest that is installed."""

@@ -88,6 +88,9 @@ class Server(ABC):
     def maintain(self) -> None:
         """Keep a working member's settings current. Called each second, except in maintenance."""
 
+    def renew_certificates(self) -> None:  # noqa: B027 - optional
+        """Keep an answering server's certificates current. Called each second."""
+
     @abstractmethod
     def measure(self) -> dict[str, str]:
         """Return further values of a group's member for `hamgr status`. This changes nothing."""

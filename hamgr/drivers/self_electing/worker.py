@@ -231,6 +231,12 @@ class Runtime(BaseRuntime[Report, Server]):
                     details = await run_blocking(server.measure)
                 except (ServerError, OSError) as error:
                     details = {ERROR: str(error)}
+            # The cluster key can also change in maintenance, and before the member has joined.
+            if phase in (*WORKING, Phase.RECOVERING, Phase.OUTSIDE):
+                try:
+                    await run_blocking(server.renew_certificates)
+                except (ServerError, OSError) as error:
+                    details.setdefault(ERROR, f"cannot renew the certificate: {error}")
             self._measured = details
 
     async def _run_step(self, server: Server, step: Step) -> None:

@@ -12,6 +12,7 @@ import re
 import shlex
 import shutil
 import sys
+import tempfile
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -69,6 +70,21 @@ def build_package(suffix: str = "") -> Path:
         command = ("/opt/build/bin/python", f"/mnt/source/{script}", f"--suffix={suffix}")
         built = _run_in_builder(_builder(), output, *command, "--output=/mnt/output")
     return output / Path(built.splitlines()[-1]).name
+
+
+def build_release(commit: str) -> Path:
+    """Return the package of an earlier commit for this machine's release. Raises LabError.
+
+    Its version is lower than that of the checkout's package.
+    """
+    output = ROOT / "build" / commit
+    if not any(output.glob("*.deb")):
+        with tempfile.TemporaryDirectory() as source:
+            run("git", "-C", str(ROOT), "archive", f"--output={source}/tree.tar", commit)
+            run("tar", "-C", source, "-xf", f"{source}/tree.tar")
+            script = f"{source}/packaging/build_deb.py"
+            run(sys.executable, script, "--suffix=~old", f"--output={output}")
+    return next(output.glob("*.deb"))
 
 
 def dependencies(package: Path) -> list[str]:

@@ -154,3 +154,17 @@ def test_examination_creates_no_collection(machine: Machine):
     with pymongo.MongoClient(f"mongodb://{address}") as client:
         asyncio.run(machine.wait(lambda: client.admin.command("serverStatus")["uptime"] >= 5))
         assert "system.sessions" not in client.config.list_collection_names()
+
+
+@pytest.mark.timeout(900)
+def test_local_user_cannot_take_over_a_server_without_accounts(machine: Machine):
+    async def scenario():
+        async with machine.running():
+            await machine.act("start")
+            await machine.wait(lambda: machine.statuses and machine.statuses[-1].summary.obstacle)
+
+    machine.members = ("n1", "n2")
+    asyncio.run(scenario())
+    client = machine.database.connect("127.0.0.1", machine.port, username=None, password=None)
+    with client, pytest.raises(Mongodb.errors, match="Unauthorized"):
+        client.admin.command("replSetInitiate")

@@ -1,10 +1,13 @@
 """Tests the worker with one real server and no agent."""
 
 import asyncio
+import socket
+import ssl
 import subprocess
 
 import pytest
 
+from hamgr.adapters import certificates
 from hamgr.drivers.mysql.settings import arguments
 from hamgr.drivers.replicated.messages import Operate, Operation
 from tests.support.databases.mysql import Mysql, as_root
@@ -68,3 +71,57 @@ def test_adopts_a_running_standalone_server_once_the_missing_member_is_given_up(
     finally:
         server.kill()
         server.wait()
+
+
+@pytest.fixture
+def primary(machine: Machine):
+    """A group of one member, whose worker has ended."""
+
+    async def bootstrap():
+        async with machine.running():
+            await machine.act("start")
+            await machine.wait_primary()
+
+    asyncio.run(bootstrap())
+    return machine
+
+
+@pytest.mark.timeout(900)
+def test_root_has_no_password_and_a_false_donor_gets_none(primary: Machine):
+    root = "SELECT plugin, authentication_string FROM mysql.user WHERE user = 'root'"
+    assert as_root(primary.data, root) == [("auth_socket", "")]
+    with pytest.raises(Mysql.errors, match="certificate verify failed"):
+        as_root(
+            primary.data,
+            "STOP GROUP_REPLICATION",
+            "SET GLOBAL super_read_only = OFF",
+            "SET GLOBAL ssl_cert = 'server-cert.pem', GLOBAL ssl_key = 'server-key.pem'",
+            "SET GLOBAL ssl_ca = 'ca.pem'",
+            "ALTER INSTANCE RELOAD TLS",
+            f"SET GLOBAL clone_valid_donor_list = '127.0.0.1:{primary.port}'",
+            f"CLONE INSTANCE FROM hamgr@'127.0.0.1':{primary.port} IDENTIFIED BY 'x' REQUIRE SSL",
+        )
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.xfail(strict=True, raises=pytest.fail.Exception, reason="XCom admits such clients")
+def test_group_port_refuses_a_client_without_a_certificate(primary: Machine):
+    context = ssl.create_default_context(cafile=primary.data / ".hamgr-tls/ca.pem")
+    context.maximum_version = ssl.TLSVersion.TLSv1_2  # A refusal then fails the handshake.
+    address = "127.0.0.1", primary.settings["group_port"]
+    with socket.create_connection(address, 30) as plain, pytest.raises(ssl.SSLError, match="ALERT"):
+        context.wrap_socket(plain, server_hostname=address[0]).close()
+
+
+@pytest.mark.timeout(900)
+def test_own_certificate_outside_the_tls_table_is_kept_and_reported(machine: Machine):
+    async def scenario():
+        async with machine.running():
+            await machine.act("start")
+            await machine.wait(lambda: "table tls" in machine.problem)
+
+    own = machine.data.parent / "own.pem"
+    own.write_text(certificates.issue(certificates.authority(certificates.new_key()), "a").combined)
+    machine.settings["parameters"] |= {"ssl_cert": str(own), "ssl_key": str(own)}
+    asyncio.run(scenario())
+    assert as_root(machine.data, "SELECT @@ssl_cert") == [(str(own),)]

@@ -5,6 +5,7 @@ import socket
 import subprocess
 import tempfile
 import time
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -65,7 +66,8 @@ class Mysql(Product):
 
     def prepare(self, data: Path) -> None:
         """Copy a database that was initialized once, which saves most of a member's first start."""
-        template = INSTALLED / f"mysql-{self.version}-empty"
+        accounts = zlib.crc32(user_script(PASSWORD).encode())
+        template = INSTALLED / f"mysql-{self.version}-empty-{accounts:08x}"
         if not template.exists():
             with tempfile.TemporaryDirectory(dir=INSTALLED) as name:
                 script, new = Path(name, "script"), Path(name, "data")

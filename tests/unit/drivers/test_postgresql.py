@@ -207,3 +207,25 @@ def test_doctor_reports_rows_in_unlogged_tables_before_the_adoption(debian: Path
     assert is_reported(table="page")
     (debian / "data/15/main/standby.signal").touch()
     assert not is_reported()
+
+
+@pytest.mark.parametrize(
+    ("included", "automatic", "is_issued"),
+    [
+        ("", "", True),
+        ("ssl = on", "", False),
+        ("ssl = on\nSSL off", "", True),
+        ("", "ssl=1", False),
+    ],
+)
+def test_certificate_is_issued_only_if_tls_is_off(
+    debian: Path, included: str, automatic: str, is_issued: bool
+) -> None:
+    (debian / "config/15/main/conf.d").mkdir()
+    (debian / "config/15/main/conf.d/tls.conf").write_text(included)
+    with (debian / "config/15/main/postgresql.conf").open("a") as file:
+        file.write("include_dir = 'conf.d'\n")
+    (debian / "data/15/main/postgresql.auto.conf").write_text(automatic)
+    files = configuration(settings_for(debian))
+    files.write()
+    assert ("ssl_cert_file" in files.file.read_text()) == is_issued

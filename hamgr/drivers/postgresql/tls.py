@@ -1,0 +1,67 @@
+"""How members verify each other without a `tls` table.
+
+A server has one certificate, on which clients may depend, so hamgr issues one only if TLS is off.
+Members verify either kind by SCRAM channel binding (RFC 5802, section 6): both ends prove that they
+know the replication password and see the same certificate, and neither sends the password.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from hamgr.drivers.postgresql.layout import Layout, parameter_name, parameter_value
+from hamgr.drivers.replicated.identity import Identity, authority_secrets
+from hamgr.drivers.replicated.messages import Configure
+
+CONNECTION_OPTIONS = {
+    "sslmode": "require",
+    "channel_binding": "require",
+    # By default, libpq would also verify the certificate against ~/.postgresql/root.crt.
+    "sslrootcert": "/nonexistent",
+}
+_INCLUDE_DEPTH_MAX = 10
+
+
+def is_true(value: object) -> bool:
+    """Return whether the server reads a value as true. It accepts unambiguous prefixes."""
+    return str(value).lower().startswith(("on", "t", "y", "1"))
+
+
+def is_enabled(layout: Layout, parameters: Mapping[str, object]) -> bool:
+    """Return whether the operator's files or `parameters` turn TLS on."""
+    values = [
+        "off",
+        *_ssl_values(layout.config / "postgresql.conf"),
+        *([parameters["ssl"]] if "ssl" in parameters else []),
+        *filter(is_true, _ssl_values(layout.data / "postgresql.auto.conf")),
+    ]
+    return is_true(values[-1])
+
+
+def issue(directory: Path, configure: Configure) -> dict[str, object]:
+    """Keep a certificate in `directory`, and return the parameters that use it. Raises OSError."""
+    identity = Identity(directory)
+    return {
+        # The version changes the configuration file, so that a renewal reloads the server.
+        "hamgr.certificate": identity.renew(configure, authority_secrets(configure)),
+        "ssl": "on",
+        "ssl_cert_file": identity.pem_file,
+        "ssl_key_file": identity.pem_file,
+        # While TLS was off, these could name files that do not exist.
+        **{f"ssl_{name}": "" for name in ("ca_file", "crl_file", "crl_dir", "dh_params_file")},
+    }
+
+
+def _ssl_values(file: Path, depth: int = 0) -> Iterator[str]:
+    """Yield the values of `ssl` in a file and its includes. `postgres -C` would be too slow."""
+    if depth > _INCLUDE_DEPTH_MAX:
+        return
+    with suppress(OSError):  # The server reports a file that it needs and cannot read.
+        for line in file.read_text(errors="surrogateescape").splitlines():
+            name = "" if line.startswith("#") else parameter_name(line)
+            if name == "ssl":
+                yield parameter_value(line)
+            elif name.startswith("include"):
+                path = file.parent / parameter_value(line)
+                for each in sorted(path.glob("[!.]*.conf")) if name == "include_dir" else [path]:
+                    yield from _ssl_values(each, depth + 1)

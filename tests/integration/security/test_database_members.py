@@ -1,0 +1,195 @@
+"""Database members verify each other, in a new cluster and after the upgrade from version 0.2."""
+
+import secrets
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from hamgr.adapters import certificates
+from hamgr.model.codec import fingerprint
+from tests.integration.install import images
+from tests.integration.install.cluster import problem_codes, status
+from tests.integration.install.nodes import Node, wait_for
+from tests.integration.security import impostor
+from tests.soak.database import GROUP, Database, running
+from tests.soak.postgresql import Postgresql
+from tests.soak.self_electing import DATA, Mongodb, Mysql
+from tests.support.databases.mysql import as_root
+
+pytestmark = pytest.mark.timeout(1200)
+VERSION_0_2 = "2a5248e5"
+MEMBER_PORTS = {"postgresql": 5432, "mysql": 33061, "mongodb": 27017}
+_RECORD = "/var/log/impostor"
+
+
+class MixedPostgresql(Postgresql):
+    """n2 has its own certificate from Debian's package. The others have TLS turned off."""
+
+    def prepare(self, node: Node) -> None:
+        super().prepare(node)
+        if node.name != "n2":
+            node.run("cd /etc/postgresql/*/main; echo 'ssl = off' > conf.d/tls.conf")
+
+
+KINDS = pytest.mark.parametrize("kind", [MixedPostgresql, Mysql, Mongodb], ids=lambda k: k.driver)
+
+
+def wait_replicating(database: Database) -> None:
+    def works(node: Node) -> bool:
+        member = database.member(node)
+        is_working = member.get("state") in ("primary", "streaming") and member["in_sync_set"]
+        return bool(is_working) and "error" not in member["details"]
+
+    wait_for(lambda: all(map(works, database.nodes)), "three members without an error")
+
+
+@contextmanager
+def client(database: Database) -> Iterator[None]:
+    """Write during and after the block. Every member must get every commit."""
+    wait_replicating(database)
+    writer = database.write(per_second=3)
+    wait_for(writer.commits, "the first commit")
+    yield
+    wait_replicating(database)
+    ended = time.monotonic_ns()
+    wait_for(lambda: writer.has_written_since(ended), "a new commit")
+    writer.stop()
+    commits = writer.commits()
+    wait_for(lambda: not any(database.missing(n, commits) for n in database.nodes), "all commits")
+
+
+@contextmanager
+def impostor_on_primary(database: Database) -> Iterator[Node]:
+    """Have `nobody` take the primary's port when it is free. No member may trust it."""
+    node = database.holder()
+    issuer = certificates.authority(certificates.new_key())
+    node.write("/opt/impostor.pem", certificates.issue(issuer, node.name, [node.address]).combined)
+    node.write("/opt/impostor.py", Path(impostor.__file__).read_text())
+    node.write(_RECORD, "")
+    node.run(
+        f"systemd-run --unit=impostor --uid=nobody -p StandardOutput=append:{_RECORD} "
+        f"python3 -uIS /opt/impostor.py {MEMBER_PORTS[database.driver]} /opt/impostor.pem"
+    )
+    wait_for(lambda: node.read(_RECORD), "the impostor")
+    yield node
+    node.run("systemctl stop impostor")
+    assert "trusted" not in node.read(_RECORD)
+    if isinstance(database, Postgresql):
+        # The remedy of limitations.md; see test_server_without_its_ipv4_port_is_reported.
+        wait_replicating(database)
+        node.run(f"hamgr database restart {GROUP} --node {node} --yes")
+
+
+def assert_impostor_is_refused(database: Database) -> None:
+    """End the primary. Maintenance mode keeps PostgreSQL's replicas connecting to its port."""
+    is_postgresql = isinstance(database, Postgresql)
+    if is_postgresql:
+        database.holder().run("hamgr maintenance on --yes")
+        wait_for(lambda: all("maintenance" in problem_codes(n) for n in database.nodes), "the mode")
+    with impostor_on_primary(database) as node:
+        number = signal.SIGINT if is_postgresql else signal.SIGKILL
+        node.signal(node.processes(database.server_pattern), number)
+        wait_for(lambda: node.read(_RECORD).split()[2:], "two connections to the impostor")
+        if is_postgresql:
+            node.run("hamgr maintenance off")
+        database.holder(other_than=node)
+
+
+def assert_zookeeper_distrusts_members(database: Database) -> None:
+    node = database.nodes[0]
+    [file] = node.attempt(f"find {DATA}/.hamgr* /run/postgresql -name member.pem").stdout.split()
+    verify = "openssl verify -CAfile /etc/hamgr/tls/ca.pem"
+    node.run(f"{verify} /etc/hamgr/tls/node.pem")
+    assert "issuer" in node.attempt(f"{verify} {file}").stderr
+
+
+def rotate_key(database: Database) -> None:
+    first, key = database.nodes[0], secrets.token_bytes(32)
+    old = bytes.fromhex(first.read("/etc/hamgr/cluster.key"))
+    database.site.each(lambda node: node.write("new.key", f"{key.hex()}\n", 0o600))
+    for step in ("add new.key", f"use {fingerprint(key)} --yes", f"drop {fingerprint(old)} --yes"):
+        command = f"timeout 90 sh -c 'until hamgr key {step}; do sleep 1; done'"
+        database.site.each(lambda node: node.run(command))  # noqa: B023
+
+
+def assert_false_donor_is_refused(database: Database) -> None:
+    """MySQL sends the password to a donor, which must be a member. Replace their certificates."""
+    joiner = database.others(database.holder())[0]
+
+    def present(ca: str, certificate: str, key: str) -> None:
+        for node in database.others(joiner):
+            change = f"SET GLOBAL ssl_cert = '{certificate}', GLOBAL ssl_key = '{key}'"
+            change += f", GLOBAL ssl_ca = '{ca}'"
+            as_root(node.file(DATA), change, "ALTER INSTANCE RELOAD TLS")
+
+    def has_refused() -> bool:
+        query = "SELECT last_error_message FROM performance_schema.replication_connection_status"
+        return "certificate verify failed" in str(as_root(joiner.file(DATA), query))
+
+    present("ca.pem", "server-cert.pem", "server-key.pem")
+    as_root(joiner.file(DATA), "STOP GROUP_REPLICATION")
+    wait_for(has_refused, "the refusal of the donor")
+    present(*(f"{DATA}/.hamgr-tls/{name}.pem" for name in ("ca", "member", "member")))
+
+
+@KINDS
+def test_new_cluster_refuses_an_impostor_after_a_key_rotation(kind: type[Database]) -> None:
+    with running(kind) as database, client(database):
+        assert_zookeeper_distrusts_members(database)
+        rotate_key(database)
+        wait_replicating(database)
+        assert_impostor_is_refused(database)
+        wait_replicating(database)
+        if isinstance(database, Mysql):
+            assert_false_donor_is_refused(database)
+        if isinstance(database, Postgresql):
+            assert "snakeoil" in database.sql(database.nodes[1], "SHOW ssl_cert_file")[0]
+            with impostor_on_primary(database) as node:
+                node.attempt(f"timeout 20 hamgr switchover {GROUP} --yes")
+                database.holder(other_than=node)
+
+
+@KINDS
+def test_upgrade_from_0_2(kind: type[Database], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Follow "Upgrade hamgr" in docs/how-to/operate.md."""
+    old, new = images.build_release(VERSION_0_2), images.build_package()
+    monkeypatch.setattr(images, "build_package", lambda: old)
+    with running(kind) as database, client(database):
+        primary = database.holder()
+
+        def servers() -> list[object]:
+            return [node.processes(database.server_pattern) for node in database.nodes]
+
+        def install(node: Node) -> None:
+            node.file("/opt/hamgr.deb").write_bytes(new.read_bytes())
+            node.run("apt-get install -y /opt/hamgr.deb")
+
+        before = servers()
+        primary.run("hamgr maintenance on --yes")
+        database.site.each(install)
+        for node in (*database.others(primary), primary):
+            node.run("systemctl restart hamgr")
+            wait_for(lambda: database.member(node).get("state"), "the new worker")  # noqa: B023
+        database.wait_online()
+        primary.run("hamgr maintenance off")
+        if isinstance(database, Postgresql):
+            query = "SELECT ssl FROM pg_stat_replication JOIN pg_stat_ssl USING (pid)"
+            wait_for(lambda: database.sql(primary, query) == ["t", "t"], "replication with TLS")
+        else:
+            wait_for(lambda: "not verify" in str(status(primary)["problems"]), "the warning")
+        assert (servers(), database.holder()) == (before, primary)
+        if isinstance(database, Mysql):
+            # A member that restarts before the planned outage must still be able to join.
+            primary.run(
+                f"hamgr database restart {GROUP} --node {database.others(primary)[0]} --yes"
+            )
+            database.site.each(lambda node: node.run("systemctl stop hamgr"))
+            database.site.each(lambda node: node.run("systemctl start hamgr"))
+        elif isinstance(database, Mongodb):
+            primary.run(f"hamgr database restart {GROUP} --yes")
+        wait_replicating(database)
+        assert_impostor_is_refused(database)
