@@ -9,6 +9,7 @@ import socket
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -169,6 +170,19 @@ class MysqlServer(Server):
     def error_in(line: str) -> str:
         """Return the error that a line of the log reports, or ""."""
         return line.partition("[ERROR] ")[2]
+
+    def pid(self) -> int:
+        """Return the ID of the server's process, or 0.
+
+        A clone's donor opens and closes its data files, which releases their locks (fcntl(2)).
+        """
+        if pid := super().pid():
+            return pid
+        with suppress(OSError, ValueError):
+            pid = int((self.data / "mysqld.pid").read_text())
+            if f"\0--datadir={self.data}\0".encode() in Path(f"/proc/{pid}/cmdline").read_bytes():
+                return pid
+        return 0
 
     def observe(self) -> Observation:
         """Return the state of the running server."""

@@ -10,8 +10,9 @@ import pytest
 from hamgr.adapters import certificates
 from hamgr.drivers.mysql.settings import arguments
 from hamgr.drivers.replicated.messages import Operate, Operation
+from hamgr.model.types import ObservedState
 from tests.support.databases.mysql import Mysql, as_root
-from tests.support.databases.product import SYSTEM_USER
+from tests.support.databases.product import SYSTEM_USER, Product
 from tests.support.databases.single import Machine, SingleMember, free_port, temporary_machine
 
 CONNECTIONS = "SELECT id FROM performance_schema.processlist WHERE user = 'hamgr'"
@@ -125,3 +126,14 @@ def test_own_certificate_outside_the_tls_table_is_kept_and_reported(machine: Mac
     machine.settings["parameters"] |= {"ssl_cert": str(own), "ssl_key": str(own)}
     asyncio.run(scenario())
     assert as_root(machine.data, "SELECT @@ssl_cert") == [(str(own),)]
+
+
+@pytest.mark.timeout(900)
+def test_new_worker_finds_a_server_that_has_served_a_clone(primary: Machine):
+    async def scenario():
+        async with primary.running():
+            assert (await primary.act("probe")).state is ObservedState.STARTED
+
+    Product.prepare(primary.database, copies := primary.data.parent / "copies")
+    as_root(primary.data, f"CLONE LOCAL DATA DIRECTORY = '{copies}/data'")
+    asyncio.run(scenario())
