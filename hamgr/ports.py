@@ -24,6 +24,7 @@ from hamgr.model.types import (
     Duration,
     Epoch,
     GroupName,
+    HardwareId,
     Instant,
     NodeName,
     ProbeMode,
@@ -44,8 +45,8 @@ class Transport(Protocol):
     def has_address(self) -> bool:
         """Return whether this machine has the node's address on at least one ring."""
 
-    def hardware_id(self) -> str:
-        """Return what identifies this machine across boots, or "" if unknown (rule 26.5)."""
+    def hardware_id(self) -> HardwareId:
+        """Return what identifies this machine across boots (rule 26.9)."""
 
     def send(self, to: NodeName, heartbeat: Heartbeat) -> None:
         """Send a heartbeat without blocking. Send errors are counted, not raised."""

@@ -119,8 +119,17 @@ def clear(group: str, node: str, **options: Any) -> None:
     is_flag=True,
     help="With `off`: confirm that an unreachable holder is powered off.",
 )
+@click.option(
+    "--stopped-on",
+    metavar="NODE",
+    multiple=True,
+    help="With `off`: confirm that the group does not run on a node that cannot verify this. "
+    "May be repeated.",
+)
 @request_options
-def maintenance(mode: str, group: str, holder_is_down: bool, **options: Any) -> None:
+def maintenance(
+    mode: str, group: str, holder_is_down: bool, stopped_on: tuple[str, ...], **options: Any
+) -> None:
     """Turn maintenance mode on or off.
 
     In maintenance, hamgr does not monitor, stop, move or fail over a group. Its services and VIPs
@@ -128,6 +137,8 @@ def maintenance(mode: str, group: str, holder_is_down: bool, **options: Any) -> 
     """
     if holder_is_down and mode == "on":
         raise click.UsageError("--holder-is-down is valid only with `maintenance off`")
+    if stopped_on and mode == "on":
+        raise click.UsageError("--stopped-on is valid only with `maintenance off`")
     warning = ""
     if mode == "on":
         warning = f"Failover of {group or 'all groups'} is disabled until `hamgr maintenance off`."
@@ -136,6 +147,11 @@ def maintenance(mode: str, group: str, holder_is_down: bool, **options: Any) -> 
             f"If the unreachable holder is still running, {group or 'its groups'} will be active "
             "on two nodes."
         )
+    if stopped_on:
+        nodes = ", ".join(stopped_on)
+        warning = f"{warning} A service that still runs on {nodes} will be active on two nodes."
     kind = RequestKind.MAINTENANCE_ON if mode == "on" else RequestKind.MAINTENANCE_OFF
-    request = Request(id=new_request_id(), kind=kind, group=group, confirmed=holder_is_down)
-    run_request(request, warning, **options)
+    request = Request(
+        id=new_request_id(), kind=kind, group=group, confirmed=holder_is_down, stopped_on=stopped_on
+    )
+    run_request(request, warning.strip(), **options)

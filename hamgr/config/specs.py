@@ -218,5 +218,6 @@ def _service_spec(service: Service) -> ServiceSpec:
         restart_primary=service.restart_primary,
         restart_window=int(service.restart_window),
         on_failure=OnFailure(service.on_failure),
+        tolerates_overlap=service.declared_stop_time == 0,
         after_vips=service.after_vips,
     )

@@ -22,7 +22,12 @@ from hamgr.engine.dependencies import (
     start_wait_reason,
 )
 from hamgr.engine.eligibility import STEP_DOWN_WINDOW
-from hamgr.engine.fence_intents import UncleanGrants, request_as_voter, request_for_stop_failures
+from hamgr.engine.fence_intents import (
+    UncleanGrants,
+    request_as_voter,
+    request_for_stop_failures,
+    request_for_strays,
+)
 from hamgr.engine.fencing import FenceIntents, Fencing
 from hamgr.engine.grants import (
     is_successor_ready,
@@ -36,6 +41,7 @@ from hamgr.engine.lease import LeaseManager
 from hamgr.engine.maintenance import is_end_requested
 from hamgr.engine.managed_group import ManagedGroup
 from hamgr.engine.rings import RingMonitor
+from hamgr.engine.strays import stray_wait_reason
 from hamgr.engine.view import ClusterView, is_stop_failed
 from hamgr.model import events as ev
 from hamgr.model.effects import Effect, Log, NotifyReplicas
@@ -386,6 +392,8 @@ class GroupController:
                     now,
                     own_stop_failed=own_stop_failed,
                 )
+                if plan.strays and not own_stop_failed:
+                    request_for_strays(self._intents, group.name, plan, self._view, now)
             self._update_dampener(group, now)  # The group may have started or stopped.
             self._announce_changes(group, plan, now)
         effects += self._fence(now, own_stop_failed)
@@ -519,6 +527,7 @@ class GroupController:
         effects, stop_wait = group.unclean.resolve(
             spec, activation.unclean, view, self._intents, now
         )
+        stop_wait = stop_wait or stray_wait_reason(group.name, view, now)
         group.stop_wait = self.fencing.with_obstacle(stop_wait)
         has_successor = successor is not None and (
             not group.eligibility.fails_only_network_checks

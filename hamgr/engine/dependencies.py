@@ -7,6 +7,7 @@ to a third node. Each node therefore checks the constraints again whenever it ac
 
 from hamgr.engine.grants import is_successor_ready
 from hamgr.engine.managed_group import Groups, ManagedGroup
+from hamgr.engine.strays import stray_wait_reason
 from hamgr.engine.view import ClusterView
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import UNPLANNED, GroupPlan
@@ -108,6 +109,8 @@ def may_step_down(
     latest choice, any node that can run the group is enough (protocol rules 12.4 to 12.6).
     """
     if plan.holder is None or plan.holder.epoch != group.local.epoch:
+        return False
+    if stray_wait_reason(group.name, view, now):
         return False
     # A holder that clients cannot reach gains nothing by keeping the group, so it has no limit.
     if group.backoff.is_step_down_limit_reached(now) and not has_network_failure(

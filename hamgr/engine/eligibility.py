@@ -212,7 +212,8 @@ class Eligibility:
     def _inactive_service_ineligibility(self, service: LocalService) -> Reason | None:
         local, spec = self._local, service.spec
         if not (local.spec.clone or spec.promotable):
-            return None
+            is_stray = service.retry_at and service in local.stray_services()
+            return Code.NO_STOP(service=spec.name, detail=service.reason) if is_stray else None
         if local.mode.is_frozen and spec.promotable and spec.has_status and service.is_probed:
             return Code.UNMONITORED(service=spec.name)
         if service.is_stop_failing:

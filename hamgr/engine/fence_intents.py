@@ -19,6 +19,7 @@ from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
     MILLISECOND,
     NEVER,
+    STOP_RETRY,
     Duration,
     Epoch,
     GroupName,
@@ -27,6 +28,7 @@ from hamgr.model.types import (
     NodeName,
     RequestKind,
     RequestState,
+    Stray,
 )
 
 
@@ -57,19 +59,21 @@ class UncleanGrants:
         effects: list[Effect] = []
         wait: Reason | None = None
         for grant in unclean:
-            if is_stop_confirmed(grant, spec.name, view):
+            is_confirmed = is_stop_confirmed(grant, spec.name, view)
+            if is_confirmed and not view.may_survive_reboot(grant, spec.name):
                 continue
             is_new = grant.epoch not in self._since
             since = self._since.setdefault(grant.epoch, _wait_start(grant, view, now))
             stop_failed = is_stop_failed(grant, spec.name, view)
+            needs_fencing = not is_confirmed and (spec.fencing_required or stop_failed)
             message = None
             if (
-                spec.fencing_required
+                needs_fencing
                 and not stop_failed
                 and _is_still_stopping(grant, spec.name, view, now)
             ):
                 wait = wait or Code.STILL_STOPPING(node=grant.node)
-            elif spec.fencing_required or stop_failed:
+            elif needs_fencing:
                 reason = Code.MAY_STILL_RUN(group=spec.name)
                 if grant.node != view.node:  # The voters fence this node's earlier boot (26.5).
                     _add_intent(intents, grant, reason, view.timing.interval, view, now)
@@ -141,6 +145,22 @@ def request_for_stop_failures(
             reason = Code.STOP_FAILED_THERE(group=group, cause=report.reason)
             delay = _stop_failure_delay(grant.node, view, now, own_stop_failed)
             _add_intent(intents, grant, reason, delay, view, now)
+
+
+def request_for_strays(
+    intents: FenceIntents, group: GroupName, plan: GroupPlan, view: ClusterView, now: Instant
+) -> None:
+    """As the holder, request fencing of the nodes that cannot stop a stray instance (31.7)."""
+    if plan.holder is None or plan.holder.node != view.node:
+        return
+    for node in plan.strays if plan.maintenance is Maintenance.OFF else ():
+        heartbeat = view.detector.last_heartbeat(node, now)
+        report = heartbeat.report(group) if heartbeat is not None else None
+        if heartbeat is not None and report is not None and report.stray is Stray.RUNNING:
+            reason = Code.STOP_FAILED_THERE(group=group, cause=report.reason)
+            # The target may have the same reason to fence this node for another group (13.14).
+            delay = STOP_RETRY + _stop_failure_delay(node, view, now, own_stop_failed=True)
+            intents.setdefault(node, FenceIntent(heartbeat.lease_id, True, reason, delay))
 
 
 def _stop_failure_delay(

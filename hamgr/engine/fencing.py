@@ -15,7 +15,7 @@ from collections.abc import Callable
 from msgspec import Struct, field
 
 from hamgr.engine.power_on import DeviceCommand, PowerOn, fencing_rank
-from hamgr.engine.view import ClusterView
+from hamgr.engine.view import ClusterView, rejoined_before_fencing
 from hamgr.model.effects import CancelDevice, Effect, Log, RunDevice
 from hamgr.model.events import DeviceAnswered
 from hamgr.model.heartbeat import FENCES_MAX, FenceReport
@@ -286,6 +286,10 @@ class Fencing:
             turn.since = now + DEVICE_SETTLE_TIME
             turn.last_fencer = other_fencer or turn.last_fencer
             return []
+        if not intent.is_manual and self._must_be_fenced_first(node, now):
+            turn.since = now
+            self.wake = min(self.wake, now + view.timing.interval)
+            return []
         if self._must_defer(node, intent, now):
             turn.since = now
             self.wake = min(self.wake, now + view.timing.interval)
@@ -307,6 +311,16 @@ class Fencing:
         job.confirmed.clear()
         job.failures.clear()
         return self._next_level(node, job, now, intent.reason)
+
+    def _must_be_fenced_first(self, node: NodeName, now: Instant) -> bool:
+        """Return whether fencing `node` could close a cycle of power-offs (rule 26.10)."""
+        view = self._view
+        return (
+            view.node < node
+            and view.detector.is_reachable(node, now)
+            and bool(self.devices(view.node))
+            and view.node in rejoined_before_fencing(view)
+        )
 
     def _must_defer(self, node: NodeName, intent: FenceIntent, now: Instant) -> bool:
         """Return whether fencing `node` now would cost the quorum (rules 13.15 and 13.16)."""

@@ -140,6 +140,8 @@ class GrantState:
         ):
             reason = Code.HOLDER_RELEASED(node=holder.node)
             cause = Cause(reason, planned=plan.handover, origin=holder.node, target=successor.node)
+            if view.may_survive_reboot(holder, group):
+                unclean = (*unclean, holder)
             return Activation(successor, cause, ProbeMode.NONE, unclean)
         if voters := view.evicted_by(holder.node, holder.lease_id, now):
             reason = Code.HOLDER_EVICTED(node=holder.node, voters=", ".join(voters))

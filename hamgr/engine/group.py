@@ -48,6 +48,7 @@ from hamgr.model.types import (
     ProbeMode,
     Role,
     ServiceAction,
+    Stray,
 )
 
 
@@ -273,9 +274,33 @@ class LocalGroup:
             for service in required or self.services
         )
 
+    def stray_services(self) -> list[LocalService]:
+        """Return the services that may run without a grant and need a confirmed stop (31.5)."""
+        return [
+            service
+            for service in (() if self.is_active else self.services)
+            if service.role > service.passive_role
+            and not service.is_orphan
+            and self.spec.needs_confirmed_stop(service.spec)
+        ]
+
+    def stray_state(self) -> Stray:
+        """Return the most severe state of the `stray_services`."""
+        services = self.stray_services()
+        if not services:
+            return Stray.NONE
+        if any(each.retry_at and each.found_role > each.passive_role for each in services):
+            return Stray.RUNNING
+        has_failed = any(each.retry_at or each.blocked for each in services)
+        return Stray.UNKNOWN if has_failed else Stray.STOPPING
+
     def failures_expire_at(self) -> Instant:
         """Return when all failures beyond a restart limit will have expired; 0 if none exist."""
         return max((service.failures_expire_at() for service in self.services), default=0)
+
+    def is_verified_by_stop(self, service: LocalService) -> bool:
+        """Return whether only a stop can confirm a service's state after maintenance (31.3)."""
+        return not service.spec.has_status and self.spec.needs_confirmed_stop(service.spec)
 
     def wake(self) -> Instant:
         """Return when `tick` next has work to do, or NEVER."""
@@ -396,6 +421,8 @@ class LocalGroup:
         if (resumes or verifies) and not self.is_active:
             for service in self.services:
                 service.require_probe()
+                if verifies and self.is_verified_by_stop(service):
+                    service.require_stop()
 
     def arm(self) -> list[fx.Effect]:
         """Have the deadman process kill this group if the node's lease expires.
@@ -689,6 +716,10 @@ class LocalGroup:
         services = self.services
         if self.mode.is_frozen:
             services = [service for service in services if self._is_probed_while_frozen(service)]
+            if self.mode is Mode.VERIFYING and not services:
+                # If a probe has found an instance, the operator decides what to stop.
+                strays = self.stray_services()
+                services = strays if all(map(self.is_verified_by_stop, strays)) else []
         step = advance_services(
             services, self._inactive_role, lambda service, action: service.is_due(action, now)
         )

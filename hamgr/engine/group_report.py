@@ -33,6 +33,7 @@ def build_report(
     health = eligibility.dampener.score - (DISK_PENALTY if view.disk_failed else 0)
     unexpected = unexpected_instance(local)
     probe_pending = plan.maintenance is Maintenance.ON and _is_probe_pending(local)
+    stray = local.stray_state()
     if not (
         local.is_active
         or local.spec.clone
@@ -43,6 +44,7 @@ def build_report(
         or group.follower.primary_term
         or unexpected
         or probe_pending
+        or stray
         or own_grants(view, plan)
     ):
         return None
@@ -76,6 +78,7 @@ def build_report(
         unsettled=local.spec.clone and ineligibility is None and eligibility.dampener.is_unsettled,
         primary_term=group.follower.primary_term,
         switching_over=group.follower.is_switching_over,
+        stray=stray,
     )
 
 
@@ -95,7 +98,7 @@ def _has_orphans(local: LocalGroup) -> bool:
 def unexpected_instance(local: LocalGroup) -> Reason | None:
     """Return a reason if a service is running or promoted here although its group is not active.
 
-    Either a probe found the service at the end of maintenance (protocol rule 22.7), or its stop is
+    Either the end of maintenance has not ruled the service out (rules 22.7, 31.4), or its stop is
     failing. Replicas and clones are expected to run, and yield None.
     """
     if local.is_active or local.spec.clone:
@@ -103,25 +106,28 @@ def unexpected_instance(local: LocalGroup) -> Reason | None:
     for service in local.services:
         if not service.is_probed or service.is_orphan:
             continue
-        if service.role <= service.inactive_role(hosting=True, clone=False):
+        if service.role <= service.passive_role:
             continue
-        if local.mode.is_end_requested and service.is_confirmed:
+        if local.mode.is_end_requested and service.is_confirmed and service.spec.has_status:
             return Code.STRAY(service=service.spec.name, state=service.status)
         if service.retry_at and not local.mode.is_frozen:
             return Code.STRAY_NO_STOP(service=service.spec.name, detail=service.reason)
+    for service in local.stray_services() if local.mode.is_end_requested else ():
+        if service.is_probed and (service.spec.has_status or service.retry_at):
+            return Code.STATE_UNKNOWN(service=service.spec.name, detail=service.reason)
     return None
 
 
 def _is_probe_pending(local: LocalGroup) -> bool:
     """Return whether this node has yet to verify that no service was started here by hand.
 
-    This check precedes the end of a group's maintenance (protocol rule 22.7). Services whose
-    drivers cannot report their state are not considered.
+    This check precedes the end of a group's maintenance (rules 22.7, 31.3).
     """
     if not local.mode.is_frozen or local.spec.clone:
         return False
-    return unexpected_instance(local) is not None or any(
-        service.spec.has_status and not (local.mode.is_end_requested and service.is_probed)
+    return bool(unexpected_instance(local) or local.stray_services()) or any(
+        (service.spec.has_status or local.is_verified_by_stop(service))
+        and not (local.mode.is_end_requested and service.is_probed)
         for service in local.services
     )
 

@@ -565,6 +565,8 @@ def _current_state(
             yield Code.AWAITS_PREDECESSOR(node=holder.node, nodes=", ".join(others))
         else:
             yield Code.AWAITS_OWN_STOP(node=holder.node)
+    for node in planned.strays:
+        yield Code.STRAY_ON(node=node)
     if planned.revoked:
         yield Code.NOT_RELEASED(nodes=", ".join(grant.node for grant in planned.revoked))
     if holder is not None and planned.handover:

@@ -178,6 +178,8 @@ class LeaseManager:
         self._leave_reason = ""
         self._unconfirmed = view.incarnation - 1
         """The value for `MemberRecord.unconfirmed`."""
+        self._crashed = 0
+        """The value for `MemberRecord.crashed`."""
 
     @property
     def lease_id(self) -> LeaseId:
@@ -507,6 +509,8 @@ class LeaseManager:
         if before is not None and kind is not WriteKind.RESTORE:
             is_clean = _is_same_machine(before, view) or before.state is MemberState.LEFT
             self._unconfirmed = before.unconfirmed if is_clean else before.incarnation
+            has_stopped = is_same_boot or before.state is MemberState.LEFT
+            self._crashed = before.crashed if has_stopped else before.incarnation
         record = MemberRecord(
             incarnation=view.incarnation,
             generation=generation,
@@ -514,7 +518,8 @@ class LeaseManager:
             by=view.node,
             reason=reason,
             boot=view.boot,
-            hardware_id=view.hardware_id,
+            hardware_id=view.hardware_id.merged_with(before.hardware_id if before else ""),
+            crashed=min(self._crashed, view.incarnation - 1),
             unconfirmed=min(self._unconfirmed, view.incarnation - 1),
             # A write by the recorded machine refuses a claim (rule 26.4).
             duplicate=(before.claim or before.duplicate) if before and is_same_boot else "",
@@ -537,4 +542,4 @@ class LeaseManager:
 
 def _is_same_machine(record: MemberRecord, view: ClusterView) -> bool:
     """Return whether this machine wrote a member record, in this boot or another (rule 26.5)."""
-    return record.boot == view.boot or "" != record.hardware_id == view.hardware_id
+    return record.boot == view.boot or view.hardware_id.matches(record.hardware_id)

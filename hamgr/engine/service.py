@@ -233,10 +233,7 @@ _STATUS_DURING = {
     ServiceAction.STOP: "stopping",
     ServiceAction.PROBE: "probing",
 }
-# UNKNOWN counts as stopped. A driver that cannot report the state must tolerate the start of a
-# service that is already running.
 _PROBED_ROLE = {
-    ObservedState.UNKNOWN: Role.STOPPED,
     ObservedState.STOPPED: Role.STOPPED,
     ObservedState.STARTED: Role.STARTED,
     ObservedState.PROMOTED: Role.PROMOTED,
@@ -278,8 +275,11 @@ class LocalService:
         """When to retry a failed stop, or a failed start of an optional service; 0 if none."""
         self.start_at: Instant = 0
         """When a service that is no longer restarted immediately may start again; otherwise 0."""
+        self.found_role = Role.STOPPED
+        """The role in which the service was last known to be, whatever has failed since."""
         self._new_until: Instant = 0
         self._demote_failed = False
+        self._is_stop_precautionary = False
         self._not_installed_for: ServiceAction | None = None
         """The start or promote action that reported that the service is not installed."""
 
@@ -318,6 +318,11 @@ class LocalService:
     def may_be_running(self) -> bool:
         """Whether the service is not stopped or has an action in progress."""
         return bool(self.action) or self.state is not ServiceState.STOPPED
+
+    @property
+    def passive_role(self) -> Role:
+        """The highest role that the service may have without a grant, unless it is in a clone."""
+        return self.inactive_role(hosting=True, clone=False)
 
     @property
     def active_role(self) -> Role:
@@ -502,6 +507,7 @@ class LocalService:
         """Record that an action other than a monitor has been issued."""
         self.action = action
         self.failed_monitors = 0
+        self._is_stop_precautionary &= action not in UP_ACTIONS
         if action is not ServiceAction.PROBE:
             self._change_state(_BEGIN_EVENT[action])
         if action in (ServiceAction.START, ServiceAction.DEMOTE):
@@ -516,14 +522,17 @@ class LocalService:
         action, self.action = self.action, None
         assert action is not None
         if found is ObservedState.ABSENT and action in DOWN_ACTIONS:
-            ok = ok or self._not_installed_for == self._start_action
+            ok = ok or self._is_stop_precautionary or self._not_installed_for == self._start_action
         if action is ServiceAction.PROBE:
+            if found is ObservedState.UNKNOWN and not self.spec.has_status:
+                # Such a driver must tolerate the start of a service that is already running.
+                found = ObservedState.STOPPED
             self._end_probe(_PROBED_ROLE.get(found) if ok else None)
         elif ok:
             self._confirm(_ROLE_AFTER[action], works=action in UP_ACTIONS)
         elif action is ServiceAction.DEMOTE:
             self._demote_failed = True
-        if not ok:
+        if not ok or (action is ServiceAction.PROBE and not self.is_confirmed):
             self.reason = reason
         elif action in UP_ACTIONS:
             self.reason = ""
@@ -542,6 +551,7 @@ class LocalService:
             self._observe(ObservationEvent.ROLE_FOUND)
             self._change_state(_CONFIRM_EVENT[role])
             self.retry_at = 0
+            self.found_role = role
         if self.role is not Role.STOPPED:
             self._not_installed_for = None
 
@@ -551,6 +561,8 @@ class LocalService:
         `works` means that it got there by coming up, as opposed to being demoted or stopped.
         """
         self._change_state(_CONFIRM_EVENT[role])
+        # A demotion also succeeds if nothing was running.
+        self.found_role = role if works else min(role, self.found_role)
         self._demote_failed = False
         self.retry_at = 0
         if works:
@@ -574,6 +586,13 @@ class LocalService:
         """Have the service probed before its next action, if the driver can report its state."""
         if self.spec.has_status:
             self._observe(ObservationEvent.INVALIDATED)
+
+    def require_stop(self) -> None:
+        """Treat a service that cannot be probed as possibly running until it is stopped (31.3)."""
+        if not self.action:
+            self._end_probe(None)
+            self._is_stop_precautionary = True
+            self.retry_at = 0
 
     def record_monitor(self, ok: bool) -> None:
         """Record a monitor result. The caller handles a failure separately."""
@@ -619,6 +638,8 @@ class LocalService:
     def mark_failed(self, reason: str, found: ObservedState) -> None:
         """Record that the service no longer works, although parts of it may still be running."""
         as_primary = found is ObservedState.PROMOTED
+        if as_primary:
+            self.found_role = Role.PROMOTED
         self._change_state(ServiceEvent.FAILED_AS_PRIMARY if as_primary else ServiceEvent.FAILED)
         self.reason = reason
 

@@ -25,7 +25,9 @@ from hamgr.model.spec import ClusterSpec
 from hamgr.model.timing import Timing
 from hamgr.model.types import (
     NEVER,
+    UNKNOWN_HARDWARE,
     GroupName,
+    HardwareId,
     Instant,
     LeaseId,
     Maintenance,
@@ -82,7 +84,7 @@ class ClusterView:
         revision: int,
         digest: str = "",
         boot: str = "",
-        hardware_id: str = "",
+        hardware_id: HardwareId = UNKNOWN_HARDWARE,
     ) -> None:
         self.node = node
         self.boot = boot
@@ -215,6 +217,18 @@ class ClusterView:
         """Return whether a grant's node has rejoined from another machine without leaving first."""
         member = self.records.members.get(grant.node)
         return member is not None and grant.incarnation <= member.record.unconfirmed
+
+    def may_survive_reboot(self, grant: Grant, group: GroupName) -> bool:
+        """Return whether only a new boot of a grant's node indicates that the group has stopped.
+
+        That boot may run on an exact copy of the machine, so `stop_within` applies (rule 26.8).
+        """
+        member = self.records.members.get(grant.node)
+        if member is None or grant.incarnation > member.record.crashed:
+            return False
+        incarnation, released = self.groups.released(grant.node, group)
+        is_released = incarnation == grant.incarnation and released >= grant.epoch
+        return not is_released and not self.is_fenced(grant.node, grant.lease_id)
 
     def _apply_plan(self, plan: Plan, now: Instant) -> None:
         self.groups.apply_plan(plan)
@@ -431,6 +445,19 @@ def is_stop_failed(grant: Grant, group: GroupName, view: ClusterView) -> bool:
     if report is not None and report.stop_failed and report.epoch == grant.epoch:
         return True
     return grant.epoch in view.planned.get(group, UNPLANNED).stop_failed
+
+
+def rejoined_before_fencing(view: ClusterView) -> set[NodeName]:
+    """Return the nodes that run again, but will be fenced for an earlier boot (rule 26.5)."""
+    return {
+        grant.node
+        for name, group in view.planned.items()
+        for grant in group.unclean
+        if view.is_replaced(grant)
+        and (spec := view.spec.group(name)) is not None
+        and (spec.fencing_required or grant.epoch in group.stop_failed)
+        and not is_stop_confirmed(grant, name, view)
+    }
 
 
 def is_confirmed_down(

@@ -247,7 +247,8 @@ def mac_state(cluster: str, key: bytes, purpose: bytes) -> blake2b:
 def _is_valid(heartbeat: Heartbeat) -> bool:
     """Return whether a decoded heartbeat meets constraints that its field types cannot express."""
     for report in heartbeat.groups:
-        if report.reason is not None and size(report.reason) > REASON_MAX:
+        # Version 0.2 sends reasons that are one byte longer.
+        if report.reason is not None and size(report.reason) > REASON_MAX + 1:
             return False
     return (
         heartbeat.lease_state in _LEASE_STATES

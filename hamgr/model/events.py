@@ -8,10 +8,12 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import Record
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import (
+    UNKNOWN_HARDWARE,
     CheckState,
     Duration,
     Epoch,
     GroupName,
+    HardwareId,
     ObservedState,
     Outcome,
     Power,
@@ -216,8 +218,8 @@ class DeviceAnswered(Struct, frozen=True, kw_only=True):
 class NodeAddressFound(Struct, frozen=True, kw_only=True):
     """The machine now has one of its node's addresses. It had none at the start (rule 26.2)."""
 
-    hardware_id: str = ""
-    """The machine's hardware ID, which depends on the interfaces of those addresses."""
+    hardware_id: HardwareId = UNKNOWN_HARDWARE
+    """The machine's hardware ID, which can depend on the interfaces of those addresses."""
 
 
 class StopRequested(Struct, frozen=True, kw_only=True):

@@ -18,12 +18,21 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from hamgr.model.reasons import Reason
-from hamgr.model.types import NEVER, NO_LEASE_ID, Epoch, GroupName, LeaseId, LeaseState, NodeName
+from hamgr.model.types import (
+    NEVER,
+    NO_LEASE_ID,
+    Epoch,
+    GroupName,
+    LeaseId,
+    LeaseState,
+    NodeName,
+    Stray,
+)
 
 Number = Annotated[int, Meta(ge=0, lt=NEVER)]
 """A non-negative integer. The decoder checks its range."""
 Score = Annotated[int, Meta(gt=-NEVER, lt=NEVER)]
-REASON_MAX = 80
+REASON_MAX = 79
 """The maximum encoded size of the reason in a group report, in bytes."""
 
 
@@ -90,6 +99,8 @@ class GroupReport(Struct, frozen=True, array_like=True, gc=False):
     """The term in which the sender's member of a self-electing service is the primary, or 0."""
     switching_over: bool = False
     """The sender asks the self-electing service to make its member the primary (rule 30.5)."""
+    stray: Stray = Stray.NONE
+    """Whether a service may run on the sender although the group is not active there (31.5)."""
 
 
 class Relay(NamedTuple):

@@ -361,6 +361,8 @@ class Code(Enum):
     ORPHAN = "service {service} was removed from the configuration but failed to stop: {detail}"
     ORPHAN_BLOCKS = "{waiting} cannot start until the removed service {service} stops: {detail}"
     STRAY = "service {service} is {state} although the group is not active on the node"
+    STATE_UNKNOWN = "service {service} may be running: {detail}"
+    STRAY_ON = "a service of the group may be running on {node}. Stop it there, or fence that node"
     STRAY_NO_STOP = "service {service} must not run on the node but failed to stop: {detail}"
     SLOW = "service {service} has been {state} for more than {seconds} s"
     SLOW_VIPS = "{action} the VIPs has taken more than {seconds} s"
@@ -427,6 +429,7 @@ class Code(Enum):
     PREDECESSORS_STOPPED = "{node} no longer waits for a previous holder to stop"
     STOP_FAILURE_RECORDED = "{nodes} failed to stop the group"
     STOP_FAILURE_UNPLANNED = "{nodes} failed to stop the group and no longer has a grant"
+    STRAYS_RECORDED = "{nodes} failed to stop a service that must not run there"
     STOP_FAILURE_CLEARED = "the stop failure on {nodes} is resolved"
     ENTERING_MAINTENANCE = "entering maintenance: {cause}"
     IN_MAINTENANCE = "in maintenance"
@@ -548,6 +551,13 @@ class Code(Enum):
         "waiting for the successor of {group} to confirm that it will not take over"
     )
     AWAIT_DISARM = "waiting for the holder of {group} to confirm maintenance"
+    NOT_VERIFIED = (
+        "{node} has not confirmed that {group} is stopped there ({problem}). Correct that, or "
+        "check the node and run `hamgr maintenance off --stopped-on {node}`"
+    )
+    PROBES_UNREACHABLE = "its agent is unreachable"
+    PROBES_UNREAD = "it cannot use ZooKeeper"
+    PROBES_PENDING = "its probes have not finished"
     AWAIT_REARM = "waiting for {node} to resume managing {group}"
     AWAIT_REARM_UNREACHABLE = (
         "waiting for {node} to resume managing {group}, but {node} is unreachable. Verify that it "

@@ -78,10 +78,13 @@ class MemberRecord(BaseRecord, frozen=True, kw_only=True):
     boot: str = ""
     """The boot of the machine on which the incarnation runs (rule 26.1)."""
     hardware_id: str = ""
-    """Identifies that machine across boots, or is empty if it is unknown (rule 26.5)."""
+    """The hashes that identify that machine across boots, separated by spaces (rule 26.9)."""
     unconfirmed: int = 0
     """Incarnations up to this one may have run on another machine, so this record does not confirm
     that their groups have stopped (rule 26.5)."""
+    crashed: int = 0
+    """Incarnations up to this one may have run in an earlier boot that did not leave the cluster,
+    so `stop_within` applies to their groups (rule 26.8)."""
     claim: str = ""
     """Describes another machine that asks to join as this node (rule 26.3)."""
     duplicate: str = ""
@@ -132,6 +135,8 @@ class GroupPlan(Struct, frozen=True, kw_only=True, dict=True):
     """The epochs whose nodes failed to stop the group. They stay until the stop succeeds or the
     node is fenced or manually confirmed down (rules 13.4 to 13.6).
     """
+    strays: dict[NodeName, LeaseId] = field(default_factory=dict)
+    """The nodes that failed to stop an instance without a grant, and their lease IDs (31.6)."""
     reason: str = ""
     extra: dict[str, Any] = field(default_factory=dict)
 
@@ -257,6 +262,8 @@ class Request(BaseRecord, frozen=True, kw_only=True):
     times: Timing | None = None
     confirmed: bool = False
     """For `maintenance-off`: the operator confirms that the holder is down."""
+    stopped_on: tuple[NodeName, ...] = ()
+    """For `maintenance-off`: the operator confirms that the group does not run on these nodes."""
     by: str = ""
     state: RequestState = RequestState.OPEN
     remaining_groups: tuple[GroupName, ...] = ()

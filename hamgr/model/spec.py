@@ -62,6 +62,8 @@ class ServiceSpec(Struct, frozen=True, kw_only=True):
     """The response to a failure beyond `max_restarts`."""
     after_vips: bool = False
     """The service starts after the group's VIPs have been added (rule 11.5)."""
+    tolerates_overlap: bool = False
+    """A former instance can do no harm, so its share of `stop_within` is 0 (rule 14.6)."""
 
     def timeout(self, action: str) -> Duration:
         """Return the timeout of an action. A probe uses `monitor_timeout`."""
@@ -168,6 +170,12 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
     """The groups with which this group does not share a node."""
     start_after: tuple[GroupName, ...] = ()
     """The groups that must be up on some node before this group starts."""
+
+    def needs_confirmed_stop(self, service: ServiceSpec) -> bool:
+        """Return whether an unknown state of a service keeps other nodes waiting (rule 31.2)."""
+        if self.clone or not service.actions:
+            return False
+        return self.fencing_required or (self.stop_within > 0 and not service.tolerates_overlap)
 
 
 DENSE_NODES_MAX = 7

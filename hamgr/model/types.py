@@ -232,6 +232,39 @@ class CheckState(str, Enum):
     """The check has failed, and has since succeeded fewer than `rise` times in a row."""
 
 
+class HardwareId(NamedTuple):
+    """Identifies a machine across boots (rule 26.9). It is empty if the machine is unknown."""
+
+    hashes: tuple[str, ...] = ()
+    """The values to store in the member record."""
+    aliases: frozenset[str] = frozenset()
+    """Further values that an earlier boot of this machine may have stored."""
+
+    def matches(self, recorded: str) -> bool:
+        """Return whether this machine is the one that a `MemberRecord.hardware_id` describes."""
+        return any(each in self.hashes or each in self.aliases for each in recorded.split())
+
+    def merged_with(self, recorded: str) -> str:
+        """Return the next `MemberRecord.hardware_id`, which keeps the hashes of late interfaces."""
+        earlier = recorded.split() if self.matches(recorded) else []
+        return " ".join(list(dict.fromkeys((*self.hashes, *earlier)))[:HARDWARE_HASHES_MAX])
+
+
+HARDWARE_HASHES_MAX = 8
+UNKNOWN_HARDWARE = HardwareId()
+
+
+class Stray(IntEnum):
+    """The state of a service that may run on a node on which its group is not active (rule 31)."""
+
+    NONE = 0
+    STOPPING = 1
+    UNKNOWN = 2
+    """The stop has failed, but no driver has found the service running."""
+    RUNNING = 3
+    """A driver has found the service running, and the stop has failed."""
+
+
 class ObservedState(str, Enum):
     """The state of a service as reported by its driver."""
 

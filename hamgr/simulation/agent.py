@@ -265,7 +265,7 @@ class SimulatedAgent:
             config_digest=disk.document.digest if disk.document is not None else "",
             version=str(self.version),
             boot=host.boot_id,
-            hardware_id=host.hardware_id,
+            hardware_id=host.read_hardware_id(),
         )
         self._session = SimulatedSession(
             world.scheduler,

@@ -92,7 +92,7 @@ class AvailabilityChecker:
         named = tuple(name for name in (target, peer) if name)
         is_local = named and not fault.kind.startswith("zk_") and fault.kind != "partition"
         affected = named if is_local else tuple(self._world.hosts)
-        with_server = fault.kind in ("crash", "pause", "pause_jump") and (
+        with_server = fault.kind in ("crash", "new_hardware", "pause", "pause_jump") and (
             self._world.scenario.ensemble_inside
         )
         self._mark_affected(tuple(self._world.hosts) if with_server else affected)

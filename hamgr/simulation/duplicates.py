@@ -35,7 +35,8 @@ def start_duplicate(
 ) -> Undo | None:
     """Start a duplicate of the target node.
 
-    Its disk is a current copy (`fault.amount` 0), an old backup (1), or empty (2).
+    Its disk is a current copy (`fault.amount` 0), an old backup (1), or empty (2). With 3, the
+    disk is a current copy, and the hardware ID is copied too.
     """
     world = context.world
     if target in world.network.duplicates:
@@ -44,8 +45,10 @@ def start_duplicate(
     host = Host(world, target, machine=f"{target}'")
     host.hardware_id = host.boot_id = f"d{world.now // MILLISECOND}"
     host.installed, host.version = original.installed, original.version
-    if fault.amount < 2:
-        host.disk.incarnation = max(0, original.disk.incarnation - int(fault.amount))
+    if fault.amount == 3:
+        host.hardware_id = original.hardware_id
+    if fault.amount != 2:
+        host.disk.incarnation = max(0, original.disk.incarnation - int(fault.amount == 1))
         host.disk.facts, host.disk.document = original.disk.facts, original.disk.document
     duplicate = Duplicate(context, host)
     host.own_observer = duplicate

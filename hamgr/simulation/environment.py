@@ -15,7 +15,7 @@ from hamgr.model.effects import Effect, Log, RunDevice, Write
 from hamgr.model.events import Event
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.types import Duration, Epoch, GroupName, Instant, NodeName
+from hamgr.model.types import Duration, Epoch, GroupName, HardwareId, Instant, NodeName
 from hamgr.simulation.clock import Clock, Scheduler
 from hamgr.simulation.deadman import SimulatedDeadman
 from hamgr.simulation.devices import FenceDevice
@@ -182,7 +182,6 @@ class AgentHost(Protocol):
     machine: str
     was_refused: bool
     boot_id: str
-    hardware_id: str
     clock: Clock
     disk: Disk
     kernel: Kernel
@@ -191,6 +190,9 @@ class AgentHost(Protocol):
     installed: ClusterSpec
     version: int
     newer_wire: NewerWire
+
+    def read_hardware_id(self) -> HardwareId:
+        """Return the hardware ID as the agent finds it in this boot."""
 
     @property
     def observer(self) -> HostObserver:

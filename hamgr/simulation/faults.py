@@ -1,8 +1,9 @@
 """The functions that inject and undo each kind of fault, listed by name in `KINDS`."""
 
-from hamgr.model.events import AttributeChanged, ServiceScored
+from hamgr.model.events import AttributeChanged, ServiceChanged, ServiceScored
+from hamgr.model.records import UNPLANNED
 from hamgr.model.spec import ServiceSpec
-from hamgr.model.types import MILLISECOND, SECOND, GroupName, NodeName
+from hamgr.model.types import MILLISECOND, SECOND, GroupName, Maintenance, NodeName, ObservedState
 from hamgr.simulation.disk import Disk
 from hamgr.simulation.duplicates import start_duplicate
 from hamgr.simulation.fault_context import FaultContext, Inject, Undo
@@ -314,6 +315,35 @@ def _service_dies(context: FaultContext, fault: Fault, target: NodeName, peer: N
             crash_service(context, target, group.name, service)
 
 
+def _manual_start(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    """Start the first group's last service by hand, unless the group is active on the target."""
+    host, group = _host(context, target), context.world.spec.groups[0]
+    service = group.services[-1]
+    key = group.name, service.name
+    plan = context.world.plan()
+    planned = plan.groups.get(group.name, UNPLANNED) if plan is not None else UNPLANNED
+    # Outside maintenance, hamgr learns of the instance only if the driver can report it.
+    is_detectable = service.has_status or planned.maintenance is Maintenance.ON
+    if host.agent is not None and is_detectable and not host.active(group.name):
+        host.services.manual[key] = context.world.now
+        if service.has_status:
+            event = ServiceChanged(
+                group=group.name, service=service.name, found=ObservedState.STARTED
+            )
+            host.agent.in_process(host.agent.post, event)
+
+    def undo() -> None:
+        host.services.manual.pop(key, None)
+
+    return undo
+
+
+def _new_hardware(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    """Cut the target's power. It boots with another hardware ID."""
+    _host(context, target).hardware_id = f"{target}@{context.world.now}"
+    return _crash(context, fault, target, peer)
+
+
 def crash_service(
     context: FaultContext, node: NodeName, group: GroupName, service: ServiceSpec
 ) -> None:
@@ -403,6 +433,7 @@ def _address_removed(context: FaultContext, fault: Fault, target: NodeName, peer
 KINDS: dict[str, Inject] = {
     "bind_roles": _bind_roles,
     "crash": _crash,
+    "new_hardware": _new_hardware,
     "duplicate": start_duplicate,
     "kill_agent": _kill_agent,
     "restart_agent": _restart_agent,
@@ -452,6 +483,8 @@ KINDS: dict[str, Inject] = {
     "stop_fails": _service_failure("stop_fails"),
     "services_false_success": _service_failure("false_success"),
     "service_dies": _service_dies,
+    "manual_start": _manual_start,
+    "probe_fails": _service_failure("probe_fails"),
     "promote_fails": _service_failure("promote_fails"),
     "demote_fails": _service_failure("demote_fails"),
     "monitor_fails": _service_failure("monitor_fails"),

@@ -13,6 +13,7 @@ from hamgr.model.types import (
     SECOND,
     Duration,
     GroupName,
+    HardwareId,
     Instant,
     NodeName,
     ObservedState,
@@ -287,6 +288,11 @@ class Host:
         self.world.scheduler.after(
             int(self.rng.random() * 200 * MILLISECOND), self.when_awake, self.start_agent
         )
+
+    def read_hardware_id(self) -> HardwareId:
+        """Return the hardware ID. In every other boot, the second ring's interface is missing."""
+        late = () if self._boots % 2 else (f"{self.hardware_id}+",)
+        return HardwareId((self.hardware_id, *late))
 
     def pause(self) -> None:
         """Pause the whole host, including its clock, as a hypervisor does."""

@@ -161,12 +161,19 @@ class FaultInjector(FaultContext):
     def _end_maintenance(self, group: GroupName) -> None:
         plan = self.world.plan()
         planned = plan.groups.get(group) if plan is not None else None
+        down = tuple(name for name, host in self.world.hosts.items() if host.stays_down)
         if (
             planned is not None
             and planned.maintenance is not Maintenance.OFF
             and not (
                 self.submit(
-                    Request(id="", kind=RequestKind.MAINTENANCE_OFF, group=group, confirmed=True)
+                    Request(
+                        id="",
+                        kind=RequestKind.MAINTENANCE_OFF,
+                        group=group,
+                        confirmed=True,
+                        stopped_on=down,
+                    )
                 )
             )
         ):

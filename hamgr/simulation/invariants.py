@@ -205,6 +205,7 @@ class InvariantChecker:
         self.world.note(host.name, f"START {group} epoch {epoch}")
         assert host.agent is not None
         self._check_epoch_unique(group, epoch, host.name, host.agent.incarnation)
+        self.safety.check_manual_instances(group, f"{node} starts {group}", node)
         top = self._highest_epochs.get(group, 0)
         if epoch < top and not self._is_tolerated(host, group):
             self.violate(

@@ -120,6 +120,15 @@ class SafetyChecker:
         for op in write.ops:
             if isinstance(op.record, Leader):
                 self._world.scheduler.after(0, self._note_leader_write, host.name, op.record.term)
+            elif isinstance(op.record, MemberRecord) and op.record.boot == host.boot_id:
+                stored = self._world.ensemble.tree.get(op.path, MISSING)
+                if (
+                    isinstance(stored.record, MemberRecord)
+                    and stored.version == op.version
+                    and host.hardware_id in stored.record.hardware_id.split()
+                    and op.record.unconfirmed > stored.record.unconfirmed
+                ):
+                    self._violate("fence", f"{host.name} does not recognize its earlier boot")
 
     def _note_leader_write(self, node: NodeName, term: int) -> None:
         if self._leader is not None and self._may_replace(self._leader):
@@ -171,6 +180,13 @@ class SafetyChecker:
                 self._violate(
                     "fence", f"{host.name} fences {fence.node}, which has a valid grant for {name}"
                 )
+
+    def check_manual_instances(self, group: GroupName, event: str, node: NodeName = "") -> None:
+        """Check that no node but `node` has long run a manually started instance (rule 31)."""
+        for host in self._world.hosts.values():
+            for (name, service), since in host.services.manual.items():
+                if name == group and host.name != node and self._world.now - since > SECOND // 2:
+                    self._violate("two active", f"{event} while {service} runs on {host.name}")
 
     def on_fence_start(self, host: Host, node: NodeName) -> None:
         """Check that `host` still needs the fence when the device starts to power off `node`."""
@@ -242,6 +258,8 @@ class SafetyChecker:
         witnesses = [node.name for node in self._world.spec.nodes if node.witness]
         for name, group in plan.groups.items():
             former = before.groups.get(name, UNPLANNED) if before is not None else UNPLANNED
+            if former.maintenance is Maintenance.ON and group.maintenance is not Maintenance.ON:
+                self.check_manual_instances(name, f"the maintenance of {name} ends")
             for grant in group.grants:
                 if grant.epoch > former.max_epoch and (
                     grant.node in plan.standby or grant.node in witnesses
@@ -329,7 +347,8 @@ def _has_failed_stop(host: Host) -> bool:
     """Return whether the node reports a failed stop, which is a reason to fence it."""
     engine = host.agent.engine if host.agent is not None else None
     return engine is not None and any(
-        managed.local.stop_failure for managed in engine.controller.groups.values()
+        managed.local.stop_failure or managed.local.stray_services()
+        for managed in engine.controller.groups.values()
     )
 
 

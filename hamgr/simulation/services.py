@@ -81,6 +81,9 @@ class Services:
         """The latest event for each score and attribute. A new engine receives them again."""
         self.primaries: dict[GroupName, NotifyReplicas] = {}
         """The last promotion of which the replicas of each group were notified."""
+        self.manual: dict[Key, Instant] = {}
+        """When an operator started each instance that has not been stopped since. `running` leaves
+        them out, because hamgr cannot prevent them."""
         self._scheduler = scheduler
         self._rng = rng
         self._changed = changed
@@ -190,6 +193,7 @@ class Services:
         }
 
     def _end(self, group: GroupName, everything: bool) -> None:
+        self.manual = {key: at for key, at in self.manual.items() if key[0] != group}
         for number in [n for n, (run, _) in self._runs.items() if run.group == group]:
             self._finish(number, False, "killed")
         for key in [key for key in self._roles if key[0] == group]:
@@ -210,6 +214,7 @@ class Services:
     def power_off(self) -> None:
         """Stop all services and discard the actions in progress without a reply."""
         self._runs.clear()
+        self.manual.clear()
         groups = sorted({group for group, _ in self._roles})
         self._roles.clear()
         self._indeterminate.clear()
@@ -236,7 +241,7 @@ class Services:
         effect, answer = self._runs.pop(number)
         key, found = (effect.group, effect.service), ObservedState.UNKNOWN
         if effect.action in READ_ONLY:
-            role = self._roles.get(key, Role.STOPPED)
+            role = Role.STARTED if key in self.manual else self._roles.get(key, Role.STOPPED)
             found = ObservedState.FAILED if key in self._indeterminate else FOUND[role]
             looks_healthy = found in (ObservedState.STARTED, ObservedState.PROMOTED) or (
                 self._rng.random() < self.failure_rates.false_success
@@ -244,6 +249,7 @@ class Services:
             if ok and effect.action == "monitor" and not looks_healthy:
                 ok, reason = False, "not running"
         elif ok:
+            self.manual.pop(key, None)
             bare = effect.action == "demote" and key in self._without_stop
             self._roles[key] = Role.STOPPED if bare else REACHES[effect.action]
             self._indeterminate.pop(key, None)

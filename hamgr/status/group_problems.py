@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from hamgr.control import DEADMAN, DEADMAN_CHILD, AgentStatus
 from hamgr.model.reasons import Code, Reason
-from hamgr.model.records import Plan
+from hamgr.model.records import UNPLANNED, Plan
 from hamgr.model.snapshot import GroupView
 from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.types import NodeName
@@ -295,6 +295,9 @@ def _peer_problems(
     """
     if group.in_maintenance:
         return
+    for node in plan.groups.get(spec.name, UNPLANNED).strays if plan is not None else ():
+        text = f"{spec.name} cannot start or fail over: {Code.STRAY_ON(node=node)}"
+        yield degraded(ProblemCode.SERVICE_PROBLEM, text)
     standby = plan.standby if plan is not None else ()
     for node, report in peers.reports(peers.reachable_peers(agent), spec.name).items():
         reason = report.reason or (None if report.eligible else Code.CONDITION())

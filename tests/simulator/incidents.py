@@ -711,6 +711,78 @@ INCIDENTS: dict[str, Incident] = {
         groups=("service",),
         inside=False,
     ),
+    # The same, but the second machine also has the holder's hardware ID.
+    "partitioned-holder-is-copied": Incident(
+        (
+            BIND_ROLES,
+            Step(5, "services_hang", HOLDER, "", 1500, 1),
+            Step(10, "isolate", HOLDER, "", 2500, 1),
+            Step(60, "duplicate", HOLDER, "", 2000, 3),
+        ),
+        groups=("service",),
+        inside=False,
+    ),
+    # All nodes lose power, and boot before their second ring is ready.
+    "site-returns-with-late-links": Incident(
+        tuple(Step(0, "crash", node, "", 300) for node in ("n1", "n2", "n3")),
+        nodes_max=3,
+        groups=("fenced", "units"),
+    ),
+    # All nodes lose power, and none is recognized when it returns.
+    "site-returns-with-new-hardware": Incident(
+        (
+            *(Step(0, "new_hardware", node, "", 300) for node in ("n1", "n2", "n3")),
+            Step(12000, "bind_roles"),
+        ),
+        nodes=2,
+        nodes_max=3,
+        groups=("fenced", "fenced", "fenced"),
+        constraint="",
+    ),
+    # A manually started instance cannot be stopped, and then the holder gives up the group.
+    "stray-instance-does-not-stop": Incident(
+        (
+            BIND_ROLES,
+            Step(5, "stop_fails", VOTER, "", 5000, 1),
+            Step(10, "manual_start", VOTER, "", 5000),
+            Step(1200, "restart_agent", HOLDER),
+            Step(5000, "bind_roles"),
+        ),
+        groups=("units",),
+    ),
+    # The same, but the node with that instance becomes unreachable first.
+    "stray-instance-is-cut-off": Incident(
+        (
+            BIND_ROLES,
+            Step(5, "stop_fails", VOTER, "", 5000, 1),
+            Step(10, "manual_start", VOTER, "", 5000),
+            Step(1000, "isolate", VOTER, "", 3000),
+            Step(2000, "restart_agent", HOLDER),
+            Step(5000, "bind_roles"),
+        ),
+        groups=("units",),
+        inside=False,
+    ),
+    # An operator leaves an instance running after maintenance, and no probe reveals it.
+    **{
+        f"manual-start-{name}": Incident(
+            (
+                BIND_ROLES,
+                Step(5, "maintenance_on"),
+                Step(1000, "manual_start", VOTER, "", 2500),
+                Step(1100, fault, VOTER, "", 3500, 1),
+                Step(2200, "maintenance_off"),
+                Step(5500, "maintenance_off"),
+            ),
+            groups=(group,),
+            inside=False,
+        )
+        for name, fault, group in (
+            ("with-failing-probe", "probe_fails", "units"),
+            ("on-isolated-node", "isolate", "units"),
+            ("of-hook", "services_slow", "service"),
+        )
+    },
     # The links of one node fail one after another and recover in a different order.
     "links-fail-in-turn": Incident(
         (

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from hamgr.simulation.invariants import RunResult
 from hamgr.simulation.world import World
-from tests.simulator import mutants_lease, mutants_plan, mutants_service
+from tests.simulator import mutants_lease, mutants_plan, mutants_service, mutants_stop
 from tests.simulator.generators import scenario_for
 
 SAFETY_VIOLATIONS = ("two active", "lease", "epoch twice", "epoch order", "fence", "false release")
@@ -92,6 +92,19 @@ SAFETY = (
     Mutant(mutants_lease.claims_not_refused, ("nodes-are-cloned",), detected_by=("displaced",)),
     Mutant(mutants_lease.other_boot_confirms_stop, ("partitioned-holder-is-replaced",)),
     Mutant(mutants_lease.other_boot_releases, ("partitioned-holder-is-replaced",)),
+    Mutant(mutants_stop.same_hardware_confirms_stop, ("partitioned-holder-is-copied",)),
+    Mutant(
+        mutants_stop.rejoined_nodes_fence_at_once,
+        ("site-returns-with-new-hardware",),
+        seeds=20,
+        detected_by=("mutual fencing",),
+    ),
+    Mutant(mutants_stop.late_ring_changes_identity, ("site-returns-with-late-links",)),
+    Mutant(mutants_stop.failed_probe_confirms_stop, ("manual-start-with-failing-probe",)),
+    Mutant(mutants_stop.hooks_assumed_stopped, ("manual-start-of-hook",)),
+    Mutant(mutants_stop.silent_node_confirms_stop, ("manual-start-on-isolated-node",)),
+    Mutant(mutants_stop.stray_instance_ignored, ("stray-instance-does-not-stop",)),
+    Mutant(mutants_stop.stray_instance_not_recorded, ("stray-instance-is-cut-off",)),
     Mutant(mutants_plan.failed_stop_ignored, ("stop-fails-in-a-handover",)),
     Mutant(mutants_plan.stop_within_not_awaited, ("holder-stalls-with-service",)),
     Mutant(mutants_plan.fence_not_awaited, ("holder-stalls-until-fenced",)),

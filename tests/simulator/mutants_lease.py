@@ -375,6 +375,7 @@ def claims_not_refused(stack: ExitStack) -> None:
 def other_boot_confirms_stop(stack: ExitStack) -> None:
     """A member record from another machine counts as proof that groups have stopped (rule 26)."""
     patch_attribute(stack, ClusterView, "is_replaced", lambda self, grant: False)
+    patch_attribute(stack, ClusterView, "may_survive_reboot", lambda *_: False)
 
 
 def other_boot_releases(stack: ExitStack) -> None:

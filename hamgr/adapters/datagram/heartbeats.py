@@ -16,7 +16,7 @@ from hamgr.model.codec import (
 )
 from hamgr.model.events import HeartbeatReceived
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.types import MICROSECOND, SECOND, NodeName
+from hamgr.model.types import MICROSECOND, SECOND, HardwareId, NodeName
 from hamgr.ports import Post
 
 OUTAGE = 50
@@ -49,8 +49,8 @@ class UdpTransport(Endpoint):
         """Send a heartbeat on every ring."""
         self.send_datagram(to, self._wire.encode(self.add(to, heartbeat), to))
 
-    def hardware_id(self) -> str:
-        """Return what identifies this machine across boots, or "" if unknown (rule 26.5)."""
+    def hardware_id(self) -> HardwareId:
+        """Return what identifies this machine across boots (rule 26.9)."""
         return read_hardware_id(self.own_addresses)
 
     def use(self, wire: HeartbeatCodec) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from msgspec.structs import replace
 
 from hamgr.engine.record_cache import KnownMember
-from hamgr.engine.view import ClusterView, is_stop_confirmed
+from hamgr.engine.view import ClusterView, is_stop_confirmed, rejoined_before_fencing
 from hamgr.model.heartbeat import GroupReport, Heartbeat
 from hamgr.model.reasons import Code, Reason, text
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Plan
@@ -104,19 +104,6 @@ def nodes_being_fenced(heartbeats: Iterable[Heartbeat]) -> set[NodeName]:
         if any([report.stop_failed for report in heartbeat.groups]):
             fenced.add(heartbeat.sender)
     return fenced
-
-
-def _rejoined_before_fencing(view: ClusterView) -> set[NodeName]:
-    """Return the nodes that run again, but will be fenced for an earlier boot (rule 26.5)."""
-    return {
-        grant.node
-        for name, group in view.planned.items()
-        for grant in group.unclean
-        if view.is_replaced(grant)
-        and (spec := view.spec.group(name)) is not None
-        and (spec.fencing_required or grant.epoch in group.stop_failed)
-        and not is_stop_confirmed(grant, name, view)
-    }
 
 
 def reported_problem(report: GroupReport | None) -> str:
@@ -328,7 +315,7 @@ class Placer:
             heartbeat
             for node in view.spec.nodes
             if (heartbeat := heartbeat_of(node.name)) is not None
-        ) | _rejoined_before_fencing(view)
+        ) | rejoined_before_fencing(view)
 
     def assignment(self, group: GroupName) -> Assignment:
         """Return the nodes selected for the group; none if the group is not configured."""

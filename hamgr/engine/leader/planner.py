@@ -19,6 +19,7 @@ from hamgr.engine.leader.inputs import (
     reported_ineligibility,
     successor_ineligibility,
 )
+from hamgr.engine.strays import stray_nodes
 from hamgr.engine.view import ClusterView, is_stop_failed, unplanned_stop_failures
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan
@@ -31,6 +32,7 @@ from hamgr.model.types import (
     Maintenance,
     MemberState,
     NodeName,
+    Stray,
 )
 
 SETTLING_INTERVALS = 20
@@ -166,7 +168,7 @@ def plan_group(draft: Draft, spec: GroupSpec, wanted: NodeName, frozen: bool) ->
     group = draft.plan.groups.get(spec.name, UNPLANNED)
     if group.maintenance in (Maintenance.ON, Maintenance.ENDING):
         return
-    group = _record_takeover(draft, spec, group)
+    group = _record_strays(draft, spec, _record_takeover(draft, spec, group))
     holder = group.holder
     group = _apply_confirmations(draft, spec, _record_stop_failures(draft, spec, group))
     if holder is not None and is_reported_active(draft, holder, spec.name):
@@ -223,6 +225,17 @@ def _record_stop_failures(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gr
     code = Code.STOP_FAILURE_CLEARED if is_cleared else Code.STOP_FAILURE_RECORDED
     nodes = ", ".join(grant.node for grant in changed)
     return draft.set_group(spec.name, replace(group, stop_failed=failed), code(nodes=nodes))
+
+
+def _record_strays(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
+    """Record the nodes that failed to stop a stray instance, and return the assignment (31.6)."""
+    found = stray_nodes(spec.name, draft.view, draft.now, Stray.UNKNOWN, draft.own)
+    strays = {node: lease for node, lease in found.items() if node not in draft.confirmed_down}
+    if strays == group.strays:
+        return group
+    code = Code.STRAYS_RECORDED if strays else Code.STOP_FAILURE_CLEARED
+    nodes = ", ".join(strays or group.strays)
+    return draft.set_group(spec.name, replace(group, strays=strays), code(nodes=nodes))
 
 
 def _has_failed_to_stop(draft: Draft, spec: GroupSpec, grant: Grant) -> bool:
@@ -406,7 +419,10 @@ def _record_unclean(
     unconfirmed = tuple(
         grant
         for grant in ended
-        if not _has_stopped(draft, spec, grant)
+        if (
+            not _has_stopped(draft, spec, grant)
+            or (spec.stop_within and draft.view.may_survive_reboot(grant, spec.name))
+        )
         and grant.node not in draft.confirmed_down
         and (spec.stop_within or spec.fencing_required or grant.epoch in group.stop_failed)
     )
@@ -603,6 +619,7 @@ def unfenced_grantee_reason(draft: Draft, name: GroupName) -> Reason | None:
     """
     group = draft.plan.groups.get(name, UNPLANNED)
     unfenced = [grant.node for grant in group.unclean if grant.epoch in group.stop_failed]
+    unfenced += stray_nodes(name, draft.view, draft.now, Stray.UNKNOWN, draft.own)
     if group.holder is None or not unfenced or not is_reported_active(draft, group.holder, name):
         return None  # An inactive group loses nothing by moving.
     return Code.MAY_RUN_UNFENCED(node=unfenced[0])

@@ -25,6 +25,7 @@ from hamgr.engine.leader.reconfigure import (
     change_timing,
     change_voters,
 )
+from hamgr.engine.view import is_confirmed_down
 from hamgr.model.reasons import Code, Reason, join
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Request
 from hamgr.model.spec import GroupSpec
@@ -116,7 +117,10 @@ def _requester(request: Request) -> Reason | None:
 
 
 PROBE_WAIT_MAX: Duration = 20 * SECOND
-"""How long `maintenance off` waits for service probes. It must be less than REQUEST_TIMEOUT."""
+"""How long `maintenance off` waits for the probes of services that need no confirmed stop.
+
+It must be less than REQUEST_TIMEOUT.
+"""
 
 
 def maintenance_on(draft: Draft, request: Request, changes: RequestedChanges) -> None:
@@ -233,6 +237,9 @@ def maintenance_off(draft: Draft, request: Request, changes: RequestedChanges) -
     `--holder-is-down`, the request itself takes the group away from its unreachable node.
     """
     names = requested_groups(draft, request)
+    if unknown := [node for node in request.stopped_on if draft.view.spec.node(node) is None]:
+        draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=unknown[0]))
+        return
     if not _no_unexpected_instances(draft, request, changes, names):
         return
     waits = []
@@ -265,9 +272,9 @@ def _no_unexpected_instances(
 ) -> bool:
     """Return whether maintenance may end because no service was found started outside of hamgr.
 
-    Return False while the nodes are still probing, for at most PROBE_WAIT_MAX. If a probe finds
-    such a service, refuse the request. hamgr would start a second instance, and only the operator
-    knows which instance has the current data.
+    Return False while the nodes are still probing. If a probe finds such a service, refuse the
+    request. hamgr would start a second instance, and only the operator knows which instance has
+    the current data.
     """
     in_maintenance = {
         name
@@ -288,7 +295,51 @@ def _no_unexpected_instances(
                 Code.STRAY_IN_MAINTENANCE(group=report.group, node=node, cause=report.reason),
             )
             return False
+    for name in sorted(in_maintenance):
+        for node, problem in _unverified_nodes(draft, request, name):
+            reason = Code.NOT_VERIFIED(node=node, group=name, problem=problem)
+            if problem.code is Code.STATE_UNKNOWN:
+                draft.answer(request, RequestState.REFUSED, reason)
+                return False
+            changes.waits.setdefault(request.id, reason)
+    if request.id in changes.waits:
+        return False
+    waiting = [
+        (node, report)
+        for node, report in waiting
+        if report.reason is None or report.reason.code is not Code.STATE_UNKNOWN
+    ]
     return not waiting or draft.now >= changes.since.get(request.id, draft.now) + PROBE_WAIT_MAX
+
+
+def _unverified_nodes(
+    draft: Draft, request: Request, name: GroupName
+) -> Iterator[tuple[NodeName, Reason]]:
+    """Yield each node on which the state of a group in maintenance is unknown, and why (31.4)."""
+    view, holder = draft.view, draft.plan.groups[name].holder
+    spec = view.spec.group(name)
+    if spec is None or not any(spec.needs_confirmed_stop(each) for each in spec.services):
+        return
+    for node in spec.nodes:
+        if node in request.stopped_on:
+            continue
+        heartbeat, member = draft.heartbeat_of(node), view.members.get(node)
+        report = heartbeat.report(name) if heartbeat is not None else None
+        if heartbeat is None:
+            is_off = member is not None and (
+                view.is_fenced(node, member.record.lease_id)
+                or is_confirmed_down(node, member.record.lease_id, view, done=True)
+            )
+            if not is_off and (holder is None or holder.node != node):
+                yield node, Code.PROBES_UNREACHABLE()
+        elif report is not None and report.epoch:
+            continue
+        elif not heartbeat.zk_usable:
+            yield node, Code.PROBES_UNREAD()
+        elif report is not None and report.reason and report.reason.code is Code.STATE_UNKNOWN:
+            yield node, report.reason
+        elif not draft.has_read(node) or (report is not None and report.probe_pending):
+            yield node, Code.PROBES_PENDING()
 
 
 def _maintenance_exit_wait(draft: Draft, name: GroupName, group: GroupPlan) -> Reason:
@@ -912,7 +963,7 @@ def _confirm_earlier_boots(draft: Draft, request: Request) -> bool:
             for grant in group.unclean
             if grant.node == request.node
             and grant.incarnation <= request.incarnation
-            and draft.view.is_replaced(grant)
+            and (draft.view.is_replaced(grant) or draft.view.may_survive_reboot(grant, name))
         ]
         if grants:
             confirmed += [grant.lease_id for grant in grants]

@@ -1,5 +1,6 @@
 """The address adapter and the deadman never damage what is not hamgr's, whatever others change."""
 
+import hashlib
 import select
 import signal
 import socket
@@ -11,7 +12,7 @@ from scapy.layers.inet6 import ICMPv6MLReport2
 from scapy.layers.l2 import Ether
 
 from hamgr import deadman
-from hamgr.adapters.hardware import read_hardware_id
+from hamgr.adapters.hardware import PRODUCT_UUID, read_hardware_id
 from hamgr.lab import netns
 from tests.integration.network.vips import V4, V6, VipHost
 from tests.support.limitations import expect, known_limitation
@@ -442,15 +443,31 @@ def test_a_thousand_vips_work_with_small_socket_buffers(lan, remove: Removal):
     assert "10.80." not in lan.ip("a", "address show")
 
 
-def test_hardware_id_depends_on_the_uuid_and_the_mac_of_the_ring(lan, tmp_path):
-    def hardware_id(address: str = "10.0.0.1") -> str:
-        return lan.call("a", read_hardware_id, [address], tmp_path / "uuid")
+@pytest.mark.parametrize("kind", ["uuid", "no uuid", "placeholder", "container"])
+def test_hardware_id_survives_late_rings_and_an_upgrade(lan, tmp_path, kind):
+    uuid = {"no uuid": "", "placeholder": "03000200-0400-0500-0006-000700080009"}.get(kind, "4c-42")
+    file = tmp_path / PRODUCT_UUID
+    file.parent.mkdir(parents=True)
+    file.write_text(f"{uuid}\n")
+    if kind == "container":
+        (tmp_path / ".dockerenv").touch()
 
-    first = hardware_id()
-    lan.ip("a", "link add other0 up type bridge")
-    assert first and hardware_id() == first
+    def hardware_id():
+        return lan.call("a", read_hardware_id, ["10.0.0.1", "10.0.1.1"], tmp_path)
+
+    lan.ip("a", "link add ring2 address 02:00:00:00:01:01 up type bridge")
+    lan.ip("a", "link add unrelated up type bridge")
+    lan.ip("a", "address add 10.0.1.1/24 dev ring2")
+    recorded = hardware_id().merged_with("")
+    macs = sorted(lan.mac("a", name).replace(":", "") for name in ("eth0", "ring2"))
+    recorded_by_0_2 = hashlib.sha256(" ".join((uuid, *macs)).encode()).hexdigest()[:16]
+    assert hardware_id().matches(recorded_by_0_2)
+    lan.ip("a", "address flush dev ring2")
+    assert hardware_id().matches(recorded) and hardware_id().matches(recorded_by_0_2)
+    lan.ip("a", "link delete ring2")
+    assert hardware_id().matches(recorded)
     lan.ip("a", f"link set eth0 address {MAC}")
-    second = hardware_id()
-    (tmp_path / "uuid").write_text("4c4c4544-0042\n")
-    assert len({first, second, hardware_id()}) == 3
-    assert hardware_id("10.0.0.77") == ""
+    assert hardware_id().matches(recorded) == (kind == "uuid")
+    recorded = hardware_id().merged_with("")
+    file.write_text("4c-43\n")
+    assert not hardware_id().matches(recorded)

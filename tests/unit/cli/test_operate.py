@@ -130,6 +130,7 @@ def test_json_lists_the_remaining_groups(agent: Agent) -> None:
         (switchover, ["crm", "--to", "n2"], {"kind": "switchover", "group": "crm", "node": "n2"}),
         (standby, ["n2"], {"kind": "standby", "group": "", "node": "n2"}),
         (resume, ["n2"], {"kind": "resume", "group": "", "node": "n2"}),
+        (maintenance, ["off", "--stopped-on", "n3"], {"stopped_on": ["n3"], "confirmed": False}),
         (maintenance, ["on"], {"kind": "maintenance-on", "group": "", "confirmed": False}),
         (
             maintenance,

@@ -48,6 +48,7 @@ from hamgr.model.types import (
     NEVER,
     SECOND,
     Duration,
+    HardwareId,
     Instant,
     ObservedState,
     OpKind,
@@ -169,7 +170,7 @@ class Cluster:
             fresh_cluster_id="c1",
             config_digest=self._digest,
             boot=f"{node}.{self.boots[node]}" if node in self.boots else "",
-            hardware_id=self.hardware.get(node, node),
+            hardware_id=HardwareId(tuple(self.hardware.get(node, node).split())),
             has_address=node not in self.without_address,
         )
         self.deliver(node, Tick())

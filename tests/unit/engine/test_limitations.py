@@ -42,3 +42,19 @@ def test_frozen_node_does_not_start_a_group_whose_prerequisite_has_failed() -> N
     cluster.crash("n1")
     cluster.advance(1210 * MILLISECOND)
     expect("app" not in cluster.armed["n2"], "the group waits for its prerequisite")
+
+
+@known_limitation("That does not cover an original that is also paused, in maintenance or unable")
+def test_exact_copy_does_not_replace_the_fencing_of_a_holder_that_cannot_stop() -> None:
+    group = replace(SPEC.groups[0], fencing_required=True, stop_within=SECOND)
+    cluster = settled(Cluster(replace(SPEC, groups=(group,))))
+    assert active(cluster) == ["n1"]
+    cluster.failing["n1", "remove_vips"] = 99
+    cluster.cuts |= {link for node in NODES for link in (("n1", node), (node, "n1"))}
+    cluster.disconnect("n1")
+    cluster.advance(2 * SECOND)
+    assert "n2" not in active(cluster)
+    cluster.hardware["copy"] = "n1"
+    cluster.duplicate("n1", "copy", cluster.incarnations["n1"])
+    cluster.advance(2 * SECOND)
+    expect("n2" not in active(cluster), "the successor waits until the original is fenced")

@@ -46,6 +46,7 @@ from hamgr.model.types import (
     SECOND,
     CheckState,
     Duration,
+    HardwareId,
     ObservedState,
     OnFailure,
     Role,
@@ -115,9 +116,9 @@ class ScriptRunner:
     def do_boot(self, node: str) -> None:
         self._cluster.boot(node)
 
-    def do_hardware(self, node: str, hardware_id: str = "") -> None:
+    def do_hardware(self, node: str, *hashes: str) -> None:
         """Give a machine another hardware ID, or an unknown one, from its next boot on."""
-        self._cluster.hardware[node] = hardware_id
+        self._cluster.hardware[node] = " ".join(hashes)
 
     def do_duplicate(
         self, node: str, machine: str, disk: str = "copy", address: str = "yes"
@@ -130,7 +131,7 @@ class ScriptRunner:
 
     def do_add_address(self, machine: str) -> None:
         self._cluster.without_address.discard(machine)
-        self._cluster.deliver(machine, NodeAddressFound(hardware_id=machine))
+        self._cluster.deliver(machine, NodeAddressFound(hardware_id=HardwareId((machine,))))
 
     def do_hang(self, node: str, *effects: str) -> None:
         """Let the node's adapters sit on effects of these classes, such as RunService."""
@@ -237,6 +238,7 @@ class ScriptRunner:
         interval: str = "",
         confirmed: str = "",
         by: str = "",
+        stopped_on: str = "",
     ) -> None:
         self._requests += 1
         times = timing_for_interval(duration(interval)) if interval else None
@@ -250,6 +252,7 @@ class ScriptRunner:
                 by=by,
                 voters=tuple(filter(None, voters.split(","))),
                 confirmed=bool(confirmed),
+                stopped_on=tuple(filter(None, stopped_on.split(","))),
             )
         )
 
@@ -534,6 +537,7 @@ SERVICE_KINDS: dict[str, dict[str, Any]] = {
         "has_status": True,
     },
 }
+SERVICE_KINDS["synchronous"] = {**SERVICE_KINDS["replica"], "tolerates_overlap": True}
 
 
 def _group_settings(group: str, per_group: dict[str, str]) -> dict[str, Any]:

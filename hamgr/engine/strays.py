@@ -1,0 +1,38 @@
+"""Finds the nodes on which a group's services may run without a grant (rules 31.5 and 31.6)."""
+
+from hamgr.engine.view import ClusterView
+from hamgr.model.heartbeat import Heartbeat
+from hamgr.model.reasons import Code, Reason
+from hamgr.model.records import UNPLANNED
+from hamgr.model.types import GroupName, Instant, LeaseId, NodeName, Stray
+
+
+def stray_nodes(
+    group: GroupName, view: ClusterView, now: Instant, at_least: Stray, own: Heartbeat | None = None
+) -> dict[NodeName, LeaseId]:
+    """Return the unfenced nodes with a stray instance, and their lease IDs.
+
+    A reachable node's report counts, and otherwise the plan. This node is considered only if its
+    heartbeat `own` is given.
+    """
+    spec = view.spec.group(group)
+    if spec is None or not any(spec.needs_confirmed_stop(each) for each in spec.services):
+        return {}
+    recorded = view.planned.get(group, UNPLANNED).strays
+    nodes = {node: recorded[node] for node in spec.nodes if node in recorded and node != view.node}
+    for node in spec.nodes:
+        heartbeat = own if node == view.node else view.detector.last_heartbeat(node, now)
+        if heartbeat is None:
+            continue
+        report = heartbeat.report(group)
+        if report is not None and report.stray >= at_least:
+            nodes[node] = heartbeat.lease_id
+        else:
+            nodes.pop(node, None)
+    return {node: lease for node, lease in nodes.items() if not view.is_fenced(node, lease)}
+
+
+def stray_wait_reason(group: GroupName, view: ClusterView, now: Instant) -> Reason | None:
+    """Return a reason if a peer's stray instance forbids a start of the group, or None."""
+    nodes = stray_nodes(group, view, now, Stray.STOPPING)
+    return Code.STRAY_ON(node=min(nodes)) if nodes else None
