@@ -4,15 +4,30 @@ The BMC listens on the switch's address. It runs this module as its chassis cont
 the arguments SITE NODE followed by "get power" or "set power 0|1" (ipmi_lan(5)).
 """
 
+import secrets
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 from tests.integration.install.images import ROOT
 from tests.integration.install.nodes import CLIENT_ADDRESS, Node, Site, wait_for
 
 USER = "hamgr"
+PACKAGES = ("fence-agents", "ipmitool")
+"""The packages that a node needs to use the BMCs."""
+_DEVICE = """
+[fence.ipmi-{node}]
+agent = "fence_ipmilan"
+nodes = ["{node}"]
+secrets = {{ password = "/etc/hamgr/ipmi.password" }}
+[fence.ipmi-{node}.options]
+ip = "{address}"
+ipport = "{port}"
+username = "{user}"
+lanplus = "1"
+cipher = "3"
+"""
 _EMULATION = """
 mc_setbmc 0x20
 mc_add 0x20 0 no-device-sdrs 0x23 9 8 0x9f 0x1291 0xf02
@@ -53,6 +68,20 @@ def management_controller(site: Site, node: Node, password: str) -> Iterator[Non
             yield
         finally:
             process.kill()
+
+
+@contextmanager
+def fence_devices(site: Site) -> Iterator[str]:
+    """Run a BMC for each node, and yield their configuration. The first node gets the password."""
+    password = secrets.token_hex(8)
+    site.nodes[0].write("/etc/hamgr/ipmi.password", f"{password}\n", 0o600)
+    with ExitStack() as controllers:
+        for node in site.nodes:
+            controllers.enter_context(management_controller(site, node, password))
+        yield "".join(
+            _DEVICE.format(node=node.name, address=CLIENT_ADDRESS, port=port(node), user=USER)
+            for node in site.nodes
+        )
 
 
 def control_chassis(node: Node, request: list[str]) -> None:

@@ -1,13 +1,10 @@
 """Fencing through fence_ipmilan and ipmi_sim, with the agent under the shipped unit."""
 
-import secrets
-from contextlib import ExitStack
-
 import pytest
 
 from tests.integration.install import bmc
 from tests.integration.install.cluster import NODES, VIP, Cluster, install_package
-from tests.integration.install.nodes import CLIENT_ADDRESS, fresh_nodes, wait_for
+from tests.integration.install.nodes import fresh_nodes, wait_for
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -23,32 +20,12 @@ name = "app"
 driver = "systemd"
 unit = "app.service"
 """
-DEVICE = """
-[fence.ipmi-{node}]
-agent = "fence_ipmilan"
-nodes = ["{node}"]
-secrets = {{ password = "/etc/hamgr/ipmi.password" }}
-[fence.ipmi-{node}.options]
-ip = "{address}"
-ipport = "{port}"
-username = "{user}"
-lanplus = "1"
-cipher = "3"
-"""
 
 
 @pytest.fixture(scope="module")
 def fenced():
-    password = secrets.token_hex(8)
-    with fresh_nodes(packages=("fence-agents", "ipmitool")) as site, ExitStack() as controllers:
+    with fresh_nodes(packages=bmc.PACKAGES) as site, bmc.fence_devices(site) as devices:
         site.each(install_package)
-        devices = ""
-        for node in site.nodes:
-            controllers.enter_context(bmc.management_controller(site, node, password))
-            devices += DEVICE.format(
-                node=node.name, address=CLIENT_ADDRESS, port=bmc.port(node), user=bmc.USER
-            )
-        site["n1"].write("/etc/hamgr/ipmi.password", f"{password}\n", 0o600)
         cluster = Cluster(site)
         cluster.create(NODES + devices + GROUP)
         cluster.wait_healthy("fence_test_due")
