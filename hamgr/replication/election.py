@@ -83,10 +83,11 @@ def awaited_members(own: Report, peers: Sequence[Report]) -> list[NodeName]:
     return sorted(peer.node for peer in reports if peer.is_recovering)
 
 
-def _has_lost_data(report: Report, reports: Iterable[Report]) -> bool:
+def _has_lost_data(report: Report, reports: Sequence[Report]) -> bool:
     """Return whether a member has lost data, even if it has yet to find that out (rule R10)."""
     if report.final and report.position:
-        return report.position < proven_position(report.authored, reports)
+        reached = max(each.reached.get(report.node, NO_POSITION) for each in reports)
+        return report.position < max(reached, proven_position(report.authored, reports))
     return report.has_lost_data
 
 

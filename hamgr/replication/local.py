@@ -1,5 +1,7 @@
 """What one node knows: its stored state, its own server, and the reports of its peers."""
 
+from collections.abc import Mapping
+
 from msgspec.structs import replace
 
 from hamgr.model.types import SECOND, Duration, Instant, NodeName
@@ -30,7 +32,7 @@ REPORT_LIFETIME: Duration = 2 * SECOND
 def without_offsets(report: Report) -> Report:
     """Return a report without its growing offsets. A change of the rest is sent at once."""
     position = report.position and Position(report.position.ballot, 0)
-    return replace(report, offset=0, position=position, primary_position=NO_POSITION)
+    return replace(report, offset=0, position=position, primary_position=NO_POSITION, reached={})
 
 
 class LocalState:
@@ -48,8 +50,8 @@ class LocalState:
         self.final = False
         """Whether the server's log is known to have stopped growing (rule R2)."""
         self.primary_position = NO_POSITION
-        self.reached = NO_POSITION
-        """A position that the local log is known to have had on disk (rule R10)."""
+        self.reached: dict[NodeName, Position] = {}
+        """See `Report.reached`. Reports share the dictionary, so it is replaced, never modified."""
         self.has_lost_data = False
         """Whether the log was found to end before `reached`, and has not caught up since."""
         self._reports: dict[NodeName, tuple[Report, Instant]] = {}
@@ -64,15 +66,20 @@ class LocalState:
             authored = sorted((*self.stored.authored, record.ballot))[-history.BRANCHES_MAX :]
             self.stored = replace(self.stored, authored=tuple(authored))
 
-    def recall(self, reached: Position) -> None:
-        """Take note of a position that the local log has had, such as a saved `reached`."""
-        if reached.ballot <= self.stored.promised:  # Otherwise it belongs to a removed state.
-            self.reached = max(self.reached, reached)
+    def recall(self, reached: Mapping[NodeName, Position]) -> None:
+        """Take note of positions that the members' logs have had, such as a saved `reached`."""
+        self.reached = self.reached | {
+            node: position
+            for node, position in reached.items()
+            if position > self.reached.get(node, NO_POSITION)
+            and position.ballot <= self.stored.promised  # Otherwise it belongs to a removed state.
+            and (node == self.node or node in self.policy.members)
+        }
         end = self._end
         if self.stored.data is not Data.VALID:
             self.has_lost_data = False
         elif end is not None:
-            is_short = end < self.reached and not self.seen.primary
+            is_short = end < self.reached.get(self.node, NO_POSITION) and not self.seen.primary
             self.has_lost_data = is_short and (self.final or self.has_lost_data)
 
     def receive(self, report: Report, now: Instant) -> None:
@@ -89,7 +96,8 @@ class LocalState:
         if offered is not None and self.accepts(offered) and (not own or offered.order > own.order):
             self.store(sync_set=offered)
         self._note_author(report.sync_set)
-        self.recall(election.proven_position(self.stored.authored, [report]))
+        self.recall(report.reached)
+        self.recall({self.node: election.proven_position(self.stored.authored, [report])})
 
     def _first_record(self, now: Instant) -> SyncSet | None:
         """Return the record with which a node that has none may begin (rule R4).
@@ -122,7 +130,7 @@ class LocalState:
         self.seen = seen
         if self._may_have_foreign_writes:
             self.store(history=())
-        self.recall(self._durable_position())
+        self.recall({self.node: self._durable_position()})
 
     def _durable_position(self) -> Position:
         """Return a position that the server would reach again after a power cut."""
@@ -206,7 +214,7 @@ class LocalState:
         """Store the history of `source`, and return the action that follows it."""
         self.store(history=source.history, is_protected=False)
         if self.has_lost_data:  # The member may have acknowledged more than it remembers.
-            self.recall(election.rank(source))
+            self.recall({self.node: election.rank(source)})
         self.source = source.node, self.stored.promised
         self.detached = self.final = False
         return Follow(source.node)
@@ -235,4 +243,5 @@ class LocalState:
             authored=stored.authored,
             has_lost_data=self.has_lost_data,
             is_recovering=is_recovering,
+            reached=self.reached,
         )

@@ -209,6 +209,8 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     """The log ends before a position that the member once had (rule R10)."""
     is_recovering: bool = False
     """The member is starting, and expects to report a final position."""
+    reached: dict[NodeName, Position] = {}
+    """The highest position that each member is known to have had on disk (rule R10)."""
 
 
 class SyncReplicas(NamedTuple):

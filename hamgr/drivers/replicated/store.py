@@ -7,42 +7,49 @@ interrupts leaves the other slot intact.
 import fcntl
 import os
 import zlib
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec import DecodeError, json
 
 from hamgr.files import make_directory, write_file
-from hamgr.replication.model import NO_POSITION, Position, Stored
+from hamgr.model.types import NodeName
+from hamgr.replication.model import Position, Stored
 
 SLOT_BYTES = 16384
 SECTOR_BYTES = 512
 
 
 class PositionFile:
-    """An open file with a position that the member's log has reached (rule R10).
+    """An open file with the positions that the members' logs have reached (rule R10).
 
-    The position changes all the time, and an outdated one is still true. It is therefore not in
-    the state file, for whose writes the member must wait.
+    Positions change all the time, and an outdated one is still true. They are therefore not in the
+    state file, for whose writes the member must wait. Each has its own sector, so that an
+    interrupted write cannot mix two values.
     """
 
     def __init__(self, path: Path) -> None:
-        """Open or create the file, and read `position` unless it is damaged. Raises OSError."""
+        """Open or create the file, and read its intact sectors into `reached`. Raises OSError."""
         if not path.exists():
-            write_file(path, json.encode(NO_POSITION).ljust(SECTOR_BYTES))
+            write_file(path, b" " * SLOT_BYTES)
+        content = path.read_bytes()
+        self.reached: dict[NodeName, Position] = {}
+        for at in range(0, len(content), SECTOR_BYTES):
+            sector = content[at : at + SECTOR_BYTES]
+            with suppress(DecodeError, UnicodeDecodeError):
+                self.reached |= json.decode(sector, type=dict[NodeName, Position])
         self._file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-        try:
-            self.position = json.decode(os.pread(self._file, SECTOR_BYTES, 0), type=Position)
-        except DecodeError:
-            self.position = NO_POSITION
-        except OSError:
-            os.close(self._file)
-            raise
 
-    def write(self, position: Position) -> None:
-        """Make `position` durable by overwriting one sector. Raises OSError."""
-        os.pwrite(self._file, json.encode(position).ljust(SECTOR_BYTES), 0)
+    def write(self, reached: dict[NodeName, Position]) -> None:
+        """Make `reached` durable by overwriting the file in place. Raises OSError."""
+        sectors = (json.encode({node: at}).ljust(SECTOR_BYTES) for node, at in reached.items())
+        os.pwrite(self._file, b"".join(sectors).ljust(os.fstat(self._file).st_size), 0)
         os.fdatasync(self._file)
-        self.position = position
+        self.reached = reached
+
+    def close(self) -> None:
+        """Close the file."""
+        os.close(self._file)
 
 
 class StateFile:

@@ -97,7 +97,7 @@ class Runtime(BaseRuntime[Report, Server]):
         except OSError as error:
             log.warning(_UNSAVED, configure.name, error)
         else:
-            self._member.local.recall(positions.position)
+            self._member.local.recall(positions.reached)
             self._spawn(self._save_positions(positions))
 
     def configure(self, configure: Configure) -> None:
@@ -213,11 +213,11 @@ class Runtime(BaseRuntime[Report, Server]):
             self._publish(periodic=True)
 
     async def _save_positions(self, file: PositionFile) -> None:
-        """Save the position in a thread, so that a slow or failing disk does not stop a primary."""
+        """Save positions in a thread, so that a slow or failing disk does not stop a primary."""
         local, has_failed = self._member.local, False
         while True:
             try:
-                if local.reached != file.position:
+                if local.reached != file.reached:
                     await run_blocking(lambda: file.write(local.reached))
                 has_failed = False
             except OSError as error:

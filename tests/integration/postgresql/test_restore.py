@@ -70,20 +70,49 @@ def test_replica_takes_over_after_a_cold_start_with_a_restored_primary(database)
     )
 
 
-def test_operator_returns_to_the_intact_copy_after_a_restored_machine_was_promoted(database):
-    restored, volumes = database.holder(), (database.data_volume, STATE_VOLUME)
-    replicas = database.others(restored)
-    chosen = replicas[0]
+def restore_machine(database: Postgresql, restored: Node) -> list[Commit]:
+    """Leave the primary restored and off, and the others in standby. Return the commits it lost."""
+    volumes, replicas = (database.data_volume, STATE_VOLUME), database.others(restored)
     for volume in reversed(volumes):
         restored.disks[volume].take_snapshot()
     commits = write(database, 30)
     wait_replicated(database, commits)
     for node in replicas:
-        chosen.run(f"hamgr standby {node.name} --yes")
+        replicas[0].run(f"hamgr standby {node.name} --yes")
     wait_for(lambda: all(database.member(n)["state"] == "stopped" for n in replicas), "standby")
     for volume in volumes:
         restored.restore_snapshot(volume)
-    restored.power_on()
+    return commits
+
+
+def test_nodes_without_a_running_server_remember_the_position_of_a_restored_machine(database):
+    restored = database.holder()
+    replicas = database.others(restored)
+    commits = restore_machine(database, restored)
+    database.site.power_off(replicas)
+    database.site.each(Node.power_on)
+    wait_loss_reported(database, restored)
+    restored.wait_booted()
+    wait_for(lambda: "no_safe_candidate" in problem_codes(restored), "the refusal")
+    assert not restored.has_address(VIP)
+
+    for node in replicas:
+        restored.run(f"hamgr resume {node.name}")
+    commits += write(database, 1)
+    wait_replicated(database, commits)
+
+
+def test_operator_returns_to_the_intact_copy_after_a_restored_machine_was_promoted(database):
+    restored = database.holder()
+    replicas = database.others(restored)
+    chosen = replicas[0]
+    commits = restore_machine(database, restored)
+    # The promotion is possible only if no reachable node remembers a later position.
+    database.site.power_off(replicas)
+    for node in replicas:
+        (positions,) = node.file(STATE_VOLUME).glob("postgresql/*.position")
+        positions.unlink()
+    database.site.each(Node.power_on)
     write(database, 1)
     assert database.missing(restored, commits)
 

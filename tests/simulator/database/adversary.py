@@ -3,7 +3,7 @@
 The adversary promotes any member at any time, does not tell the former holder, and breaks links
 between reports and replication independently. No commit may be lost all the same. Afterwards it
 behaves like the real engine, and the database must recover without an operator. It then restores
-one member's data from a snapshot, and does the same again.
+one member's data or whole machine from a snapshot, and does the same again.
 """
 
 import itertools
@@ -80,9 +80,9 @@ class Adversary:
         return self.recover()
 
     def _restore(self, snapshot: Snapshot) -> None:
-        """Restore a member's data. Some nodes lose power at that moment, and boot in any order."""
+        """Restore a member. Some nodes lose power at that moment, and boot in any order."""
         self.trace.append(f"{self.now / SECOND:.2f} restore {snapshot.node}")
-        self.site.restore(snapshot)
+        self.site.restore(snapshot, with_state=self.rng.random() < 0.5)
         for name in self.site.nodes:
             if self.rng.random() < 0.7:
                 self.site.power_off(name)

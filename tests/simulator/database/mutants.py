@@ -104,6 +104,16 @@ def own_position_forgotten(stack: ExitStack) -> None:
     stack.enter_context(patch.object(LocalState, "recall", lambda *_: None))
 
 
+def positions_of_peers_forgotten(stack: ExitStack) -> None:
+    """A node remembers only its own position, which a restore of its machine resets."""
+    recall = LocalState.recall
+
+    def mutated(self: LocalState, reached: dict[NodeName, Position]) -> None:
+        recall(self, {self.node: reached.get(self.node, NO_POSITION)})
+
+    stack.enter_context(patch.object(LocalState, "recall", mutated))
+
+
 def positions_of_replicas_ignored(stack: ExitStack) -> None:
     """A former primary counts although a replica has more of its log."""
     stack.enter_context(patch.object(election, "proven_position", lambda *_: NO_POSITION))
@@ -142,6 +152,7 @@ MUTANTS: dict[str, Callable[[ExitStack], None]] = {
         sync_set_used_before_commit,
         ambiguous_timeline_rewound,
         own_position_forgotten,
+        positions_of_peers_forgotten,
         positions_of_replicas_ignored,
         starting_members_not_awaited,
         intact_copy_rewound,

@@ -8,18 +8,8 @@ from typing import NamedTuple
 from hamgr.model.types import MILLISECOND, Duration, Instant, NodeName
 from hamgr.replication.local import REPORT_INTERVAL, without_offsets
 from hamgr.replication.member import SAVE_INTERVAL, Member
-from hamgr.replication.model import (
-    NO_POSITION,
-    Fetch,
-    Mode,
-    Policy,
-    Position,
-    Report,
-    Rewind,
-    State,
-    Stored,
-)
 from hamgr.replication.model import Data as DataState
+from hamgr.replication.model import Fetch, Mode, Policy, Position, Report, Rewind, State, Stored
 from tests.simulator.database.server import Data, Ledger, Server, Violation
 
 TICK: Duration = 50 * MILLISECOND
@@ -32,7 +22,7 @@ class Snapshot(NamedTuple):
     node: NodeName
     data: Data
     stored: Stored
-    reached: Position
+    reached: dict[NodeName, Position]
 
 
 class Node:
@@ -41,7 +31,7 @@ class Node:
     def __init__(self, name: NodeName, server: Server | None) -> None:
         self.name, self.server = name, server
         self.disk = Stored()
-        self.reached = NO_POSITION
+        self.reached: dict[NodeName, Position] = {}
         """The saved value of `LocalState.reached`."""
         self.member: Member | None = None
         """None while no worker runs."""

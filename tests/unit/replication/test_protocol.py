@@ -22,6 +22,7 @@ from hamgr.replication.model import (
     Stop,
     Stored,
 )
+from hamgr.replication.promotion import LOSS_WAIT
 from hamgr.replication.summary import Summary, summarize
 from hamgr.simulation.scenario import Fault, Scenario
 from tests.simulator.database import server
@@ -321,16 +322,28 @@ def promote_replica_that_missed_a_change() -> None:
 
 
 def restored(
-    policy: Policy, name: str = "n1", *, with_state: bool = False, earlier_timeline: bool = False
+    policy: Policy,
+    name: str = "n1",
+    *,
+    with_state: bool = False,
+    earlier_timeline: bool = False,
+    replays: bool = True,
 ) -> Adversary:
-    """Return a database whose primary was n1, just after a member's data has been restored."""
+    """Return a database whose primary was n1, just after a member's data has been restored.
+
+    Without `replays`, replicas have only flushed the missing commits, so no position shows them.
+    """
     run = started(policy)
     snapshot = run.site.snapshot(name)
     for successor in ("n2", "n1") * earlier_timeline:
         run.promote(successor)
         run.wait(2)
         assert run.recover() == ""
+    for each in run.site.servers.values():
+        each.replays = replays
     assert commits_during(run, 8)
+    for each in run.site.servers.values():
+        each.replays = True
     run.site.restore(snapshot, with_state=with_state)
     return run
 
@@ -343,7 +356,7 @@ def try_promotion(run: Adversary, name: str) -> int:
 
 
 def promote_restored_replica() -> None:
-    """Only n2 itself can know that it had more, because the primary is down."""
+    """Only a remembered position shows that n2 had more, because the primary is down."""
     run = restored(WITNESSED, "n2")
     run.switch_off("n1")
     assert not try_promotion(run, "n2")
@@ -367,7 +380,7 @@ def promote_with_restored_machine() -> None:
 
 def promote_restored_machine_while_replicas_start() -> None:
     """n1 remembers nothing, and is the first to finish its recovery."""
-    run = restored(THREE, with_state=True)
+    run = restored(THREE, with_state=True, replays=False)
     replicas = [run.site.servers[name] for name in ("n2", "n3")]
     for each in replicas:
         run.site.power_off(each.node)
@@ -382,6 +395,8 @@ def promote_restored_machine_while_replicas_start() -> None:
 def rejoin_restored_machine(earlier_timeline: bool = False) -> Adversary:
     """Nothing that runs can know of the restore, so n1 is the primary when n2 returns."""
     run = restored(WITNESSED, with_state=True, earlier_timeline=earlier_timeline)
+    run.site.power_off("n3")
+    run.site.nodes["n3"].reached = {}
     run.switch_off("n2")
     intact = run.site.snapshot("n2").data.log
     run.site.ledger.tolerates_loss = True
@@ -475,8 +490,9 @@ def test_replica_that_was_stopped_for_long_is_awaited(
     reboot: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A starting server shows no offset while it syncs its files."""
-    run = restored(WITNESSED, with_state=True)
+    run = restored(WITNESSED, with_state=True, replays=False)
     run.switch_off("n1")
+    run.site.servers["n2"].kill()
     if reboot:
         run.site.power_off("n2")
         run.site.start_worker("n2")
@@ -495,18 +511,102 @@ def test_replica_that_was_stopped_for_long_is_awaited(
     assert run.recover() == ""
 
 
-@pytest.mark.xfail(raises=Violation, reason="limitation: a replica awaits no starting member")
-def test_restored_machine_of_a_replica_is_not_promoted_while_the_primary_starts() -> None:
-    run = restored(WITNESSED, "n2", with_state=True)
-    run.site.power_off("n1")
-    primary = run.site.servers["n1"]
-    assert primary.data is not None
-    primary.replays, primary.data.consistent_at = False, len(primary.data.log)
-    assert not try_promotion(run, "n2")
+def refuse_promotion_without(run: Adversary, candidate: str, intact: str, is_down: bool) -> None:
+    """After a power cut of all nodes, the only intact member is down or recovers slowly."""
+    for name in run.site.nodes:
+        run.site.power_off(name)
+    slow = run.site.servers[intact]
+    assert slow.data is not None
+    slow.replays, slow.data.consistent_at = False, len(slow.data.log)
+    if is_down:
+        run.switch_off(intact)
+    assert not try_promotion(run, candidate)
+    assert any(each.problem for each in summary(run, candidate).members)
+    slow.replays = True
+    run.heal()
+    assert run.recover() == ""
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+@pytest.mark.parametrize(("name", "intact"), [("n1", "n2"), ("n2", "n1")])
+def test_restored_machine_is_not_promoted(name: str, intact: str, is_down: bool) -> None:
+    refuse_promotion_without(restored(WITNESSED, name, with_state=True), name, intact, is_down)
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+@pytest.mark.parametrize("candidate", ["n1", "n2"])
+def test_restored_machine_and_lagging_replica_do_not_suffice(candidate: str, is_down: bool) -> None:
+    run = started()
+    run.cut("log", "n1", "n2")
+    snapshot = run.site.snapshot("n1")
+    assert commits_during(run, 3)
+    run.site.restore(snapshot, with_state=True)
+    run.heal()
+    refuse_promotion_without(run, candidate, "n3", is_down)
+
+
+@pytest.mark.xfail(raises=Violation, reason="limitation: only replayed positions are remembered")
+def test_restored_replica_that_had_not_replayed_the_missing_commits_is_not_promoted() -> None:
+    refuse_promotion_without(restored(WITNESSED, "n2", replays=False), "n2", "n1", is_down=False)
+
+
+@pytest.mark.xfail(raises=Violation, reason="limitation: no reachable node knows the position")
+def test_restored_machine_is_not_promoted_with_a_witness_that_was_down() -> None:
+    run = started(WITNESSED)
+    run.wait(1)
+    run.switch_off("n3")
+    snapshot = run.site.snapshot("n2")
+    assert commits_during(run, 3)
+    run.site.restore(snapshot, with_state=True)
+    run.heal()
+    refuse_promotion_without(run, "n2", "n1", is_down=True)
+
+
+@pytest.mark.parametrize("mode", [Mode.SYNCHRONOUS, Mode.ASYNCHRONOUS])
+@pytest.mark.parametrize(
+    "event", ["rewind", "accept-loss", "reinit", "replace", "recreate", "upgrade"]
+)
+def test_remembered_positions_block_no_failover_without_a_restore(event: str, mode: Mode) -> None:
+    """The site also raises a violation for any report of lost data."""
+    run = started(replace(WITNESSED, mode=mode))
+    site = run.site
+    site.ledger.tolerates_loss = mode is Mode.ASYNCHRONOUS or event in ("accept-loss", "recreate")
+    run.wait(10)
+    if event in ("rewind", "accept-loss"):
+        run.cut("log", "n1", "n2")
+        run.wait(2 if event == "rewind" else 10)
+        run.switch_off("n1")
+        run.wait(3)
+        if event == "accept-loss":
+            assert member(run, "n2").accept_loss(run.now) == ""
+        assert try_promotion(run, "n2")
+    elif event == "reinit":
+        assert member(run, "n2").reinitialize(run.now) == ""
+    else:
+        for node in [site.nodes["n2"]] if event == "replace" else site.nodes.values():
+            site.power_off(node.name)
+            if event != "recreate":
+                node.reached = {}
+            if event != "upgrade":
+                node.disk = Stored()
+                if node.server is not None:
+                    node.server.data = None
+    for _ in range(2):
+        run.heal()
+        run.wait(3)
+        assert run.recover() == ""
+        run.wait(1)
+        successor, primary = sorted(site.servers, key=lambda name: site.servers[name].primary)
+        run.switch_off(primary)
+        run.promote(successor)
+        assert commits_during(run, 2 + (LOSS_WAIT / SECOND if mode is Mode.ASYNCHRONOUS else 0))
 
 
 SCENARIOS: dict[str, Callable[[], object]] = {
     "own-position-forgotten": promote_restored_replica,
+    "positions-of-peers-forgotten": lambda: test_restored_machine_is_not_promoted(
+        "n2", "n1", False
+    ),
     "positions-of-replicas-ignored": promote_with_restored_machine,
     "starting-members-not-awaited": promote_restored_machine_while_replicas_start,
     "intact-copy-rewound": rejoin_restored_machine,
