@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from hamgr.adapters import certificates
 from hamgr.agent.control import MonitorServer, StatusServer
 from hamgr.api import admission, connections
 from hamgr.api.server import WebServer
@@ -30,7 +31,6 @@ from hamgr.control import (
 from hamgr.monitoring.collector import Collector
 from hamgr.monitoring.source import AgentSource
 from hamgr.options.values import Command
-from hamgr.provision import certificates
 from tests.unit.agent.test_control import handlers
 
 SAMPLE = Path(__file__).parents[3] / "etc/examples/postgresql.toml"
