@@ -10,7 +10,7 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.drivers.postgresql import archive, programs, rebuild, wal
+from hamgr.drivers.postgresql import archive, listeners, programs, rebuild, wal
 from hamgr.drivers.postgresql.configuration import Configuration, Role
 from hamgr.drivers.postgresql.layout import MINIMAL_WAL, Layout, is_adopted, unlogged_problem
 from hamgr.drivers.postgresql.periodic import PeriodicWork
@@ -461,6 +461,7 @@ class PostgresServer:
             log.info("set %s/start.conf to manual, because hamgr starts the server", layout.config)
         files.role, self._control = Role(sync_replicas=sync_replicas), None
         files.write()
+        listen_addresses = await files.read("listen_addresses")
         options = []
         if sync_replicas is None:
             self._mark_as_replica()
@@ -469,6 +470,18 @@ class PostgresServer:
             (layout.data / "standby.signal").unlink(missing_ok=True)
         self._may_have_processes = True
         await self._postmaster.start(options)
+        await self._require_listeners(listen_addresses)
+
+    async def _require_listeners(self, wanted: str) -> None:
+        """Stop a new server that clients cannot reach, so that its start fails and is repeated."""
+        service, port = self._files.service, self._files.settings.port
+        missing = listeners.missing(wanted, port, service.addresses[service.node])
+        if missing and self._postmaster.find():
+            await self._stop(clean=False)
+            raise ServerError(
+                f"the server cannot listen on port {port} of {', '.join(missing)}; end the "
+                "process that uses the port (see `ss -tanp`)"
+            )
 
     async def _raised_limits(self) -> list[str]:
         """Return options for the limits that are configured lower than the last primary's."""

@@ -521,16 +521,18 @@ def test_pending_wal_is_archived_or_kept_before_a_rewind(
     asyncio.run(scenario())
 
 
-@pytest.mark.xfail(strict=True, raises=pytest.fail.Exception, reason="one bound address suffices")
 def test_server_without_its_ipv4_port_is_reported(machine: Machine) -> None:
     machine.parameters["listen_addresses"] = "127.0.0.1,127.0.0.2"
 
     async def scenario() -> None:
         async with machine.running():
-            await machine.act("start")
-            result = await machine.act("promote", 1)
-            if result.ok and not machine.statuses[-1].summary.members[0].problem:
-                pytest.fail("a server that clients cannot reach was promoted")
+            with socket.create_server(("127.0.0.1", machine.port)):
+                await machine.act("start")
+                promotion = asyncio.create_task(machine.act("promote", 1))
+                await machine.wait(lambda own: "127.0.0.1" in own.problem or promotion.done())
+                assert not promotion.done()
+            assert (await promotion).ok
+            await machine.wait(lambda own: not own.problem)
+            socket.create_connection(("127.0.0.1", machine.port)).close()
 
-    with socket.create_server(("127.0.0.1", machine.port)):
-        asyncio.run(scenario())
+    asyncio.run(scenario())

@@ -78,10 +78,6 @@ def impostor_on_primary(database: Database) -> Iterator[Node]:
     yield node
     node.run("systemctl stop impostor")
     assert "trusted" not in node.read(_RECORD)
-    if isinstance(database, Postgresql):
-        # The remedy of limitations.md; see test_server_without_its_ipv4_port_is_reported.
-        wait_replicating(database)
-        node.run(f"hamgr database restart {GROUP} --node {node} --yes")
 
 
 def assert_impostor_is_refused(database: Database) -> None:
