@@ -163,7 +163,7 @@ def add_control(tree: Tree, version: str, architecture: str, depends: list[str])
     tree.write("DEBIAN/conffiles", "".join(f"/{n}\n" for n in files if n.startswith("etc/")))
     sums = (f"{hashlib.md5(data).hexdigest()}  {name}\n" for name, data in files.items())
     tree.write("DEBIAN/md5sums", "".join(sums))
-    for script in ("postinst", "prerm", "postrm"):
+    for script in ("preinst", "postinst", "prerm", "postrm"):
         tree.write(f"DEBIAN/{script}", (DEBIAN / script).read_text(), 0o755)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.adapters import certificates
+from hamgr.lab.spec import LabError
 from hamgr.model.codec import fingerprint
 from tests.integration.install import images
 from tests.integration.install.cluster import problem_codes, status
@@ -165,6 +166,8 @@ def test_upgrade_from_0_2(kind: type[Database], monkeypatch: pytest.MonkeyPatch)
             node.run("apt-get install -y /opt/hamgr.deb")
 
         before = servers()
+        with pytest.raises(LabError, match="maintenance"):
+            install(primary)
         primary.run("hamgr maintenance on --yes")
         database.site.each(install)
         for node in (*database.others(primary), primary):
