@@ -1,8 +1,8 @@
 """Runs a systemd container in the network namespace of a lab node.
 
 The agent runs outside the container, so that the lab can signal and inspect it. Bind mounts give it
-the container's /run/systemd, /run/dbus and unit files. The container belongs to the node's control
-group, so a crash kills it and clears its /run, but keeps its disk.
+the container's /run/systemd, /run/dbus, unit files and journal. The container belongs to the node's
+control group, so a crash kills it and clears its /run, but keeps its disk.
 """
 
 import os
@@ -38,7 +38,9 @@ class NodeSystemd:
     @property
     def bind_mounts(self) -> Mapping[Path, Path]:
         """The bind mounts, from source to target, that give a process access to this systemd."""
-        return {**self._run_mounts, self._disk.root / systemd.UNITS: Path("/") / systemd.UNITS}
+        paths = (systemd.UNITS, _JOURNAL)
+        on_disk = {self._disk.root / path: "/" / path for path in paths if ("/" / path).is_dir()}
+        return {**self._run_mounts, **on_disk}
 
     @property
     def _run_mounts(self) -> Mapping[Path, Path]:
@@ -55,8 +57,11 @@ class NodeSystemd:
                 own.expand_here(text, directory(self._spec.name))
             )
 
-    def command(self, local_dir: Path) -> list[str]:
-        """Clear the container's /run and return its boot command. `local_dir` becomes {here}."""
+    def command(self, local_dir: Path, shared: Mapping[Path, Path]) -> list[str]:
+        """Clear the container's /run and return its boot command. `local_dir` becomes {here}.
+
+        `shared` has further bind mounts, for the files that the agent and its servers both use.
+        """
         for source, target in self._run_mounts.items():
             empty_directory(source)
             target.mkdir(exist_ok=True)
@@ -74,6 +79,7 @@ class NodeSystemd:
                 read_only=[f"{path}:{at}" for path, at in self._spec.container_mounts.items()],
                 bind_mounts={
                     **self._run_mounts,
+                    **shared,
                     local_dir: own.local_dir(directory(self._spec.name)),
                 },
             ),

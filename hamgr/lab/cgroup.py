@@ -91,7 +91,8 @@ class Cgroup:
     def pids(self) -> list[int]:
         """Return the processes in this group and its descendants."""
         pids: list[int] = []
-        for procs in self.path.rglob("cgroup.procs"):
+        for folder, _, _ in os.walk(self.path):  # Unlike rglob, it skips a removed directory.
+            procs = Path(folder, "cgroup.procs")
             try:
                 pids += (int(line) for line in procs.read_text().split())
             except (FileNotFoundError, OSError):  # The group was removed meanwhile.

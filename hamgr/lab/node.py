@@ -94,7 +94,8 @@ class Node:
         self._booting = self._systemd is not None and not group.populated
         if self._systemd is not None and self._booting:
             group.remove()  # Remove the child groups of the previous boot.
-            self._start(SYSTEMD, self._systemd.command(self.local_dir))
+            shared = {self.run_dir: self.run_dir, **self.private.bind_mounts}
+            self._start(SYSTEMD, self._systemd.command(self.local_dir, shared))
         self.start_zookeeper()
 
     def start_services(self) -> None:

@@ -1,7 +1,7 @@
 """Gives each lab node its own copy of files and directories such as /etc/hosts.
 
 The copies are kept in the node's directory, and are bind-mounted over the original paths for the
-agent and for every command that runs on the node. The machine's own files are not changed.
+agent, the units and every command on the node. The machine's own files are not changed.
 """
 
 import os

@@ -24,6 +24,7 @@ from tests.integration.balancers.support import (
     running_balancer,
 )
 from tests.integration.field.support import active_nodes, field_lab, wait_until
+from tests.support.server_units import attached_systemd
 
 PROXIES = ("haproxy", "nginx")
 SETTLE_S, MEASURE_S, THROUGHPUT_S = 22, 10, 1
@@ -106,9 +107,10 @@ def response_time(proxy: str, runs: int) -> Iterator[Row]:
     """Compare the mean latencies, and measure how far a settled weight moves up and down."""
     weighted, even = (f"127.0.0.1:{free_port()}" for _ in range(2))
     with (
+        attached_systemd(),
         running_backends({"n1": 5, "n2": 20, "n3": 80}) as port,
         running_balancer(proxy) as balancer,
-        running_balancer(proxy) as reference,
+        running_balancer(proxy, "reference") as reference,
     ):
         balancer.start(_keys(weighted, port, "least-response-time"))
         reference.start(_keys(even, port, "round-robin"))
@@ -144,7 +146,7 @@ def throughput(proxy: str, runs: int) -> Iterator[Row]:
     generated, manual = (f"127.0.0.1:{free_port()}" for _ in range(2))
     port = free_port()
     backends = [f"{host}:{port}" for host in NODES.values()]
-    with tempfile.NamedTemporaryFile("w") as file:
+    with attached_systemd(), tempfile.NamedTemporaryFile("w") as file:
         file.write(
             f"global\n maxconn 1000\n nbthread 1\nfrontend app\n mode http\n timeout client 50s\n"
             f" bind {','.join(backends)}\n http-request return status 200\n"
@@ -172,7 +174,9 @@ def power_cut(runs: int, interval_ms: int) -> Iterator[Row]:
     """Compare for how long two HAProxy processes send requests to the same dead node."""
     groups = cluster.APPLICATION + cluster.FRONT
     groups += cluster.balancer("haproxy", "haproxy", 80, 'group = "app", port = 8000')
-    with field_lab("lbbench", custom_groups=groups, interval=interval_ms * MILLISECOND) as lab:
+    with field_lab(
+        "lbbench", custom_groups=groups, systemd=True, interval=interval_ms * MILLISECOND
+    ) as lab:
         spans = [cut_once(lab) for _ in range(runs)]
     ours, theirs = map(median, zip(*spans, strict=True))
     assert theirs, "no request was sent to the node that lost power"

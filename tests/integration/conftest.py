@@ -25,6 +25,15 @@ def harness(lab: "Lab") -> "Iterator[Harness]":
         yield found
 
 
+@pytest.fixture(scope="module")
+def server_units() -> Iterator[None]:
+    """A systemd for the servers of drivers that run without an agent."""
+    from tests.support.server_units import attached_systemd
+
+    with attached_systemd():
+        yield
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Give each test without a timeout of its own the timeout of its suite."""
     for suite, seconds in SUITE_TIMEOUTS_S.items():

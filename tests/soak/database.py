@@ -99,10 +99,6 @@ class Database(Cluster, ABC):
     def bulk_load(self, primary: Node) -> None:
         """Write some tens of megabytes to the log. Raises LabError."""
 
-    @abstractmethod
-    def server_logs(self, node: Node) -> list[Path]:
-        """Return the server's log files."""
-
     def clones(self, node: Node) -> set[str]:
         """Return a log line, with its time, for each attempt to copy the database to a node."""
         lines = node.journal("-t", "hamgr").splitlines()

@@ -81,9 +81,6 @@ class Postgresql(Database):
         load = "CREATE TABLE bulk AS SELECT generate_series(1, 1000000); DROP TABLE bulk"
         self.sql(primary, "SET synchronous_commit = local", load)
 
-    def server_logs(self, node: Node) -> list[Path]:
-        return list(node.file("/var/log/postgresql").glob("*.log"))
-
     def plant_fsync_off(self) -> None:
         """Make the running servers skip their flushes, to prove that a test finds lost commits."""
 

@@ -1,7 +1,6 @@
 """Injects faults into one cluster, and checks its recovery, its data and its statements."""
 
 import itertools
-import shutil
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -155,10 +154,7 @@ class Run:
         directory.mkdir(parents=True, exist_ok=True)
         for node in self.database.nodes:
             (directory / f"{node}-status.txt").write_text(f"{self.database.agent_status(node)}\n")
-            (directory / f"{node}-journal.txt").write_text(node.journal())
-            with suppress(OSError):  # The disk has failed.
-                for file in self.database.server_logs(node):
-                    shutil.copy(file, directory / f"{node}-{file.name}")
+            (directory / f"{node}-journal.txt").write_text(node.journal("--all"))
         lines = (f"{name}: {case}\n" for name, cases in self.cases().items() for case in cases)
         (directory / "findings.txt").write_text("".join(lines))
 

@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import ClassVar
 
@@ -49,9 +49,6 @@ class SelfElecting(Database):
     def rows(self, node: Node, writer: str, first: int) -> set[int]:
         with self.on(node):
             return self.product.rows(node.file(DATA), self.product.port, writer, first)
-
-    def server_logs(self, node: Node) -> list[Path]:
-        return list(node.file(DATA).glob("*.log"))
 
 
 class Mysql(SelfElecting):
@@ -107,8 +104,5 @@ class Mongodb(SelfElecting):
 
     def clones(self, node: Node) -> set[str]:
         """Return the initial synchronizations, which the server starts by itself."""
-        lines: list[str] = []
-        with suppress(OSError):  # The disk has failed.
-            for file in self.server_logs(node):
-                lines += file.read_text(errors="replace").splitlines()
+        lines = node.journal("--all", "-t", "mongod").splitlines()
         return {line for line in lines if _INITIAL_SYNC_ATTEMPT in line}

@@ -96,6 +96,11 @@ class Worker:
         self._calls: dict[int, asyncio.Future[Raw | WorkerError]] = {}
         self._unsent: dict[int, bytes] = {}
         """The calls that wait for a process to become ready."""
+        self._fail_fast: set[int] = set()
+        """The calls that do not wait for a worker that cannot start."""
+        self._start_failure = ""
+        """Why the last process ended before it was ready, until another one is ready."""
+        self._was_ready = False
 
     def start(self) -> None:
         """Start the process in the background, unless that was done. `call` does this too."""
@@ -111,24 +116,37 @@ class Worker:
         except TimeoutError:
             raise self._timeout_error(timeout_s) from None
 
-    async def call(self, request: Struct, result_type: type[ResultT], timeout_s: float) -> ResultT:
+    async def call(
+        self,
+        request: Struct,
+        result_type: type[ResultT],
+        timeout_s: float,
+        *,
+        fail_fast: bool = False,
+    ) -> ResultT:
         """Send a request and return its result. Raises WorkerError.
 
         The timeout includes any wait for the process to start. A request is never repeated, and a
         worker never begins one whose deadline has passed. A timeout, or the cancellation of the
-        calling task, cancels the handler.
+        calling task, cancels the handler. With `fail_fast`, the call fails as soon as a process
+        has failed to start.
         """
         self.start()
+        if fail_fast and self._start_failure:
+            raise WorkerError(self._start_failure)
         self._last_number += 1
         number = self._last_number
         message = protocol.Call(number, protocol.raw(request), time.monotonic() + timeout_s)
         self._unsent[number] = protocol.frame(message)
         answer = self._calls[number] = asyncio.get_running_loop().create_future()
+        if fail_fast:
+            self._fail_fast.add(number)
         self._send_calls()
         try:
             await asyncio.wait([answer], timeout=timeout_s)
         finally:
             del self._calls[number]
+            self._fail_fast.discard(number)
             if self._unsent.pop(number, None) is None and not answer.done():
                 self._send(protocol.frame(protocol.Cancel(number)))
         outcome = answer.result() if answer.done() else WorkerTimeoutError()
@@ -143,6 +161,12 @@ class Worker:
                 f"invalid result of the {self._name} worker: {error}"
             ) from None
 
+    async def replace(self) -> None:
+        """Disconnect a process that has received requests, so that it ends and another starts."""
+        if self._writer is not None and self._ready.is_set():
+            self._ready.clear()
+            self._writer.transport.abort()
+
     async def close(self) -> None:
         """Fail all calls and end the process. Call this before closing the command runner."""
         supervisor, self._supervisor = self._supervisor, None
@@ -155,7 +179,7 @@ class Worker:
     async def _supervise(self) -> None:
         delay_s = RESTART_DELAY_MIN_S
         while True:
-            began = time.monotonic()
+            began, self._was_ready = time.monotonic(), False
             try:
                 cause = await self._run_process()
             except OSError as error:
@@ -165,6 +189,10 @@ class Worker:
                 log.error("%s; restarting it", reason)
             self._last_failure = reason
             self._fail_sent_calls(reason)
+            if not self._was_ready:
+                self._start_failure = reason
+                for number in self._fail_fast:
+                    self._answer(number, WorkerError(reason))
             self._notify(self._on_lost, reason)
             if time.monotonic() - began > RESTART_DELAY_MAX_S:
                 delay_s = RESTART_DELAY_MIN_S
@@ -233,12 +261,15 @@ class Worker:
         return f"did not respond for {self._hang_timeout_s:g} s"
 
     def _handle(self, message: protocol.ToAgent) -> None:
+        if self._was_ready and not self._ready.is_set():
+            return  # The process is being replaced.
         match message:
             case protocol.Ping():
                 self._unanswered_pings = 0
                 if not self._ready.is_set():
                     self._ready.set()
-                    self._last_failure = ""
+                    self._was_ready = True
+                    self._last_failure = self._start_failure = ""
                     self._notify(self._on_started)
                     self._send_calls()
             case protocol.Reply():

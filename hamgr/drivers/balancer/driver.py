@@ -9,12 +9,12 @@ import time
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 from msgspec import to_builtins
 
 from hamgr.adapters.process.capabilities import Capability
-from hamgr.adapters.process.client import cgroup_name
 from hamgr.adapters.process.worker import (
     RequestFailedError,
     Worker,
@@ -23,7 +23,7 @@ from hamgr.adapters.process.worker import (
 )
 from hamgr.drivers import draining
 from hamgr.drivers.balancer import validate
-from hamgr.drivers.balancer.messages import OBSERVATION_TTL_S, Act, Report, Setup, Update
+from hamgr.drivers.balancer.messages import OBSERVATION_TTL_S, POOL_FILE, Act, Report, Setup, Update
 from hamgr.drivers.balancer.pool import Observation, replica_lags
 from hamgr.drivers.balancer.settings import (
     Algorithm,
@@ -36,7 +36,7 @@ from hamgr.drivers.balancer.settings import (
     Role,
     parse_endpoint,
 )
-from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
+from hamgr.drivers.base import ActionResult, DriverContext
 from hamgr.drivers.settings import (
     BackendUse,
     Diagnosis,
@@ -44,6 +44,8 @@ from hamgr.drivers.settings import (
     ServiceConfig,
     ServiceKey,
 )
+from hamgr.drivers.units.definition import Profile, missing_systemd, validate_limits
+from hamgr.drivers.units.driver import UnitDriver, worker_stop_time_s
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, Duration, ObservedState
 from hamgr.options.issues import Issues
@@ -71,7 +73,7 @@ class _Link:
     is_started: bool = False
 
 
-class BalancerDriver(AsyncDriver[SettingsT]):
+class BalancerDriver(UnitDriver[SettingsT]):
     """Keeps a worker for each balancer of this node, and tells it the state of the backends."""
 
     accepts_secrets = False
@@ -125,6 +127,8 @@ class BalancerDriver(AsyncDriver[SettingsT]):
 
     async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
         """Pass an action to the worker."""
+        if effect.action == "stop":
+            return await self._stop(service, effect)
         try:
             state = await self._act(service, effect)
         except RequestFailedError as error:
@@ -134,6 +138,21 @@ class BalancerDriver(AsyncDriver[SettingsT]):
             return ActionResult(effect.action == "monitor", reason=str(error))
         return ActionResult(True, state)
 
+    async def _stop(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
+        """Have the worker drain and stop the balancer. If that fails, the agent stops it."""
+        worker, setup = self._link(service.key).worker, self._update(service).setup
+        try:
+            async with asyncio.timeout(worker_stop_time_s(effect)):
+                return ActionResult(True, await self._act(service, effect))
+        except (WorkerError, TimeoutError) as error:
+            cause = str(error) or "the worker does not answer"
+        await worker.replace()
+        if setup.unit and not (result := await self.force_stop(setup.unit, effect, cause)).ok:
+            return result
+        Path(setup.directory, POOL_FILE).unlink(missing_ok=True)  # noqa: ASYNC240 - in memory
+        self._on_report(service.key, Report(ServiceDetails(), None))
+        return ActionResult(True, ObservedState.STOPPED)
+
     async def _act(self, service: ServiceConfig[SettingsT], effect: RunService) -> ObservedState:
         """Call the worker, and its replacement if it dies. Every action can be repeated."""
         timeout_s = effect.timeout / SECOND
@@ -141,7 +160,12 @@ class BalancerDriver(AsyncDriver[SettingsT]):
             request = Act(self._update(service), effect.action, timeout_s)
             link = self._link(service.key)
             try:
-                return await link.worker.call(request, ObservedState, timeout_s + 1)
+                return await link.worker.call(
+                    request,
+                    ObservedState,
+                    timeout_s + 1,
+                    fail_fast=effect.action in ("probe", "stop"),
+                )
             except WorkerLostError:
                 if effect.action == "monitor" or self._links.get(service.key) is not link:
                     raise
@@ -182,18 +206,14 @@ class BalancerDriver(AsyncDriver[SettingsT]):
                 await link.worker.close()
 
     def _update(self, service: ServiceConfig[SettingsT]) -> Update:
-        topology, group, parent = (
-            self.context.topology(),
-            service.backend_group,
-            self.context.runner.cgroup_parent,
-        )
+        topology, group = self.context.topology(), service.backend_group
         setup = Setup(
             name=service.name,
             provider=self.provider,
             settings=self._settings[service.key],
             group=group,
             directory=str(self.context.run_dir / "@".join(service.key)),
-            cgroup="" if parent is None else str(parent / cgroup_name(service.group)),
+            unit=self.unit(service),
             paused=service.group in topology.maintenance,
         )
         if group is None:
@@ -237,6 +257,7 @@ class ProxyDriver(BalancerDriver[ProxyT]):
         for index, service in enumerate(services):
             validate.check_balancer(service, cls.algorithms(service.settings), issues)
             validate.check_proxy(service, cls.own_key, issues)
+            validate_limits(service, issues)
             for other in services[:index]:
                 identity = cls.identity(other.settings)
                 is_same = identity is not None and identity == cls.identity(service.settings)
@@ -253,6 +274,14 @@ class ProxyDriver(BalancerDriver[ProxyT]):
         return settings.listen or None
 
     @classmethod
+    def profile(cls, settings: ProxyT) -> Profile | None:
+        """Like Debian's units, start the proxy as root. It changes its user itself."""
+        if not settings.listen:
+            return None
+        port = parse_endpoint(settings.listen)[1]
+        return Profile(port=port, limits=settings.limits, is_forking=True)
+
+    @classmethod
     def capabilities(cls, settings: ProxyT) -> frozenset[Capability]:
         """Return CAP_NET_BIND_SERVICE for a privileged port."""
         is_privileged = settings.listen and parse_endpoint(settings.listen)[1] < 1024
@@ -263,6 +292,7 @@ class ProxyDriver(BalancerDriver[ProxyT]):
         cls, services: Sequence[ServiceConfig[ProxyT]]
     ) -> Iterator[Diagnosis]:
         """Report a missing program or certificate."""
+        yield from missing_systemd([each for each in services if each.settings.listen])
         for service in services:
             if not (shutil.which(cls.program) or shutil.which(cls.program, path="/usr/sbin")):
                 message = f"{cls.program} is not installed"

@@ -14,14 +14,11 @@ from zlib import crc32
 from hamgr.drivers.balancer.pool import Backend, Desired, Pool
 from hamgr.drivers.balancer.provider import Health, ProviderError, Traffic
 from hamgr.drivers.balancer.proxy import (
-    Process,
     Proxy,
-    processes,
-    read_pid,
-    read_process,
-    send_signal,
 )
 from hamgr.drivers.balancer.settings import Algorithm, HaproxySettings
+from hamgr.drivers.units import jobs
+from hamgr.drivers.units.processes import members, send_signal
 from hamgr.model.types import MILLISECOND
 
 API_TIMEOUT_S = 10.0
@@ -47,10 +44,6 @@ class Haproxy(Proxy[HaproxySettings]):
     @property
     def _backend(self) -> str:
         return self.settings.backend or self.setup.name
-
-    @property
-    def _pid_file(self) -> Path:
-        return self.directory / "pid"
 
     def render(self, pool: Pool) -> str:
         """Return the text of the generated configuration."""
@@ -109,25 +102,28 @@ class Haproxy(Proxy[HaproxySettings]):
 
     def launch(self) -> None:
         """Start HAProxy."""
-        self.run("-D", "-p", self._pid_file, "-f", self.config_file, is_daemon=True)
+        self._start_unit(takes_over=False)
+
+    def _start_unit(self, takes_over: bool) -> None:
+        first = self.command("-D", "-p", self.pid_file, "-f", self.config_file)
+        successor = [*first, "-x", self._socket]
+        self.run_job(jobs.start(self.unit, successor if takes_over else first, successor))
 
     def reload(self) -> None:
         """Start a new process that takes over the listeners. The old one finishes its sessions.
 
         With the option -sf, a process that cannot open a port would pause the old one's listeners.
         """
-        takeover = ("-x", self._socket)
-        self.run("-D", "-p", self._pid_file, "-f", self.config_file, *takeover, is_daemon=True)
+        if members(self.unit.cgroup):
+            self.run_job(jobs.reload(self.unit))
+        else:  # Version 0.2 has started the running process.
+            self._start_unit(takes_over=True)
         send_signal(self.old_processes(), self.graceful_signal)
 
-    def own_processes(self) -> list[Process]:
-        """Return the current process, and those from before a reload."""
-        return [each for each in processes(self.program) if f" {self.config_file} " in each.title]
-
-    def old_processes(self) -> list[Process]:
+    def old_processes(self) -> list[int]:
         """Return the processes from before a reload, unless the current one is unknown."""
-        current, running = read_pid(self._pid_file), self.own_processes()
-        old = [each for each in running if each.pid != current]
+        current, running = self.main_process(), self.own_processes()
+        old = [each for each in running if each != current]
         return old if old != running else []
 
     def failure(self) -> str:
@@ -137,8 +133,7 @@ class Haproxy(Proxy[HaproxySettings]):
         try:
             self._command("show version")
         except ProviderError as error:
-            is_alive = read_process(read_pid(self._pid_file), self.program)
-            return str(error) if is_alive else "haproxy is not running"
+            return str(error) if self.main_process() else "haproxy is not running"
         return ""
 
     def apply(self, pool: Pool) -> dict[str, Traffic]:

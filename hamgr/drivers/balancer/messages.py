@@ -6,8 +6,11 @@ from msgspec import Struct
 
 from hamgr.drivers.balancer.pool import Observation
 from hamgr.drivers.settings import BackendGroup
+from hamgr.drivers.units.definition import Unit
 from hamgr.ports import ServiceDetails
 
+POOL_FILE = "pool.json"
+"""The file in `Setup.directory` that exists while the service is started."""
 OBSERVATION_TTL_S = 5.0
 """The age at which a worker considers the status missing, because its agent may be frozen."""
 
@@ -23,8 +26,8 @@ class Setup(Struct, frozen=True, kw_only=True):
     group: BackendGroup | None
     directory: str
     """A directory in memory for this balancer's files."""
-    cgroup: str = ""
-    """The directory of the control group for the proxy, or ""."""
+    unit: Unit | None = None
+    """The unit of the proxy, if hamgr runs it."""
     paused: bool = False
     """The balancer's own group is in maintenance, so only its backends may change."""
 

@@ -21,15 +21,14 @@ from hamgr.drivers.balancer.messages import Setup
 from hamgr.drivers.balancer.pool import Backend, Pool
 from hamgr.drivers.balancer.provider import ProviderError, Traffic
 from hamgr.drivers.balancer.proxy import (
-    Process,
     Proxy,
-    processes,
-    read_pid,
-    read_process,
+    read_processes,
     read_text,
     wait_until,
 )
 from hamgr.drivers.balancer.settings import Algorithm, NginxSettings
+from hamgr.drivers.units import jobs
+from hamgr.drivers.units.processes import children
 from hamgr.files import write_file
 from hamgr.model.types import MILLISECOND
 
@@ -74,8 +73,9 @@ class Nginx(Proxy[NginxSettings]):
         return Path(self.settings.upstream_file or self.directory / "upstream.conf")
 
     @property
-    def _pid_file(self) -> Path:
-        return self.directory / "pid" if self.settings.listen else Path(self.settings.pid_file)
+    def pid_file(self) -> Path:
+        """The PID file of the generated or of the user's configuration."""
+        return super().pid_file if self.settings.listen else Path(self.settings.pid_file)
 
     def start(self, pool: Pool) -> None:
         """Start NGINX, or write the upstream that the user's NGINX needs in order to start."""
@@ -107,7 +107,7 @@ class Nginx(Proxy[NginxSettings]):
             f"user {user.pw_name} {grp.getgrgid(user.pw_gid).gr_name};",
             "worker_processes auto;",
             f"worker_rlimit_nofile {2 * settings.max_connections + 100};",
-            f"pid {self._pid_file};",
+            f"pid {self.pid_file};",
             "error_log syslog:server=unix:/dev/log,nohostname warn;",
             f"events {{ worker_connections {2 * settings.max_connections}; }}",
             "http {" if settings.is_http else "stream {",
@@ -170,48 +170,34 @@ class Nginx(Proxy[NginxSettings]):
 
     def launch(self) -> None:
         """Start NGINX."""
-        self.run("-e", "stderr", "-c", self.config_file, is_daemon=True)
+        self.run_job(jobs.start(self.unit, self.command("-e", "stderr", "-c", self.config_file)))
         if not wait_until(lambda: bool(self._workers()), RELOAD_TIMEOUT_S):
             raise ProviderError("nginx has started no worker process; see the system log")
 
     def reload(self) -> None:
         """Signal the master process, and wait until its old workers accept no more connections."""
-        master, old = self._master(), self._workers()
-        if master is None:
-            raise ProviderError(f"nginx is not running, according to {self._pid_file}")
-        os.kill(master.pid, signal.SIGHUP)
+        master, old = self.main_process(), self._workers()
+        if not master:
+            raise ProviderError(f"nginx is not running, according to {self.pid_file}")
+        os.kill(master, signal.SIGHUP)
         self._reloaded_at = time.monotonic()
         if not wait_until(
             lambda: bool(new := self._workers()) and old.isdisjoint(new), RELOAD_TIMEOUT_S
         ):
             raise ProviderError("nginx did not load the configuration; see its error log")
 
-    def _master(self) -> Process | None:
-        return read_process(read_pid(self._pid_file), self.program)
-
     def _workers(self) -> set[int]:
-        master = self._master()
-        return {
-            each.pid
-            for each in processes(self.program)
-            if master and each.session == master.session and each.title.strip() == _WORKER_TITLE
-        }
+        found = read_processes(children(self.main_process()), self.program)
+        return {each.pid for each in found if each.title.strip() == _WORKER_TITLE}
 
-    def own_processes(self) -> list[Process]:
-        """Return the master and its workers, which survive if the master is killed."""
-        running = list(processes(self.program))
-        sessions = {each.pid for each in running if f"-c {self.config_file}" in each.title}
-        if self.settings.listen and self._master() is None:
-            sessions.add(read_pid(self._pid_file) or -1)
-        return [each for each in running if each.session in sessions]
-
-    def old_processes(self) -> list[Process]:
+    def old_processes(self) -> list[int]:
         """Return the workers from before a reload."""
-        return [each for each in self.own_processes() if each.title.startswith(_OLD_WORKER_TITLE)]
+        found = read_processes(self.own_processes(), self.program)
+        return [each.pid for each in found if each.title.startswith(_OLD_WORKER_TITLE)]
 
     def failure(self) -> str:
         """Return "" unless the NGINX that hamgr runs has ended."""
-        return "nginx is not running" if self.settings.listen and not self._master() else ""
+        return "nginx is not running" if self.settings.listen and not self.main_process() else ""
 
     def apply(self, pool: Pool) -> dict[str, Traffic]:
         """Reload NGINX if the upstream has changed. NGINX cannot close a server's connections."""
@@ -222,8 +208,8 @@ class Nginx(Proxy[NginxSettings]):
             pool = self._applied
         self._write_upstream(self._upstream(pool))
         self._applied = pool
-        if self._master() is None:
-            raise ProviderError(f"nginx is not running, according to {self._pid_file}")
+        if not self.main_process():
+            raise ProviderError(f"nginx is not running, according to {self.pid_file}")
         self._log.read()
         # Reading the kernel's table is slow on a busy host, and only draining needs it.
         needs_count = not all(each.is_active for each in pool)
@@ -242,7 +228,7 @@ class Nginx(Proxy[NginxSettings]):
             return
         pending.touch()
         self._save_upstream(text)
-        if self._master() is None:
+        if not self.main_process():
             return
         try:
             self.test(self.config_file if self.settings.listen else Path(self.settings.config_file))

@@ -1,15 +1,13 @@
 """The processes and files of a proxy that runs on this node."""
 
-import os
+import asyncio
 import pwd
 import shutil
 import signal
 import subprocess
-import tempfile
 import time
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import ClassVar, NamedTuple, TypeVar
@@ -19,12 +17,14 @@ from hamgr.drivers.balancer.messages import Setup
 from hamgr.drivers.balancer.pool import Pool
 from hamgr.drivers.balancer.provider import Provider, ProviderError
 from hamgr.drivers.balancer.settings import ProxySettings
+from hamgr.drivers.units import jobs
+from hamgr.drivers.units.definition import Unit, UnitError
+from hamgr.drivers.units.processes import find_member, members, send_signal
 from hamgr.files import write_file
 
 COMMAND_TIMEOUT_S = 20.0
 RETRY_S = 30.0
 """The time after which a rejected configuration is tried again. Its port may have become free."""
-_JOIN_CGROUP = '{ mkdir -p "$0" && echo $$ >"$0/cgroup.procs"; } 2>/dev/null; exec "$@"'
 
 SettingsT = TypeVar("SettingsT", bound=ProxySettings)
 
@@ -41,7 +41,7 @@ class Process(NamedTuple):
 class Proxy(Provider[SettingsT]):
     """A proxy that hamgr runs with a generated configuration, if the settings have `listen`.
 
-    The proxy is a daemon, so it outlives the worker and the agent.
+    The proxy runs as a systemd unit, so it outlives the worker and the agent.
     """
 
     program: ClassVar[str]
@@ -72,12 +72,38 @@ class Proxy(Provider[SettingsT]):
     def reload(self) -> None:
         """Have the running proxy use `config_file`. After an error, it keeps its configuration."""
 
-    @abstractmethod
-    def own_processes(self) -> list[Process]:
-        """Return all processes of the proxy that hamgr runs."""
+    @property
+    def unit(self) -> Unit:
+        """The unit of a proxy that has `listen`."""
+        assert self.setup.unit is not None
+        return self.setup.unit
+
+    def own_processes(self) -> list[int]:
+        """Return the processes of the unit, and those of a proxy that version 0.2 started."""
+        if not self.settings.listen:
+            return []
+        # That version ran all services of a group in one control group.
+        former = (
+            each.pid
+            for each in read_processes(members(self.unit.former_cgroup), self.program)
+            if f" {self.config_file}" in each.title or each.session == read_pid(self.pid_file)
+        )
+        return [*members(self.unit.cgroup), *former]
+
+    @property
+    def pid_file(self) -> Path:
+        """The file in which the proxy names its current main process."""
+        return self.directory / "pid"
+
+    def main_process(self) -> int:
+        """Return the process that `pid_file` names, or 0 if it has ended."""
+        pid = read_pid(self.pid_file)
+        if not self.settings.listen:
+            return pid if read_process(pid, self.program) else 0
+        return find_member(self.unit.cgroup, pid) or find_member(self.unit.former_cgroup, pid)
 
     @abstractmethod
-    def old_processes(self) -> list[Process]:
+    def old_processes(self) -> list[int]:
         """Return those of `own_processes` that only finish the connections from before a reload."""
 
     def close_old_connections(self) -> None:
@@ -150,24 +176,38 @@ class Proxy(Provider[SettingsT]):
                 f"user {name} does not exist; install {self.program}, or set `user`"
             ) from None
 
-    def run(self, *arguments: str | Path | int, is_daemon: bool = False) -> None:
-        """Run the proxy's program. A daemon joins the control group of the service's group."""
+    def command(self, *arguments: str | Path) -> list[str]:
+        """Return a command line of the proxy's program."""
         path = shutil.which(self.program) or shutil.which(self.program, path="/usr/sbin")
         if path is None:
             raise ProviderError(f"{self.program} is not installed; install its package")
-        argv: Sequence[str] = (path, *map(str, arguments))
-        if is_daemon and self.setup.cgroup:
-            argv = ("sh", "-c", _JOIN_CGROUP, self.setup.cgroup, *argv)
-        # A daemon would keep a pipe open.
-        with tempfile.TemporaryFile("w+", errors="replace", dir=self.directory) as output:
-            try:
-                subprocess.run(
-                    argv, stdout=output, stderr=output, timeout=COMMAND_TIMEOUT_S, check=True
-                )
-            except subprocess.SubprocessError as error:
-                output.seek(0)
-                lines = [line.strip() for line in output if "[NOTICE]" not in line]
-                raise ProviderError(join_lines(lines) or str(error)) from None
+        return [path, *map(str, arguments)]
+
+    def run(self, *arguments: str | Path) -> None:
+        """Run the proxy's program for a task that ends, such as a test of its configuration."""
+        status, output = _run(self.command(*arguments))
+        if status:
+            raise ProviderError(output or f"{self.program} exited with status {status}")
+
+    def run_job(self, job: Coroutine[None, None, None]) -> None:
+        """Run a function of `units.jobs`. An error quotes what the proxy has logged meanwhile."""
+        began = time.time()
+        try:
+            asyncio.run(job)
+        except UnitError as error:
+            time.sleep(jobs.JOURNAL_DELAY_S)
+            _, output = _run([*jobs.journal_command(self.unit, began), "-t", self.program])
+            raise ProviderError(output or str(error)) from None
+
+
+def _run(argv: Sequence[str]) -> tuple[int, str]:
+    """Return a command's exit status, and its output as one line. Raises ProviderError."""
+    try:
+        result = subprocess.run(argv, capture_output=True, timeout=COMMAND_TIMEOUT_S, check=False)
+    except subprocess.SubprocessError as error:
+        raise ProviderError(str(error)) from None
+    lines = (result.stdout + result.stderr).decode(errors="replace").splitlines()
+    return result.returncode, join_lines([line.strip() for line in lines if "[NOTICE]" not in line])
 
 
 def read_process(pid: int, program: str) -> Process | None:
@@ -183,18 +223,9 @@ def read_process(pid: int, program: str) -> Process | None:
     return Process(pid, int(session), title)
 
 
-def processes(program: str) -> Iterator[Process]:
-    """Yield the live processes of a program."""
-    for name in os.listdir("/proc"):
-        if name.isdigit() and (process := read_process(int(name), program)):
-            yield process
-
-
-def send_signal(targets: Iterable[Process], number: signal.Signals) -> None:
-    """Signal processes. Those that have ended are skipped."""
-    for process in targets:
-        with suppress(ProcessLookupError):
-            os.kill(process.pid, number)
+def read_processes(pids: Iterable[int], program: str) -> list[Process]:
+    """Return those of the processes that are alive and run `program`."""
+    return [process for pid in pids if (process := read_process(pid, program))]
 
 
 def read_pid(file: Path) -> int:

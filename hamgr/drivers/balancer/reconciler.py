@@ -14,7 +14,7 @@ from typing import Any
 from msgspec import MsgspecError, json
 from msgspec.structs import replace
 
-from hamgr.drivers.balancer.messages import OBSERVATION_TTL_S, Report, Update
+from hamgr.drivers.balancer.messages import OBSERVATION_TTL_S, POOL_FILE, Report, Update
 from hamgr.drivers.balancer.pool import (
     Backend,
     Desired,
@@ -55,7 +55,7 @@ class Reconciler:
             remedy = "install hamgr with the extra `aws` or `gcp`"
             raise NotInstalledError(f"{error}; {remedy}") from None
         self._lock = threading.Lock()
-        self._file: Path = self.provider.directory / "pool.json"
+        self._file: Path = self.provider.directory / POOL_FILE
         """The last pool, for the next worker. The file exists while the service is started."""
         self._pool: Pool = ()
         with suppress(OSError, MsgspecError):

@@ -116,6 +116,9 @@ class ProxySettings(BalancerSettings, frozen=True, kw_only=True):
     """Maximum number of client connections. For NGINX, it applies to each worker process."""
     directives: tuple[str, ...] = ()
     """Further lines for the generated `listen` section of HAProxy or `server` block of NGINX."""
+    limits: dict[str, int] = {}
+    """[Limits of the server's unit](systemd-units.md#limits), such as `open_files`. They apply when
+    the server starts."""
     user: str = ""
     """The user of the proxy's worker processes. The default is `haproxy` or `www-data`."""
 

@@ -7,6 +7,7 @@ from hamgr.drivers.mongodb.settings import MANAGED_OPTIONS, MongodbSettings
 from hamgr.drivers.self_electing import settings as shared
 from hamgr.drivers.self_electing.driver import SelfElectingDriver
 from hamgr.drivers.settings import ServiceConfig
+from hamgr.drivers.units.definition import UNLIMITED, Profile
 from hamgr.model.types import SECOND
 from hamgr.options.issues import Issues
 
@@ -18,7 +19,18 @@ class MongodbDriver(SelfElectingDriver[MongodbSettings]):
     immutable_keys = ("replica_set", "port", "user", "data_directory")
     handler = "hamgr.drivers.mongodb.worker:MongodbHandler"
     library = "pymongo"
-    unit = "mongod.service"
+    vendor_unit = "mongod.service"
+
+    @classmethod
+    def profile(cls, settings: MongodbSettings) -> Profile:
+        """Return the settings of MongoDB's mongod.service."""
+        limits = {"open_files": 64000, "tasks": UNLIMITED, "locked_memory": UNLIMITED}
+        return Profile(
+            user=settings.user,
+            port=settings.port,
+            limits=limits | settings.limits,
+            working_directory=settings.data_directory,
+        )
 
     @classmethod
     def validate(cls, services: Sequence[ServiceConfig[MongodbSettings]], issues: Issues) -> None:
@@ -34,7 +46,5 @@ class MongodbDriver(SelfElectingDriver[MongodbSettings]):
                 )
             if not re.fullmatch(r"\w[\w.-]*", settings.replica_set, re.ASCII):
                 issues.error((*path, "replica_set"), 'is not valid; write a name like "rs0"')
-            if settings.open_files < 1024:
-                issues.error((*path, "open_files"), "is too low; write at least 1024")
             if settings.election_timeout < SECOND:
                 issues.error((*path, "election_timeout"), 'is too short; write at least "1s"')

@@ -10,8 +10,6 @@ private socket, until its data is known to be safe or the member is chosen to in
 import base64
 import hmac
 import json
-import logging
-import resource
 import socket
 import time
 from collections.abc import Collection, Iterator, Mapping
@@ -30,14 +28,13 @@ from hamgr.drivers.mongodb.tls import ACCEPTING, VERIFYING, MemberTls
 from hamgr.drivers.replicated.identity import authority_secrets
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.system import ServerError
+from hamgr.drivers.replicated.unit_client import UnitClient
 from hamgr.drivers.self_electing.server import QUERY_S, SWITCHOVER_S, Server
 from hamgr.drivers.self_electing.settings import DATABASE_USER
 from hamgr.files import make_directory, write_file
 from hamgr.model.types import MILLISECOND
 from hamgr.replication.membership import Observation, Phase, Report
 from hamgr.replication.summary import ERROR, TRANSACTIONS
-
-log = logging.getLogger(__name__)
 
 Document = dict[str, Any]
 Client = pymongo.MongoClient[Document]
@@ -96,8 +93,8 @@ class MongodbServer(Server):
     lock_file = "WiredTiger.lock"
     log_name = "mongod.log"
 
-    def __init__(self, configure: Configure, cgroup: int | None) -> None:
-        super().__init__(configure, cgroup)
+    def __init__(self, configure: Configure, unit: UnitClient) -> None:
+        super().__init__(configure, unit)
         self._clients: dict[tuple[str, str], Client] = {}
         """The lasting connections to the local server, by address and password."""
         self._system = ""
@@ -114,7 +111,11 @@ class MongodbServer(Server):
     def error_in(line: str) -> str:
         """Return the error that a line of the log reports, or "". Option errors are not JSON."""
         if '"s":"F"' not in line and '"s":"E"' not in line:
-            return "" if line.endswith("}") else line.strip()
+            return (
+                ""
+                if line.endswith("}") or line.startswith(("Starting ", "Started "))
+                else line.strip()
+            )
         with suppress(ValueError, KeyError):
             entry = json.loads(line)
             return " ".join(map(str, (entry["msg"], *entry.get("attr", {}).values()))).strip()
@@ -278,7 +279,6 @@ class MongodbServer(Server):
         if not is_initialized:
             self._record_origin(_EMPTY)
         settings, self._system = self.settings, ""
-        _limit_open_files(settings.open_files)
         arguments = [
             f"--{name}" if value is True else f"--{name}={value}"
             for name, value in settings.parameters.items()
@@ -286,7 +286,7 @@ class MongodbServer(Server):
         ]
         arguments += [f"--dbpath={self.data}", f"--port={settings.port}"]
         if is_initialized and not self._origin:
-            self.launch(
+            await self.launch(
                 [*arguments, "--nounixsocket", self._examine_argument, *_NO_BACKGROUND_WRITES]
             )
             return
@@ -312,7 +312,7 @@ class MongodbServer(Server):
                 f"--tlsCAFile={settings.tls.ca_file}",
                 f"--tlsCertificateKeyFile={settings.tls.pem_file}",
             ]
-        self.launch(arguments)
+        await self.launch(arguments)
 
     def renew_certificates(self) -> None:
         """Load new certificates, and begin to verify the members once all of them have one."""
@@ -493,19 +493,6 @@ class MongodbServer(Server):
                 "secrets"
             )
         return details
-
-
-def _limit_open_files(wanted: int) -> None:
-    """Set the worker's soft limit, which the server inherits. mongod does not raise its own."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if wanted > hard:
-        log.warning(
-            "open_files is %d, but the agent's hard limit lets MongoDB open only %d files; raise "
-            "LimitNOFILE= of hamgr.service, or the limit of its container",
-            wanted,
-            hard,
-        )
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(wanted, hard), hard))
 
 
 def is_local(host: str, addresses: Collection[str], port: int) -> bool:

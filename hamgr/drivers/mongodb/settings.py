@@ -46,9 +46,9 @@ class MongodbSettings(Struct, frozen=True, kw_only=True):
     parameters: dict[str, Scalar] = {}
     """Command-line options of the server, such as `wiredTigerCacheSizeGB`. Write `true` for an
     option without a value. They apply when a server starts."""
-    open_files: int = 64000
-    """Number of files and connections that the server may have open, at least 1024. The default is
-    that of MongoDB's own systemd unit. It applies when a server starts."""
+    limits: dict[str, int] = {}
+    """[Limits of the server's unit](systemd-units.md#limits), such as `open_files`. They apply when
+    the server starts."""
     tls: Tls | None = None
     """Your own certificates, with which clients must use TLS too. By default, hamgr issues
     certificates for the members."""

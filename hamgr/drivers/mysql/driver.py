@@ -1,11 +1,13 @@
 """The driver class, which connects the MySQL modules to the agent and the CLI."""
 
+import os
 from collections.abc import Sequence
 
 from hamgr.drivers.mysql.settings import MANAGED_OPTIONS, MysqlSettings
 from hamgr.drivers.self_electing import settings as shared
 from hamgr.drivers.self_electing.driver import SelfElectingDriver
 from hamgr.drivers.settings import ServiceConfig
+from hamgr.drivers.units.definition import Profile
 from hamgr.options.issues import Issues
 
 
@@ -16,7 +18,18 @@ class MysqlDriver(SelfElectingDriver[MysqlSettings]):
     immutable_keys = ("multi_primary", "port", "group_port", "user", "data_directory", "socket")
     handler = "hamgr.drivers.mysql.worker:MysqlHandler"
     library = "pymysql"
-    unit = "mysql.service"
+    vendor_unit = "mysql.service"
+
+    @classmethod
+    def profile(cls, settings: MysqlSettings) -> Profile:
+        """Return the settings of Oracle's mysql.service."""
+        return Profile(
+            user=settings.user,
+            port=settings.port,
+            limits={"open_files": 10000} | settings.limits,
+            working_directory=settings.data_directory,
+            runtime_directory=os.path.dirname(settings.socket),
+        )
 
     @classmethod
     def validate(cls, services: Sequence[ServiceConfig[MysqlSettings]], issues: Issues) -> None:

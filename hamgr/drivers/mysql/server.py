@@ -260,11 +260,12 @@ class MysqlServer(Server):
         with suppress(FileNotFoundError):
             (self.data / f"{settings.socket_path}.lock").unlink()
         arguments = (*keys.arguments(options), *keys.arguments(settings.parameters))
-        self.launch([self._defaults(), *arguments, *keys.arguments(managed), _MARKER])
+        await self.launch([*self._defaults(), *arguments, *keys.arguments(managed), _MARKER])
 
-    def _defaults(self) -> str:
+    def _defaults(self) -> list[str]:
+        """Return the first arguments. An option file must not divert the log from the journal."""
         file = self.settings.config_file
-        return f"--defaults-file={file}" if file else "--no-defaults"
+        return [f"--defaults-file={file}", "--skip-log-error"] if file else ["--no-defaults"]
 
     def _peer_options(self) -> dict[str, str]:
         members, port = self.config.policy.members, self.settings.group_port
@@ -301,7 +302,7 @@ class MysqlServer(Server):
             try:
                 await run(
                     self.settings.program,
-                    self._defaults(),
+                    *self._defaults(),
                     *keys.arguments(loose),
                     "--initialize-insecure",
                     f"--datadir={new}",
@@ -395,6 +396,7 @@ class MysqlServer(Server):
                 if error.number not in (ER_CLONE_RESTART, CR_SERVER_LOST):
                     session.query("SET GLOBAL super_read_only = ON")
                     raise
+        self._exit_error = ""
         deadline = time.monotonic() + STOP_S
         while self.pid() and time.monotonic() < deadline:
             time.sleep(0.05)

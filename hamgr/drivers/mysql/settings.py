@@ -63,6 +63,9 @@ class MysqlSettings(Struct, frozen=True, kw_only=True):
     """Let every member accept writes. The group must have `mode = "clone"`."""
     parameters: dict[str, Scalar] = {}
     """Server options. They override `config_file`, and apply when a server starts."""
+    limits: dict[str, int] = {}
+    """[Limits of the server's unit](systemd-units.md#limits), such as `open_files`. They apply when
+    the server starts."""
     tls: Tls | None = None
     """Your own certificates, for clients and members. By default, hamgr issues certificates."""
     port: int = 3306

@@ -19,6 +19,7 @@ from hamgr.drivers.postgresql.layout import (
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.replicated.system import permits
 from hamgr.drivers.settings import Diagnosis, ServiceConfig
+from hamgr.drivers.units.definition import missing_systemd
 
 Service = ServiceConfig[PostgresqlSettings]
 PROGRAMS = ("initdb", "pg_basebackup", "pg_controldata", "pg_isready", "pg_rewind", "pg_waldump")
@@ -28,6 +29,7 @@ _OFF = ("off", "false", "no", "0")
 def missing_prerequisites(service: Service) -> Iterator[Diagnosis]:
     """Yield what keeps the service from running on this machine."""
     key, settings = service.key, service.settings
+    yield from missing_systemd([service])
     if find_spec("psycopg") is None:
         yield Diagnosis(
             key, "driver", "psycopg is not installed", "install hamgr with the extra `postgresql`"

@@ -25,6 +25,7 @@ from hamgr.drivers.postgresql.settings import (
 )
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.system import ServerError, run
+from hamgr.drivers.replicated.unit_client import log_command
 from hamgr.files import write_file
 from hamgr.model.types import NodeName
 from hamgr.replication.model import Mode, SyncReplicas
@@ -78,6 +79,8 @@ class Configuration:
         self.layout = layout
         self.directory = layout.sockets / f"hamgr-{configure.name}"
         self.file = self.directory / "postgresql.conf"
+        self.log = str(layout.log or log_command(configure))
+        """Where an operator finds the server's log."""
         self.update(configure)
         self.parameter_error = self.hba_error = ""
         """Why a part of the key `parameters`, or the key `pg_hba`, is not in effect."""
@@ -276,7 +279,7 @@ class Configuration:
         wanted, self.hba_error = list(settings.pg_hba), ""
         if self._rejection() in current:
             wanted = current
-            self.hba_error = f"pg_hba is not applied; correct it (see {self.layout.log})"
+            self.hba_error = f"pg_hba is not applied; correct it (see {self.log})"
         elif wanted != current and self._previous_hba is None:
             self._previous_hba = [line for line in current if not line.startswith("#")]
         lines = [_BEGIN, f"local postgres {settings.user} peer"]

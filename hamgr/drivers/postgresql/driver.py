@@ -1,5 +1,6 @@
 """The driver class, which connects the PostgreSQL modules to the agent and the CLI."""
 
+import signal
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Any
 
@@ -11,6 +12,7 @@ from hamgr.drivers.postgresql.checks import Service
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.replicated.driver import ReplicatedDriver
 from hamgr.drivers.settings import Diagnosis
+from hamgr.drivers.units.definition import Profile
 from hamgr.model.types import SECOND, Duration
 from hamgr.options.issues import Issues
 from hamgr.replication.model import Mode, Policy
@@ -56,6 +58,8 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
         """Say when changed settings take effect."""
         if old != new:
             yield "the servers reload their configuration and are not restarted"
+        if old.limits != new.limits:
+            yield "run `hamgr database restart` to apply the limits"
         if old.parameters != new.parameters:
             yield "if `hamgr status` then shows a pending restart, run `hamgr database restart`"
 
@@ -68,6 +72,20 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
     def diagnose(cls, services: Sequence[Service]) -> Iterable[Diagnosis]:
         """Return the findings for `hamgr doctor`."""
         return [each for service in services for each in checks.diagnose(service)]
+
+    @classmethod
+    def profile(cls, settings: PostgresqlSettings) -> Profile:
+        """Return the settings of Debian's postgresql@.service and pg_ctlcluster."""
+        return Profile(
+            user=settings.user,
+            port=settings.port,
+            limits=settings.limits,
+            stop_signal=signal.SIGINT,
+            abort_signal=signal.SIGQUIT,
+            # Only the postmaster is protected (PostgreSQL manual, "Linux Memory Overcommit").
+            oom_score_adjust=-900,
+            environment=("PG_OOM_ADJUST_FILE=/proc/self/oom_score_adj",),
+        )
 
     @classmethod
     def policy(cls, service: Service) -> Policy:

@@ -10,7 +10,6 @@ from hamgr.drivers.postgresql.settings import PostgresqlSettings
 DEBIAN_PROGRAMS = Path("/usr/lib/postgresql")
 DEBIAN_CONFIG = Path("/etc/postgresql")
 DEBIAN_DATA = Path("/var/lib/postgresql")
-DEBIAN_LOGS = Path("/var/log/postgresql")
 MINIMAL_WAL = (
     "the server last ran with wal_level = minimal, so it cannot start as a replica",
     "set wal_level = replica in postgresql.conf, and restart the server by hand",
@@ -33,7 +32,8 @@ class Layout(NamedTuple):
     data: Path
     config: Path
     sockets: Path
-    log: Path
+    log: Path | None
+    """None stands for the journal."""
 
     @property
     def staging(self) -> Path:
@@ -54,15 +54,12 @@ def find_layout(settings: PostgresqlSettings) -> Layout:
     debian_data = read_parameter(config / "postgresql.conf", "data_directory") if version else ""
     data = Path(settings.data_directory or debian_data or DEBIAN_DATA / version / settings.cluster)
     is_debian = Path(debian_data) == data
-    log = data.with_name(f"{data.name}.log")
-    if is_debian and DEBIAN_LOGS.is_dir():
-        log = DEBIAN_LOGS / f"postgresql-{version}-{settings.cluster}.log"
     return Layout(
         bin=programs,
         data=data.resolve(),
         config=Path(settings.config_directory or (config if is_debian else data)),
         sockets=Path(settings.socket_directory),
-        log=Path(settings.log_file or log),
+        log=Path(settings.log_file) if settings.log_file else None,
     )
 
 

@@ -1,19 +1,20 @@
-"""Starts, finds and stops the server's processes."""
+"""Starts the server as its unit, and signals its processes."""
 
 import asyncio
 import os
 import re
 import signal
-import subprocess
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.drivers.postgresql.layout import Layout
+from hamgr.drivers.postgresql.configuration import Configuration
 from hamgr.drivers.postgresql.programs import WAL_FILE
-from hamgr.drivers.replicated.system import ServerError, last_lines, spawn
+from hamgr.drivers.replicated.system import ServerError, last_lines
+from hamgr.drivers.replicated.unit_client import UnitClient
+from hamgr.drivers.units.processes import children, find_member, members, send_signal
 
 CLEAN_STOP_S = 20.0
 """The time after which a fast shutdown becomes an immediate one."""
@@ -23,6 +24,8 @@ IMMEDIATE_STOP_S = 2.0
 """The time after which the processes that survive an immediate shutdown are killed."""
 START_S = 25.0
 _POLL_S = 0.003
+_APPEND_OUTPUT = 'exec "$@" >>"$0" 2>&1'
+"""systemd would open the log as root, and follow a link that the database's user has made."""
 
 
 class Process(NamedTuple):
@@ -38,49 +41,35 @@ class Process(NamedTuple):
 class Postmaster:
     """The processes of one data directory."""
 
-    def __init__(self, layout: Layout, config_file: Path, cgroup: int | None) -> None:
-        """`cgroup` is the open file cgroup.procs of the control group for the server."""
-        self._layout, self._cgroup = layout, cgroup
-        self._option = f"--config-file={config_file}"
-        self._child: subprocess.Popen[bytes] | None = None
-        self._log_start = 0
+    def __init__(self, files: Configuration, unit: UnitClient) -> None:
+        self._layout, self._log, self._unit = files.layout, files.log, unit
+        self._cgroup, self._former_cgroup = files.service.cgroup, files.service.former_cgroup
+        self._option = f"--config-file={files.file}"
 
     def find(self) -> Process | None:
-        """Return the postmaster. The PID in postmaster.pid may belong to another process."""
-        if self._child is not None and self._child.poll() is not None:
-            self._child = None
+        """Return the postmaster that postmaster.pid names, even if it runs outside the unit."""
         with suppress(OSError, ValueError, IndexError):
             lines = (self._layout.data / "postmaster.pid").read_text().split("\n")
-            pid = int(lines[0])
-            if _is_server(pid, self._layout.data.stat()):
+            member = find_member(self._cgroup, int(lines[0]))
+            pid = member or int(lines[0])
+            if member or _is_server(pid, self._layout.data):
                 status = lines[7].strip() if len(lines) > 7 else ""
-                return Process(pid, status, self._option in _arguments(pid))
+                return Process(pid, status, bool(member) or self._option in _arguments(pid))
         return None
 
     def processes(self) -> list[int]:
-        """Return all server processes. Backends can outlive a postmaster that was killed."""
-        try:
-            data = self._layout.data.stat()
-        except FileNotFoundError:
-            return []
-        return [int(pid) for pid in os.listdir("/proc") if pid.isdigit() and _is_server(pid, data)]
+        """Return the processes of the unit, and those of a server that version 0.2 started."""
+        return members(self._cgroup) + [
+            pid for pid in members(self._former_cgroup) if _is_server(pid, self._layout.data)
+        ]
 
     def recovering_file(self, postmaster: int) -> str:
         """Return the WAL file that the startup process shows in its title, or ""."""
         with suppress(OSError):
-            for pid in Path(f"/proc/{postmaster}/task/{postmaster}/children").read_text().split():
-                if match := WAL_FILE.search(" ".join(_arguments(int(pid)))):
+            for pid in children(postmaster):
+                if match := WAL_FILE.search(" ".join(_arguments(pid))):
                     return match[0]
         return ""
-
-    def is_in_cgroup(self, pid: int, cgroup: str) -> bool:
-        """Return whether a process is in the control group with this directory."""
-        with suppress(OSError):
-            return (
-                bool(cgroup)
-                and f"/{Path(cgroup).name}\n" in Path(f"/proc/{pid}/cgroup").read_text()
-            )
-        return False
 
     async def start(self, options: Sequence[str]) -> None:
         """Start the postmaster, and wait until it handles signals. Raises ServerError, OSError."""
@@ -92,40 +81,35 @@ class Postmaster:
             with suppress(OSError, IndexError):
                 if lock.read_text().split("\n")[1] == str(layout.data):
                     lock.unlink()
-        self._spawn([str(layout.bin / "postgres"), "-D", str(layout.data), self._option, *options])
+        argv = [str(layout.bin / "postgres"), "-D", str(layout.data), self._option, *options]
+        if layout.log is not None:
+            argv = ["/bin/sh", "-c", _APPEND_OUTPUT, str(layout.log), *argv]
+        await self._unit.start(argv)
         deadline = time.monotonic() + START_S
         while not ((process := self.find()) and process.status):
-            if self._child is None:
-                raise ServerError(f"the server did not start: {self.last_error()}")
+            if not self.processes():
+                raise ServerError(f"the server did not start: {await self.last_error()}")
             if time.monotonic() > deadline:
-                self._child.kill()
+                await self._kill_all()
             await asyncio.sleep(_POLL_S)
 
-    def _spawn(self, argv: list[str]) -> None:
-        with open(self._layout.log, "ab") as log:
-            self._log_start = log.tell()
-            self._child = spawn(argv, log, self._cgroup)
-
-    def last_error(self) -> str:
+    async def last_error(self) -> str:
         """Return the last fatal message in the server's log, and where to find the rest."""
-        text = ""
-        with suppress(OSError), open(self._layout.log, "rb") as log:
-            log.seek(max(self._log_start, log.seek(0, os.SEEK_END) - 16384))
-            text = log.read().decode(errors="replace")
+        text = _tail(self._layout.log) or await self._unit.journal()
         # This only selects the text to show.
         fatal = re.findall(r"(?:PANIC|FATAL): +(.*)", text)
-        return f"{last_lines(fatal[-1] if fatal else text)} (see {self._layout.log})".strip()
+        return f"{last_lines(fatal[-1] if fatal else text)} (see {self._log})".strip()
 
     def reload(self) -> None:
         """Make the server read its configuration files. It does so asynchronously."""
         if (process := self.find()) and process.status:
-            _signal(process.pid, signal.SIGHUP)
+            send_signal([process.pid], signal.SIGHUP)
 
     async def promote(self) -> None:
         """Request a promotion as pg_ctl does, and wait until the server opens. Raises OSError."""
         if process := self.find():
             (self._layout.data / "promote").touch()
-            _signal(process.pid, signal.SIGUSR1)
+            send_signal([process.pid], signal.SIGUSR1)
         while process := self.find():
             if process.status == "ready":
                 return
@@ -134,7 +118,7 @@ class Postmaster:
     async def stop_cleanly(self, is_shut_down: Callable[[], Awaitable[bool]]) -> None:
         """Perform a fast shutdown, and escalate it if it hangs."""
         if process := self.find():
-            _signal(process.pid, signal.SIGINT)
+            send_signal([process.pid], signal.SIGINT)
             deadline = time.monotonic() + CLEAN_STOP_S
             while not await self._has_exited(LINGER_S) and time.monotonic() < deadline:
                 if await is_shut_down():
@@ -145,29 +129,40 @@ class Postmaster:
     async def stop_immediately(self) -> None:
         """Stop the server without a checkpoint, and return when no process is left."""
         if process := self.find():
-            _signal(process.pid, signal.SIGQUIT)
+            send_signal([process.pid], signal.SIGQUIT)
             await self._has_exited(IMMEDIATE_STOP_S)
         await self._kill_all()
 
     async def _has_exited(self, within_s: float) -> bool:
         deadline = time.monotonic() + within_s
-        while self.find() is not None:
+        while members(self._cgroup) or self.find() is not None:
             if time.monotonic() > deadline:
                 return False
             await asyncio.sleep(_POLL_S)
         return True
 
     async def _kill_all(self) -> None:
-        while remaining := self.processes():
-            for pid in remaining:
-                _signal(pid, signal.SIGKILL)
+        process = self.find()  # It may run outside the unit.
+        known = [process.pid, *children(process.pid)] if process else []
+        while remaining := self.processes() + [
+            pid for pid in known if _is_server(pid, self._layout.data)
+        ]:
+            send_signal(remaining, signal.SIGKILL)
             await asyncio.sleep(_POLL_S)
 
 
-def _is_server(pid: int | str, data: os.stat_result) -> bool:
+def _tail(log: Path | None) -> str:
+    if log is not None:
+        with suppress(OSError), open(log, "rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - 16384))
+            return file.read().decode(errors="replace")
+    return ""
+
+
+def _is_server(pid: int, data: Path) -> bool:
     """Return whether a process is a live PostgreSQL process that works in the data directory."""
     try:
-        if not os.path.samestat(os.stat(f"/proc/{pid}/cwd"), data):
+        if not data.samefile(f"/proc/{pid}/cwd"):
             return False
         return Path(os.readlink(f"/proc/{pid}/exe")).name.startswith("postgres")
     except OSError:
@@ -176,8 +171,3 @@ def _is_server(pid: int | str, data: os.stat_result) -> bool:
 
 def _arguments(pid: int) -> list[str]:
     return Path(f"/proc/{pid}/cmdline").read_text(errors="replace").split("\0")
-
-
-def _signal(pid: int, number: signal.Signals) -> None:
-    with suppress(ProcessLookupError):
-        os.kill(pid, number)

@@ -21,6 +21,7 @@ from hamgr.drivers.postgresql.settings import replica_name
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.runtime import exit_if_failed
 from hamgr.drivers.replicated.system import ServerError
+from hamgr.drivers.replicated.unit_client import UnitClient
 from hamgr.files import sync_directory
 from hamgr.replication import model
 from hamgr.replication.model import Action, Mode, Observation, Report, State, SyncReplicas
@@ -66,10 +67,10 @@ class _Age:
 class PostgresServer:
     """Implements `replicated.worker.Server`."""
 
-    def __init__(self, layout: Layout, configure: Configure, cgroup: int | None) -> None:
+    def __init__(self, layout: Layout, configure: Configure, unit: UnitClient) -> None:
         self._layout = layout
         self._files = files = Configuration(layout, configure)
-        self._postmaster = Postmaster(layout, files.file, cgroup)
+        self._postmaster = Postmaster(files, unit)
         conninfo = (
             f"host='{layout.sockets}' port={files.settings.port} user={files.settings.user} "
             f"dbname=postgres application_name=hamgr options='{SUPERUSER_OPTIONS}'"
@@ -77,6 +78,7 @@ class PostgresServer:
         self._session = Session(conninfo)
         self._periodic = PeriodicWork(files, conninfo)
         self._periodic_task: asyncio.Task[None] | None = None
+        self._exit_task: asyncio.Task[None] | None = None
         self._control: tuple[str, ControlData] | None = None
         """The system identifier, and the control data as of the last start or stop."""
         self._seen = Observation()
@@ -85,7 +87,6 @@ class PostgresServer:
         self._wal_end: tuple[object, int | None] = None, None
         """The result of `wal.find_end`, after the postmaster and the file that it is valid for."""
         self._adoption_check_at = 0.0
-        self._may_have_processes = True
         self._is_waiting_enabled = False
         """Whether the checkpointer is known to have told the backends to wait for replicas."""
         self._progress = self._error = self._periodic_error = ""
@@ -131,16 +132,12 @@ class PostgresServer:
     async def observe(self) -> Observation:
         """Return the server's state. Errors make it count as not ready."""
         process = self._postmaster.find()
-        if process is None and self._may_have_processes:
-            self._may_have_processes = bool(self._postmaster.processes())
-        elif process is not None:
-            self._may_have_processes = True
+        is_running = process is not None or bool(self._postmaster.processes())
         # Orphaned backends and servers that someone else started must be stopped, like a primary.
         is_managed = process is not None and process.is_managed
         seen = Observation(
-            running=self._may_have_processes,
-            primary=self._may_have_processes
-            and (not is_managed or self._files.role.sync_replicas is not None),
+            running=is_running,
+            primary=is_running and (not is_managed or self._files.role.sync_replicas is not None),
         )
         try:
             await self._files.check_parameters()
@@ -160,11 +157,15 @@ class PostgresServer:
         if not is_managed:
             await self._forget_server()
             if self._seen.running and not seen.running:
-                self._periodic_error = f"the server's last error: {self._postmaster.last_error()}"
+                # The failover does not wait for the journal.
+                self._exit_task = asyncio.create_task(self._explain_exit())
         elif self._periodic_task is None or (seen.ready and seen.primary != self._seen.primary):
             await self._restart_periodic()
         self._seen = seen
         return seen
+
+    async def _explain_exit(self) -> None:
+        self._periodic_error = f"the server's last error: {await self._postmaster.last_error()}"
 
     async def _observe_files(self, seen: Observation, process: Process | None) -> Observation:
         data = self._layout.data
@@ -215,11 +216,12 @@ class PostgresServer:
             service.policy.mode is Mode.ASYNCHRONOUS
             and process is not None
             and process.is_managed
-            and not self._postmaster.is_in_cgroup(process.pid, service.cgroup)
+            and process.pid not in self._postmaster.processes()
+            and self._postmaster.find() is not None
         ):
             return (
-                "the deadman cannot kill the server, which asynchronous mode requires; use "
-                "cgroup v2 and Linux 5.16 or later"
+                "the deadman cannot kill the server, which asynchronous mode requires, because it "
+                "runs outside its unit; run `hamgr database restart`"
             )
         return ""
 
@@ -468,7 +470,6 @@ class PostgresServer:
             options = await self._raised_limits()
         else:
             (layout.data / "standby.signal").unlink(missing_ok=True)
-        self._may_have_processes = True
         await self._postmaster.start(options)
         await self._require_listeners(listen_addresses)
 
@@ -512,7 +513,6 @@ class PostgresServer:
             await self._postmaster.stop_immediately()
         await self._forget_server()
         self._seen, self._control = Observation(system=self._seen.system), None
-        self._may_have_processes = False
         with suppress(OSError):  # A start fails instead if the file cannot be created.
             self._mark_as_replica()
         if is_foreign:
@@ -550,7 +550,7 @@ class PostgresServer:
                 if role.sync_replicas is None:
                     await self._stop(clean=False)  # It would go on following the former primary.
                 raise ServerError(
-                    f"the server rejects its configuration; correct it (see {self._layout.log})"
+                    f"the server rejects its configuration; correct it (see {self._files.log})"
                 )
             await asyncio.sleep(_POLL_S)
 

@@ -7,6 +7,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from hamgr.drivers.settings import ServiceConfig
+from hamgr.drivers.units.definition import validate_limits
 from hamgr.model.types import SECOND, NodeName
 from hamgr.options.issues import Issues
 from hamgr.options.values import Scalar, TimeSpan
@@ -74,6 +75,9 @@ class PostgresqlSettings(Struct, frozen=True, kw_only=True):
     """Lines that hamgr keeps at the top of `pg_hba.conf`, such as those for your clients."""
     parameters: dict[str, Scalar] = {}
     """Server parameters. They override `postgresql.conf`."""
+    limits: dict[str, int] = {}
+    """[Limits of the server's unit](systemd-units.md#limits), such as `open_files`. They apply when
+    the server starts."""
     tls: Tls | None = None
     """Your own certificates, for clients and replication. Members verify each other without
     them too."""
@@ -96,7 +100,7 @@ class PostgresqlSettings(Struct, frozen=True, kw_only=True):
     socket_directory: str = "/run/postgresql"
     """Directory of the server's Unix socket. hamgr also keeps generated files there."""
     log_file: str = ""
-    """File for the server's output. The default is Debian's, or else next to the data directory."""
+    """File for the server's output. By default, the output goes to the journal."""
 
 
 def parse_size(text: str) -> int | None:
@@ -131,6 +135,7 @@ def validate(services: Sequence[ServiceConfig[PostgresqlSettings]], issues: Issu
         _validate_topology(service, issues)
         _validate_values(service, issues)
         _validate_parameters(service, issues)
+        validate_limits(service, issues)
         name, settings = "/".join(service.key), service.settings
         if (other := ports.setdefault(settings.port, name)) != name:
             issues.error((*service.path, "port"), f"is also used by {other}; choose another port")

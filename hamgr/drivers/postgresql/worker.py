@@ -27,9 +27,9 @@ class PostgresqlHandler(ReplicatedHandler):
             raise ServerError(f"{error}; install hamgr with the extra `postgresql`") from None
         except KeyError:
             raise ServerError(f"user {settings.user} does not exist; install PostgreSQL") from None
-        cgroup = change_user(user, configure.cgroup)
+        change_user(user)
         try:
             # Under hamgr.service, root cannot read files that are private to the database's user.
-            return PostgresServer(find_layout(settings), configure, cgroup)
+            return PostgresServer(find_layout(settings), configure, self.unit)
         except LayoutError as error:
             raise ServerError(str(error)) from None

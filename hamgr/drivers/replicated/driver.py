@@ -8,15 +8,17 @@ from abc import abstractmethod
 from collections.abc import Sequence
 from typing import Any, ClassVar
 
-from hamgr.adapters.process import cgroup
-from hamgr.adapters.process.client import cgroup_name
 from hamgr.adapters.process.worker import Worker, WorkerError
-from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
+from hamgr.drivers.base import ActionResult, DriverContext
 from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Status
+from hamgr.drivers.replicated.unit_worker import UnitWorker
 from hamgr.drivers.settings import ACTIONS, Monitor, ServiceConfig, ServiceKey, SettingsT
+from hamgr.drivers.units.definition import Unit
+from hamgr.drivers.units.driver import UnitDriver, worker_stop_time_s
+from hamgr.drivers.units.processes import members
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceChanged
-from hamgr.model.types import SECOND, NodeName, ObservedState
+from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
 from hamgr.options.values import TimeSpan
 from hamgr.ports import DetailValue, ServiceDetails
 from hamgr.replication.actions import Result
@@ -29,9 +31,11 @@ CONFIGURE_INTERVAL_S = 0.5
 """How often the driver looks for changes of the keys and of the maintenance state."""
 CONFIGURE_TIMEOUT_S = 60.0
 OPERATE_TIMEOUT_S = 60.0
+URGENT_DEMOTE_S = 5.0
+"""The time that a worker gets to stop a primary in its unit after a failure."""
 
 
-class ReplicatedDriver(AsyncDriver[SettingsT]):
+class ReplicatedDriver(UnitDriver[SettingsT]):
     """Keeps a worker process for each service of which this node is a member or a voter."""
 
     supports_promotion = True
@@ -58,12 +62,10 @@ class ReplicatedDriver(AsyncDriver[SettingsT]):
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
-        self._workers: dict[ServiceKey, Worker] = {}
+        self._workers: dict[ServiceKey, UnitWorker] = {}
         self._supervisors: dict[ServiceKey, asyncio.Task[None]] = {}
         self._sent: dict[ServiceKey, Configure] = {}
         self._statuses: dict[ServiceKey, Status] = {}
-        mount = cgroup.mount_point()
-        self._cgroup_parent = None if mount is None else mount / cgroup.current()
 
     def configure(self, services: Sequence[ServiceConfig[SettingsT]]) -> None:
         """Replace the services. The workers of removed services end."""
@@ -88,12 +90,40 @@ class ReplicatedDriver(AsyncDriver[SettingsT]):
         await super().close()
 
     async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
-        """Pass an action to the worker."""
+        """Pass an action to the worker. If that fails to stop the server, the agent stops it."""
+        if effect.action not in (ServiceAction.DEMOTE, ServiceAction.STOP):
+            return await self._act(service, effect, effect.timeout / SECOND + 1)
+        unit, is_stop = self._unit(service), effect.action is ServiceAction.STOP
+        worker, timeout_s = self._worker(service.key), worker_stop_time_s(effect)
+        if not (is_stop or effect.planned) and members(unit.cgroup):
+            timeout_s = min(timeout_s, URGENT_DEMOTE_S)
+        result = await self._act(service, effect, timeout_s)
+        if result.ok and not (is_stop and members(unit.cgroup)):
+            return result
+        if self.self_electing and not is_stop:
+            return ActionResult(True)  # A demotion leaves such a server as it is (rule 30).
+        cause = result.reason or "the worker has left processes running"
+        await worker.replace()  # If it resumed, it could start the server in its former role.
+        self._statuses.pop(service.key, None)
+        self.report_score(service.key, -1, cause)
+        return await self.force_stop(unit, effect, cause)
+
+    def _unit(self, service: ServiceConfig[SettingsT]) -> Unit:
+        unit = self.unit(service)
+        assert unit is not None, "a database has a profile"
+        return unit
+
+    async def _act(
+        self, service: ServiceConfig[SettingsT], effect: RunService, timeout_s: float
+    ) -> ActionResult:
         worker = self._worker(service.key)
         configure = self._configuration(service, may_pause=effect.action not in ACTIONS)
         self._sent[service.key] = configure
+        is_urgent = effect.action in (ServiceAction.PROBE, ServiceAction.DEMOTE, ServiceAction.STOP)
         try:
-            result = await worker.call(Act(configure, effect), Result, effect.timeout / SECOND + 1)
+            result = await worker.call(
+                Act(configure, effect), Result, timeout_s, fail_fast=is_urgent
+            )
         except WorkerError as error:
             return ActionResult(False, reason=str(error))
         return ActionResult(*result)
@@ -120,14 +150,14 @@ class ReplicatedDriver(AsyncDriver[SettingsT]):
         except (WorkerError, ValueError) as error:
             return str(error)
 
-    def _worker(self, key: ServiceKey) -> Worker:
+    def _worker(self, key: ServiceKey) -> UnitWorker:
         if key not in self._workers:
-            self._workers[key] = worker = Worker(
+            self._workers[key] = worker = UnitWorker(
                 self.context.runner,
                 "/".join(key),
                 self.handler,
-                event_type=Status,
-                on_event=lambda status: self._on_status(key, status),
+                lambda: self._unit(self.services[key]),
+                on_status=lambda status: self._on_status(key, status),
                 on_lost=lambda reason: self._on_lost(key, reason),
             )
             self._sent.pop(key, None)
@@ -156,7 +186,7 @@ class ReplicatedDriver(AsyncDriver[SettingsT]):
     def _configuration(self, service: ServiceConfig[SettingsT], *, may_pause: bool) -> Configure:
         context, name = self.context, ".".join(service.key)
         label = f"replication {context.cluster} {name}".encode()
-        parent = self._cgroup_parent
+        unit = self._unit(service)
         return Configure(
             cluster=context.cluster,
             name=name,
@@ -166,7 +196,8 @@ class ReplicatedDriver(AsyncDriver[SettingsT]):
             port=self.report_port(service.settings),
             keys=tuple(hmac.digest(key, label, "sha256") for key in context.cluster_keys()),
             state_file=str(context.state_dir / name),
-            cgroup="" if parent is None else str(parent / cgroup_name(service.group)),
+            cgroup=unit.cgroup,
+            former_cgroup=unit.former_cgroup,
             paused=may_pause and service.group in context.topology().maintenance,
             settings=self.worker_settings(service.settings),
             secrets=context.secrets.values(service),

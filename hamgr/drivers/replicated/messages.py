@@ -1,9 +1,9 @@
 """The messages between a replicated driver and its worker process."""
 
 from enum import StrEnum
-from typing import Any
+from typing import Annotated, Any
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from hamgr.model.effects import RunService
 from hamgr.model.types import NodeName
@@ -27,7 +27,9 @@ class Configure(Struct, frozen=True, kw_only=True, tag=True):
     """Keys that are derived from the cluster keys for this service. The first one signs."""
     state_file: str
     cgroup: str
-    """The directory of the control group for the server, or "" if there is no cgroup2 mount."""
+    """The directory of the control group of the server's unit, or "" without systemd."""
+    former_cgroup: str = ""
+    """The directory of the control group in which version 0.2 ran the server."""
     paused: bool
     """The group is in maintenance."""
     settings: dict[str, Any]
@@ -62,10 +64,31 @@ class Operate(Struct, frozen=True, tag=True):
     node: NodeName
 
 
-Request = Configure | Act | Operate
+class StartUnit(Struct, frozen=True, tag=True):
+    """An event: run this command as the server's unit. The answer is the error, or ""."""
+
+    number: int
+    argv: Annotated[tuple[str, ...], Meta(min_length=1)]
 
 
-class Status(Struct, frozen=True, kw_only=True):
+class ReadJournal(Struct, frozen=True, tag=True):
+    """An event: answer with the end of the unit's log from the Unix time `since` on."""
+
+    number: int
+    since: float
+
+
+class UnitAnswer(Struct, frozen=True, tag=True):
+    """The agent's answer to the `StartUnit` or `ReadJournal` with this number."""
+
+    number: int
+    text: str
+
+
+Request = Configure | Act | Operate | UnitAnswer
+
+
+class Status(Struct, frozen=True, kw_only=True, tag=True):
     """The event that a worker sends whenever a field changes."""
 
     score: int

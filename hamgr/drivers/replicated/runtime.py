@@ -13,9 +13,18 @@ from typing import Any, Generic, TypeVar
 from msgspec import Struct
 
 from hamgr.adapters.process.worker_server import Handler
-from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Request, Status
+from hamgr.drivers.replicated.messages import (
+    Act,
+    Configure,
+    Operate,
+    Operation,
+    Request,
+    Status,
+    UnitAnswer,
+)
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.replicated.transport import Envelope, ReportT, Transport
+from hamgr.drivers.replicated.unit_client import UnitClient
 from hamgr.model.effects import RunService
 from hamgr.model.types import NodeName
 from hamgr.replication.actions import Result
@@ -125,6 +134,7 @@ class RuntimeHandler(Handler, Generic[ServerT]):
 
     def __init__(self, push: Callable[[Struct], None]) -> None:
         super().__init__(push)
+        self.unit = UnitClient(push)
         self._runtime: BaseRuntime[Any, ServerT] | None = None
 
     @abstractmethod
@@ -137,6 +147,9 @@ class RuntimeHandler(Handler, Generic[ServerT]):
 
     async def handle(self, request: Request) -> object:
         """Apply the configuration in a request, and then execute the request."""
+        if isinstance(request, UnitAnswer):
+            self.unit.receive(request)
+            return None
         if isinstance(request, Operate):
             if self._runtime is None:
                 return "the driver is starting"

@@ -3,12 +3,12 @@
 import asyncio
 import os
 import pwd
-import subprocess
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from functools import cache
+import resource
+import signal
+from collections.abc import Callable
 from pathlib import Path
-from typing import BinaryIO
+
+from hamgr.drivers.units.processes import children, send_signal
 
 _OUTPUT_MAX = 8192
 
@@ -39,21 +39,11 @@ async def run(*argv: object, on_output: Callable[[str], None] = lambda text: Non
     finally:
         if process.returncode is None:
             # pg_basebackup forks a WAL receiver, which would outlive it.
-            for pid in (*_children(process.pid), process.pid):
-                with suppress(ProcessLookupError):
-                    os.kill(pid, 9)
+            send_signal((*children(process.pid), process.pid), signal.SIGKILL)
             await process.wait()
     if process.returncode:
         raise ServerError(f"{Path(str(argv[0])).name} failed: {last_lines(output)}")
     return output
-
-
-def _children(pid: int) -> list[int]:
-    with suppress(OSError):
-        return [
-            int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-        ]
-    return []
 
 
 def last_lines(output: str) -> str:
@@ -62,54 +52,22 @@ def last_lines(output: str) -> str:
     return " / ".join(lines[-3:])[-400:]
 
 
-def spawn(
-    argv: Sequence[str], log: BinaryIO, cgroup: int | None, directory: Path | None = None
-) -> "subprocess.Popen[bytes]":
-    """Start a server that outlives the worker, in the control group from `change_user`."""
-
-    def join_cgroup() -> None:
-        if cgroup is not None:
-            with suppress(OSError):
-                os.write(cgroup, b"0")
-
-    return subprocess.Popen(
-        argv,
-        stdin=subprocess.DEVNULL,
-        stdout=log,
-        stderr=log,
-        cwd=directory,
-        start_new_session=True,
-        preexec_fn=join_cgroup,  # noqa: PLW1509 - the function takes no lock
-    )
-
-
-def change_user(user: pwd.struct_passwd, cgroup_directory: str) -> int | None:
-    """Change to a user for good. Raises ServerError.
-
-    Returns the open member list of the server's control group, or None if there is none.
-    """
-    cgroup = _open_cgroup(cgroup_directory)
+def change_user(user: pwd.struct_passwd) -> None:
+    """Change to a user for good. Raises ServerError."""
     try:
         _become(user)
     except PermissionError:
         raise ServerError(
             f"cannot run as {user.pw_name}; hamgr.service needs CAP_SETUID and CAP_SETGID"
         ) from None
-    return cgroup
-
-
-@cache  # After the change of user, another attempt could not open it.
-def _open_cgroup(directory: str) -> int | None:
-    """Open a control group's member list. Linux 5.16 checks the opener's rights on each write."""
-    with suppress(OSError):
-        if directory:
-            Path(directory).mkdir(exist_ok=True)
-            return os.open(f"{directory}/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
-    return None
 
 
 def _become(user: pwd.struct_passwd) -> None:
     """Give up root for good, and take on an environment without the agent's variables."""
+    # With the agent's hard limits, the database's user could starve the agent.
+    for limit, maximum in ((resource.RLIMIT_RTPRIO, 0), (resource.RLIMIT_MEMLOCK, 8 << 20)):
+        if not 0 <= resource.getrlimit(limit)[1] <= maximum:
+            resource.setrlimit(limit, (maximum, maximum))
     if os.getuid() != user.pw_uid:
         os.initgroups(user.pw_name, user.pw_gid)
         os.setgid(user.pw_gid)

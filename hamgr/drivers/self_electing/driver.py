@@ -12,6 +12,7 @@ from hamgr.drivers.replicated.driver import ReplicatedDriver, member_details
 from hamgr.drivers.replicated.messages import Configure, Status
 from hamgr.drivers.self_electing import settings as shared
 from hamgr.drivers.settings import Diagnosis, ServiceConfig, ServiceKey, SettingsT
+from hamgr.drivers.units.definition import missing_systemd
 from hamgr.model.effects import RunService
 from hamgr.model.types import Duration, GroupName, ServiceAction
 from hamgr.ports import ServiceDetails
@@ -29,7 +30,7 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
     )
     library: ClassVar[str]
     """The module of the client library, which only the worker imports."""
-    unit: ClassVar[str]
+    vendor_unit: ClassVar[str]
     """The systemd unit of the vendor's package."""
 
     @classmethod
@@ -45,6 +46,7 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
     @classmethod
     def missing_prerequisites(cls, services: Sequence[ServiceConfig[Any]]) -> Iterable[Diagnosis]:
         """Yield what keeps the services from running on this machine."""
+        yield from missing_systemd(services)
         for service in services:
             if find_spec(cls.library) is None:
                 remedy = f"install hamgr with the extra `{service.driver}`"
@@ -57,7 +59,7 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
         """Yield the findings for `hamgr doctor`."""
         yield from cls.missing_prerequisites(services)
         for service in services:
-            yield from shared.diagnose(service, cls.unit)
+            yield from shared.diagnose(service, cls.vendor_unit)
 
     @classmethod
     def policy(cls, service: ServiceConfig[SettingsT]) -> Policy:
@@ -94,9 +96,10 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
 
     def _configuration(self, service: ServiceConfig[SettingsT], *, may_pause: bool) -> Configure:
         configure = super()._configuration(service, may_pause=may_pause)
-        # The deadman kills the group's own control group for the sake of its other services.
-        cgroup = configure.cgroup and f"{configure.cgroup}@{service.name}"
-        return replace(configure, cgroup=cgroup, should_run=service.key in self._running)
+        return replace(configure, should_run=service.key in self._running)
+
+    def _former_cgroup(self, service: ServiceConfig[SettingsT]) -> str:
+        return f"{super()._former_cgroup(service)}@{service.name}"
 
     def _on_status(self, key: ServiceKey, status: Status) -> None:
         if key not in self.services:

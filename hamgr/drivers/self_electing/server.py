@@ -5,7 +5,6 @@ import fcntl
 import os
 import signal
 import struct
-import subprocess
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -14,8 +13,10 @@ from pathlib import Path
 from typing import ClassVar
 
 from hamgr.drivers.replicated.messages import Configure
-from hamgr.drivers.replicated.system import ServerError, spawn
+from hamgr.drivers.replicated.system import ServerError
+from hamgr.drivers.replicated.unit_client import UnitClient, log_command
 from hamgr.drivers.self_electing.settings import KEPT_PREFIX, ServerSettings
+from hamgr.drivers.units.processes import main_process
 from hamgr.files import sync_directory
 from hamgr.model.types import NodeName
 from hamgr.replication.membership import Observation, Report
@@ -26,7 +27,6 @@ QUERY_S = 5.0
 """The timeout of a query that needs no other member."""
 SWITCHOVER_S = 15.0
 """The time that the primary gets to finish its transactions and hand over."""
-_LOG_TAIL_BYTES = 1 << 17
 _CAUSE_MAX = 400
 _FLOCK = struct.Struct("hhqqi4x")
 """struct flock of Linux on 64-bit machines (fcntl(2))."""
@@ -43,13 +43,12 @@ class Server(ABC):
     lock_file: ClassVar[str]
     """A file in the data directory that always exists, and that a running server locks."""
     log_name: ClassVar[str]
-    """The file in the data directory that receives the server's output."""
+    """The file in the data directory to which version 0.2 sent the server's output."""
 
-    def __init__(self, configure: Configure, cgroup: int | None) -> None:
-        self._cgroup = cgroup
-        self._child: subprocess.Popen[bytes] | None = None
-        self._log_start = 0
-        """The size of the log when `_child` was started."""
+    def __init__(self, configure: Configure, unit: UnitClient) -> None:
+        self._unit = unit
+        self._exit_error: str | None = ""
+        """The result of `exit_error`, or None while the server is expected to run."""
         self.configure(configure)
 
     def configure(self, configure: Configure) -> None:
@@ -114,8 +113,8 @@ class Server(ABC):
 
     def pid(self) -> int:
         """Return the ID of the server's process, even if hamgr did not start it, or 0."""
-        if (child := self._child) is not None and child.poll() is None:
-            return child.pid
+        if member := main_process(self.config.cgroup):
+            return member
         try:
             with open(self.data / self.lock_file, "rb") as file:
                 query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
@@ -132,35 +131,30 @@ class Server(ABC):
             )
         return False
 
-    def exit_error(self) -> str:
-        """Return why the server that this worker started has exited, or "" if it was orderly."""
-        child = self._child
-        if child is None or not child.poll():
-            return ""
-        text, log = "", self.data / self.log_name
-        with suppress(OSError), open(log, "rb") as file:
-            file.seek(max(self._log_start, file.seek(0, os.SEEK_END) - _LOG_TAIL_BYTES))
-            text = file.read().decode(errors="replace")
-        # The first errors have the cause. Later ones describe the abort.
-        errors = [error for line in text.splitlines() if (error := self.error_in(line))]
-        cause = " / ".join(errors[:3])[:_CAUSE_MAX] or "it logged no error"
-        code = child.returncode
-        ending = f"was ended by signal {-code}" if code < 0 else f"exited with status {code}"
-        return f"the server {ending}: {cause} (see {log})"
+    async def exit_error(self) -> str:
+        """Return why the server that this worker started has exited, or "" if it was meant to."""
+        if self._exit_error is None and not self.pid():
+            lines = (await self._unit.journal()).splitlines()
+            # The first errors have the cause. Later ones describe the abort.
+            errors = [error for line in lines if (error := self.error_in(line))]
+            cause = " / ".join(errors[:3] or lines[-3:])[:_CAUSE_MAX] or "no log is available"
+            self._exit_error = f"the server has exited: {cause} (see {log_command(self.config)})"
+        return self._exit_error or ""
 
     @staticmethod
     @abstractmethod
     def error_in(line: str) -> str:
         """Return the error that a line of the log reports, or "". It is only displayed."""
 
-    def launch(self, arguments: Sequence[str]) -> None:
-        """Start the server's process, and return without waiting for it."""
-        with open(self.data / self.log_name, "ab") as log:
-            self._log_start = log.tell()
-            self._child = spawn([self.settings.program, *arguments], log, self._cgroup, self.data)
+    async def launch(self, arguments: Sequence[str]) -> None:
+        """Start the server's unit, and return without waiting until the server answers."""
+        await self._unit.start([self.settings.program, *arguments])
+        self._exit_error = None
 
     async def stop(self) -> None:
         """Shut the server down, and kill it if that takes too long."""
+        await self._unit.wait_for_start()
+        self._exit_error = ""
         deadline, number = time.monotonic() + STOP_S, signal.SIGTERM
         while pid := self.pid():
             with suppress(ProcessLookupError):
@@ -168,7 +162,6 @@ class Server(ABC):
             while self.pid() == pid and time.monotonic() < deadline:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
             deadline, number = time.monotonic() + 1, signal.SIGKILL
-        self._child = None
 
     def entries(self) -> list[Path]:
         """Return the contents of the data directory, except files that are not the database's."""

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from hamgr.drivers.replicated.system import permits
 from hamgr.drivers.settings import Diagnosis, ServiceConfig
+from hamgr.drivers.units.definition import validate_limits
 from hamgr.options.issues import Issues
 from hamgr.options.values import Scalar
 
@@ -66,6 +67,7 @@ def validate(
             if (other := seen.setdefault(getattr(settings, key), name)) != name:
                 issues.error((*path, key), f"is also used by {other}; choose another value")
         _validate_values(service, issues)
+        validate_limits(service, issues)
         if "password" not in service.secrets:
             issues.error(
                 (*path, "secrets"),

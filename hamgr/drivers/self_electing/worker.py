@@ -68,13 +68,12 @@ class SelfElectingHandler(RuntimeHandler[Server]):
             settings, server_type = self.load(configure)
         except ImportError as error:
             raise ServerError(f"{error}; install hamgr with the extra of this driver") from None
-        cgroup = None
         # Under hamgr.service, root cannot read files that are private to the database's user.
         with contextlib.suppress(KeyError):
-            cgroup = change_user(pwd.getpwnam(settings.user), configure.cgroup)
+            change_user(pwd.getpwnam(settings.user))
         for _, message, remedy in prerequisites(settings):
             raise ServerError(f"{message}; {remedy}")
-        return server_type(configure, cgroup)
+        return server_type(configure, self.unit)
 
 
 class Runtime(BaseRuntime[Report, Server]):
@@ -213,6 +212,8 @@ class Runtime(BaseRuntime[Report, Server]):
         """Observe the server. `completed` is the error of an action that has just ended, or ""."""
         async with self._observing:
             observation = await run_blocking(partial(_observe, server))
+            if observation.phase is Phase.STOPPED and not observation.problem:
+                observation = replace(observation, problem=await server.exit_error())
             if completed is None:
                 self._member.observe(observation)
             else:
@@ -319,7 +320,7 @@ def _observe(server: Server) -> Observation:
         if is_running := bool(server.pid()):
             observation = server.observe()
         else:
-            observation = Observation(phase=Phase.STOPPED, problem=server.exit_error())
+            observation = Observation(phase=Phase.STOPPED)
         required = FREE_BYTES_MIN if is_running else FREE_BYTES_TO_START
         if shutil.disk_usage(server.data).free < required:
             problem = f"the disk of {server.data} is full; free some space"

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
-from dbus_fast import Message
+from dbus_fast import Message, Variant
 
 from hamgr.drivers.systemd.bus import MANAGER, MANAGER_PATH, PROPERTIES, SYSTEMD, Bus
 from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
@@ -114,18 +114,30 @@ class SystemdClient:
             "member='PropertiesChanged'",
             on,
         )
-        await self.bus.match(f"sender='{SYSTEMD}',member='JobRemoved',arg2='{status.name}'", on)
+        await self.subscribe_jobs(status.name, on)
+
+    async def subscribe_jobs(self, unit: str, on: bool = True) -> None:
+        """Subscribe to the job results of a unit, which need not exist, or unsubscribe."""
+        await self.bus.match(f"sender='{SYSTEMD}',member='JobRemoved',arg2='{unit}'", on)
 
     async def run_job(
-        self, method: str, unit: str, queued: Callable[[int], None], mode: str
+        self,
+        method: str,
+        unit: str,
+        queued: Callable[[int], None],
+        mode: str,
+        properties: Mapping[str, Variant] | None = None,
     ) -> str:
-        """Call StartUnit or StopUnit, wait for the job, and return its result, such as "done".
+        """Call a method like StartUnit, wait for the job, and return its result, such as "done".
 
         `queued` receives the job ID. If the caller is cancelled, a start job is cancelled too, so
-        that the unit does not start unnoticed. A stop job continues.
+        that the unit does not start unnoticed. A stop job continues. `properties` are for
+        StartTransientUnit.
         """
+        signature = "ssa(sv)a(sa(sv))" if properties else "ss"
+        rest = [list(properties.items()), []] if properties else []
         with self._collecting_results():
-            call = asyncio.ensure_future(self.bus.call(method, "ss", unit, mode))
+            call = asyncio.ensure_future(self.bus.call(method, signature, unit, mode, *rest))
             try:
                 [path] = await asyncio.shield(call)
                 queued(_job_id(path))

@@ -146,7 +146,7 @@ class Patroni(System):
 def running_patroni() -> Iterator[Patroni]:
     """Run a Patroni cluster that has the writer's table."""
     install()
-    with prepared_cluster("benchp", nodes=6, non_members=3) as cluster:
+    with prepared_cluster("benchp", nodes=6, non_members=3, systemd=False) as cluster:
         lab = cluster.lab
         cluster.data = f"{DATA_ROOT}/patroni"
         # The lab's short ticks would limit sessions to half of Patroni's minimum `ttl`.

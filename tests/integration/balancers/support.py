@@ -19,6 +19,8 @@ from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
 from hamgr.drivers import registry
 from hamgr.drivers.balancer.driver import HANDLER
+from hamgr.drivers.units.definition import Unit
+from hamgr.drivers.units.driver import UnitDriver
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered
 from hamgr.model.topology import ClusterTopology, Instance
@@ -30,7 +32,6 @@ from tests.support.drivers import driver_context
 
 T = TypeVar("T")
 NODES = {"n1": "127.0.0.11", "n2": "127.0.0.12", "n3": "127.0.0.13"}
-KEY = ("lb", "app")
 CONFIG = """
 [cluster]
 name = "test"
@@ -52,7 +53,6 @@ service = [{ name = "server", start = "/bin/true", stop = "/bin/true" }]
 [group.lb]
 nodes = ["n1", "n2"]
 [[group.lb.service]]
-name = "app"
 """
 
 
@@ -86,7 +86,10 @@ def running_backends(delays_ms: Mapping[str, float]) -> Iterator[int]:
 class Balancer:
     """The driver on n1, in an event loop of its own. `up` describes the groups `app` and `db`."""
 
-    def __init__(self, driver: str, directory: Path, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, driver: str, directory: Path, loop: asyncio.AbstractEventLoop, service: str
+    ) -> None:
+        self._key = ("lb", service)
         self.directory, self._name, self._loop = directory, driver, loop
         self.up: dict[str, bool] | None = dict.fromkeys(NODES, True)
         """Whether the group is up on each reachable node. None means that the status is missing."""
@@ -97,9 +100,9 @@ class Balancer:
 
     def configure(self, keys: str) -> None:
         """Use these keys of the service table, which must be valid."""
-        result = parse(f'{CONFIG}driver = "{self._name}"\n{keys}')
+        result = parse(f'{CONFIG}name = "{self._key[1]}"\ndriver = "{self._name}"\n{keys}')
         assert result.config is not None, result.errors
-        services = [each for each in service_configs(result.config) if each.key == KEY]
+        services = [each for each in service_configs(result.config) if each.key == self._key]
         self._loop.call_soon_threadsafe(self.driver.configure, services)
         self.call(self.driver.start())
 
@@ -108,16 +111,16 @@ class Balancer:
         answer = self.act("start")
         assert answer.ok, answer.reason
 
-    def act(self, action: str) -> ServiceAnswered:
+    def act(self, action: str, timeout_s: int = 90) -> ServiceAnswered:
         number = next(self._numbers)
         answer = self._answers[number] = Future()
         effect = RunService(
             run=number,
-            group=KEY[0],
-            service=KEY[1],
+            group=self._key[0],
+            service=self._key[1],
             action=ServiceAction(action),
             epoch=1,
-            timeout=90 * SECOND,
+            timeout=timeout_s * SECOND,
         )
         self._loop.call_soon_threadsafe(self.driver.run, effect)
         return answer.result()
@@ -127,7 +130,7 @@ class Balancer:
         self.call(self.driver.close())
         self.driver = type(self.driver)(self.driver.context)
 
-    def kill_worker(self) -> None:
+    def kill_worker(self, number: int = signal.SIGKILL) -> None:
         def descendants(pid: int) -> Iterator[int]:
             for file in Path(f"/proc/{pid}/task").glob("*/children"):
                 for child in map(int, file.read_text().split()):
@@ -139,14 +142,21 @@ class Balancer:
             for pid in descendants(os.getpid())
             if HANDLER in Path(f"/proc/{pid}/cmdline").read_text()
         )
-        os.kill(worker, signal.SIGKILL)
+        os.kill(worker, number)
 
     def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     @property
+    def unit(self) -> Unit:
+        assert isinstance(self.driver, UnitDriver)
+        unit = self.driver.unit(self.driver.services[self._key])
+        assert unit is not None
+        return unit
+
+    @property
     def details(self) -> ServiceDetails:
-        return self.driver.details.get(KEY, ServiceDetails())
+        return self.driver.details.get(self._key, ServiceDetails())
 
     @property
     def backends(self) -> dict[str, BackendStatus]:
@@ -177,13 +187,16 @@ class Balancer:
 
 
 @contextmanager
-def running_balancer(driver: str) -> Iterator[Balancer]:
-    """Yield a balancer that is not configured yet, and stop it afterwards."""
+def running_balancer(driver: str, service: str = "app") -> Iterator[Balancer]:
+    """Yield a balancer that is not configured yet, and stop it afterwards.
+
+    A proxy needs `attached_systemd`, and a `service` name that no other running proxy has.
+    """
     directory = Path(tempfile.mkdtemp(prefix="hamgr-lb-"))  # A socket needs a short path.
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
-    balancer = Balancer(driver, directory, loop)
+    balancer = Balancer(driver, directory, loop, service)
     try:
         yield balancer
     finally:

@@ -54,7 +54,7 @@ demote = "{hook}"
 
 @pytest.fixture(scope="module")
 def shared_lab() -> Iterator[Lab]:
-    with field_lab("balance", custom_groups=GROUPS) as lab:
+    with field_lab("balance", custom_groups=GROUPS, systemd=True) as lab:
         yield lab
 
 

@@ -13,6 +13,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from hamgr.drivers.balancer.settings import parse_endpoint
+from hamgr.drivers.units.processes import main_process
 from hamgr.model.types import ObservedState
 from tests.integration.balancers.client import request
 from tests.integration.balancers.support import (
@@ -26,11 +27,13 @@ from tests.integration.balancers.support import (
 from tests.integration.field.support import wait_until
 from tests.support import certificates
 
+pytestmark = pytest.mark.usefixtures("server_units")
+
 ALL_UP = dict.fromkeys(NODES, "up")
 
 
 @pytest.fixture(scope="module")
-def port() -> Iterator[int]:
+def port(server_units) -> Iterator[int]:
     with running_backends(dict.fromkeys(NODES, 0)) as number:
         yield number
 
@@ -214,6 +217,13 @@ def test_port_is_not_shared_with_another_proxy(balancer, listen, port):
         assert not balancer.act("start").ok
 
 
+def test_stop_does_not_need_the_worker(balancer, listen, port):
+    balancer.start(keys(listen, port))
+    balancer.kill_worker(signal.SIGSTOP)
+    assert balancer.act("stop", timeout_s=8).ok and request(listen).error
+    assert balancer.act("probe").found is ObservedState.STOPPED
+
+
 def test_stop_survives_the_death_of_the_worker(balancer, listen, port):
     balancer.up = {"n1": True, "n2": False}
     balancer.start(keys(listen, port, 'drain_timeout = "5s"'))
@@ -281,7 +291,9 @@ def test_renewed_certificate_is_loaded(balancer, listen, port, tmp_path):
 def test_killed_proxy_fails_its_monitor_and_can_be_restarted(balancer, listen, port):
     balancer.start(keys(listen, port))
     assert balancer.act("monitor").ok
-    os.kill(int((balancer.directory / "lb@app/pid").read_text()), signal.SIGKILL)
+    pid = main_process(balancer.unit.cgroup)
+    assert pid
+    os.kill(pid, signal.SIGKILL)
     wait_until(lambda: not balancer.act("monitor").ok, "the monitor fails")
     assert balancer.act("stop").ok and request(listen).error
     assert balancer.act("probe").found is ObservedState.STOPPED

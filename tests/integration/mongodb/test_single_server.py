@@ -12,6 +12,7 @@ import pymongo
 import pytest
 
 from hamgr.drivers.replicated.messages import Operate, Operation
+from hamgr.drivers.units.jobs import journal_command
 from hamgr.replication.summary import TRANSACTIONS
 from tests.support.databases.mongodb import Mongodb
 from tests.support.databases.product import PASSWORD, SYSTEM_USER
@@ -19,7 +20,7 @@ from tests.support.databases.single import Machine, SingleMember, temporary_mach
 
 
 @pytest.fixture
-def machine():
+def machine(server_units):
     with temporary_machine(Mongodb()) as machine:
         yield machine
 
@@ -87,7 +88,7 @@ def test_server_gets_the_vendors_limit_of_open_files_or_the_configured_one(machi
                 for _ in range(450):  # With 1,024 files, the server accepts 409 connections.
                     stack.enter_context(socket.create_connection(("127.0.0.1", machine.port)))
                 assert machine.rows() == {1}
-            machine.settings["open_files"] = 2000
+            machine.settings["limits"] = {"open_files": 2000}
             await machine.act("monitor")
             machine.kill()
             await machine.insert(2)
@@ -134,7 +135,8 @@ def test_adopted_member_is_not_examined_after_a_crash(machine: Machine):
             assert machine.rows() == {1, 2}
 
     asyncio.run(scenario())
-    assert "examine.sock" not in (machine.data / "mongod.log").read_text()
+    log = subprocess.check_output(journal_command(machine.unit(), 1), text=True)
+    assert "keyFile" in log and "examine.sock" not in log
 
 
 @pytest.mark.sample

@@ -4,6 +4,7 @@ import asyncio
 import socket
 import ssl
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -19,7 +20,7 @@ CONNECTIONS = "SELECT id FROM performance_schema.processlist WHERE user = 'hamgr
 
 
 @pytest.fixture
-def machine():
+def machine(server_units):
     with temporary_machine(Mysql(), group_port=free_port()) as machine:
         machine.settings["parameters"]["bind_address"] = "127.0.0.1"
         yield machine
@@ -27,6 +28,26 @@ def machine():
 
 class TestSingleMember(SingleMember):
     pass
+
+
+@pytest.mark.timeout(900)
+def test_vendors_option_file_gets_its_runtime_directory_and_hides_no_error(machine: Machine):
+    async def scenario():
+        async with machine.running():
+            await machine.act("start")
+            await machine.wait(lambda: "misspelled" in machine.problem)
+            options.write_text(text)
+            await machine.wait_primary()
+
+    machine.data.rmdir()
+    machine.database.prepare(machine.data)
+    # The test shares only this part of /run with the container.
+    socket = Path("/var/run/systemd/mysqld/mysqld.sock")
+    options, text = machine.data.parent / "my.cnf", "[mysqld]\nlog-error = error.log\n"
+    options.write_text(f"{text}misspelled = 1\n")
+    machine.settings |= {"socket": str(socket), "config_file": str(options)}
+    asyncio.run(scenario())
+    assert socket.parent.owner() == SYSTEM_USER
 
 
 def test_leaves_a_directory_of_mariadb_alone(machine: Machine):

@@ -24,8 +24,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from hamgr.drivers.units.definition import unit_name
+from hamgr.drivers.units.processes import main_process
 from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT
+from hamgr.lab.node import AGENT, SYSTEMD
 from hamgr.lab.spec import CLIENT, VIP, address
 from hamgr.model.types import MILLISECOND
 from tests.integration.lab.harness import running_lab
@@ -39,6 +41,7 @@ _SAMPLE = (Path(__file__).parents[3] / "etc/examples/postgresql.toml").read_text
 EXAMPLE = _SAMPLE[_SAMPLE.index("\n[group.") :]
 """The group of the shipped example, without its cluster and nodes."""
 GROUP, SERVICE = "crm", "db"
+UNIT = unit_name((GROUP, SERVICE))
 DATA_ROOT = "/var/lib/postgresql"
 PRIVATE_PATHS = (DATA_ROOT, "/etc/postgresql", "/var/log/postgresql", "/run/postgresql")
 DEBIAN_PROGRAMS = Path("/usr/lib/postgresql")
@@ -183,13 +186,13 @@ class Cluster:
         parts = []
         for name, node in self.lab.nodes.items():
             parts += [f"{name}: {self.summary(name)}", node.tail(AGENT)]
-            for file in self.server_logs(name):
-                parts += [f"{file}:", *file.read_text(errors="replace").splitlines()[-12:]]
+            parts += self.server_log(name).splitlines()[-12:]
         return "\n".join(parts)
 
-    def server_logs(self, node: str) -> list[Path]:
-        debian = self.path(node, "/var/log/postgresql").glob("*.log")
-        return [*debian, *self.path(node).parent.glob("*.log")]
+    def server_log(self, node: str) -> str:
+        journal = self.lab.nodes[node].directory / "root/var/log/journal"
+        argv = ["journalctl", f"--directory={journal}", f"--unit={UNIT}", "--all", "--quiet"]
+        return subprocess.run(argv, capture_output=True, errors="replace", check=False).stdout
 
     def sql(self, node: str, *statements: str, database: str = "postgres") -> list[str]:
         """Run statements as the superuser on a node, and return the rows. Raises LabError."""
@@ -272,8 +275,15 @@ class Cluster:
 
     # Faults of the database
 
+    def server_cgroup(self, node: str) -> str:
+        """Return the directory of the control group of the server's unit."""
+        folders = (folder for folder, _, _ in os.walk(self.lab.nodes[node].cgroup.path))
+        return next(f"{folder}/{UNIT}" for folder in folders if folder.endswith("/system.slice"))
+
     def postmaster(self, node: str) -> int:
-        return int((self.path(node) / "postmaster.pid").read_text().split()[0])
+        if pid := main_process(self.server_cgroup(node)):
+            return pid
+        raise ProcessLookupError(f"no server runs on {node}")
 
     server_pid = postmaster
 
@@ -287,6 +297,17 @@ class Cluster:
             for pid in self.lab.nodes[node].cgroup.below(AGENT).pids()
             if "PostgresqlHandler" in Path(f"/proc/{pid}/cmdline").read_text()
         )
+
+    def mount_disks(self, path: str, options: str) -> None:
+        """Mount a tmpfs at a private path of each node, and restart systemd so that it sees it."""
+        for name in self.nodes:
+            node, disk = self.lab.nodes[name], self.path(name, path)
+            subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", disk], check=True)
+            self._stack.callback(subprocess.check_call, ["umount", "--lazy", str(disk)])
+            node.cgroup.below(SYSTEMD).remove()
+            node.start_machine()
+        for name in self.nodes:
+            self.lab.nodes[name].start_services()
 
     def fill_disk(self, node: str) -> Path:
         """Fill the data disk of a cluster that has `disk_mb`. Remove the returned file to undo."""
@@ -307,6 +328,7 @@ def prepared_cluster(
     disk_mb: int = 0,
     interval_ms: int = 200,
     initdb: Sequence[str] = (),
+    systemd: bool = True,
     **options: Any,
 ) -> Iterator[Cluster]:
     """Yield a cluster whose agents have not been started.
@@ -323,23 +345,22 @@ def prepared_cluster(
                 custom_groups=groups or example(),
                 private_paths=(*PRIVATE_PATHS, "/dev/shm"),
                 agents=False,
+                systemd=systemd,
                 interval=interval_ms * MILLISECOND,
                 **options,
             )
         )
         cluster = Cluster(lab, version, stack)
         stack.callback(save_logs, cluster)
+        if disk_mb:
+            cluster.mount_disks(DATA_ROOT, f"size={disk_mb}m,mode=755,uid=postgres,gid=postgres")
         for node in cluster.nodes:
             shutil.chown(cluster.path(node, "/run/postgresql"), "postgres", "postgres")
-            if disk_mb:
-                disk = cluster.path(node, DATA_ROOT)
-                size = f"size={disk_mb}m,mode=755,uid=postgres,gid=postgres"
-                subprocess.run(["mount", "-t", "tmpfs", "-o", size, "tmpfs", disk], check=True)
-                stack.callback(subprocess.check_call, ["umount", "--lazy", str(disk)])
             if version == DEBIAN_VERSION:
                 create = ("pg_createcluster", "-o", "dynamic_shared_memory_type=mmap", str(version))
                 lab.output(node, [*create, "main", "--", "--no-sync", *initdb])
-        stack.callback(_remove_shared_memory, cluster)
+        if not systemd:  # A container has segments of its own.
+            stack.callback(_remove_shared_memory, cluster)
         yield cluster
 
 
@@ -374,5 +395,7 @@ def save_logs(cluster: Cluster) -> None:
     if target := os.environ.get("HAMGR_TEST_LOGS"):
         Path(target).mkdir(parents=True, exist_ok=True)
         for name, node in cluster.lab.nodes.items():
-            for file in filter(Path.exists, (node.log(AGENT), *cluster.server_logs(name))):
-                shutil.copy(file, Path(target, f"{cluster.lab.spec.name}-{name}-{file.name}"))
+            prefix = f"{target}/{cluster.lab.spec.name}-{name}"
+            Path(f"{prefix}-server.log").write_text(cluster.server_log(name))
+            with suppress(FileNotFoundError):
+                shutil.copy(node.log(AGENT), f"{prefix}-agent.log")

@@ -117,7 +117,6 @@ def running_crm(
             prepared_cluster(
                 purpose,
                 groups or example(),
-                systemd=True,
                 units={UNIT: (FILES / UNIT).read_text(), **(units or {})},
                 container_mounts={str(cached.environment): str(PREFIX)},
                 **options,

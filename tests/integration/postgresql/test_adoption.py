@@ -11,7 +11,16 @@ def test_database_of_another_node_is_adopted_after_a_switchover() -> None:
     group, header, service = example().partition("[[group.")
     with prepared_cluster("pgd", group, interval_ms=400) as cluster:
         for node in cluster.nodes:
-            cluster.lab.output(node, ["pg_ctlcluster", str(DEBIAN_VERSION), "main", "start"])
+            cluster.lab.output(
+                node,
+                [
+                    "pg_ctlcluster",
+                    "--skip-systemctl-redirect",
+                    str(DEBIAN_VERSION),
+                    "main",
+                    "start",
+                ],
+            )
         cluster.create_schema("n3")
         cluster.start()
         cluster.lab.wait_settled(120)

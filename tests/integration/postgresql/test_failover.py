@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from hamgr.drivers.units.processes import find_member
 from tests.integration.postgresql.cluster import (
     DEBIAN_VERSION,
     GROUP,
@@ -68,13 +69,15 @@ def test_isolated_primary_acknowledges_nothing_and_is_rewound(cluster: Cluster) 
 
 def test_lagging_successor_catches_up_from_the_other_replica(cluster: Cluster) -> None:
     old, successor = cluster.primary(), cluster.successor()
-    [receiver] = cluster.sql(successor, "SELECT pid FROM pg_stat_wal_receiver")
-    os.kill(int(receiver), signal.SIGSTOP)
+    [own_pid] = cluster.sql(successor, "SELECT pid FROM pg_stat_wal_receiver")
+    receiver = find_member(cluster.server_cgroup(successor), int(own_pid))
+    assert receiver
+    os.kill(receiver, signal.SIGSTOP)
     for _ in range(20):
         cluster.wait_writing(cluster.writers[0])
     cluster.lab.crash(old)
-    os.kill(int(receiver), signal.SIGTERM)
-    os.kill(int(receiver), signal.SIGCONT)
+    os.kill(receiver, signal.SIGTERM)
+    os.kill(receiver, signal.SIGCONT)
     cluster.wait_writing(cluster.writers[0])
 
 

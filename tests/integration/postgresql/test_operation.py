@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from hamgr.drivers.units.processes import members
 from tests.integration.postgresql.cluster import (
     DATA_ROOT,
     DEBIAN_VERSION,
@@ -48,7 +49,10 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             (home / "archive").mkdir()
             for name in ("server.key", "archive"):
                 shutil.chown(home / name, "postgres")
-        cluster.lab.output("n3", ["pg_ctlcluster", str(DEBIAN_VERSION), "main", "start"])
+        cluster.lab.output(
+            "n3",
+            ["pg_ctlcluster", "--skip-systemctl-redirect", str(DEBIAN_VERSION), "main", "start"],
+        )
         cluster.create_schema("n3")
         cluster.start()
         assert cluster.primary() == "n3"
@@ -112,7 +116,6 @@ def test_stopped_replica_is_left_alone_in_maintenance(cluster: Cluster) -> None:
     time.sleep(2)
     cluster.kill_server(replica)
     cluster.wait(lambda: cluster.member(replica)["state"] != "streaming", "the stop")
-    killed = cluster.postmaster(replica)
     time.sleep(3)
-    assert cluster.postmaster(replica) == killed
+    assert not members(cluster.server_cgroup(replica))
     cluster.hamgr(primary, "maintenance", "off", "--yes")

@@ -19,19 +19,22 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.adapters.process.client import CommandRunner
-from hamgr.adapters.process.worker import Worker
 from hamgr.drivers.postgresql.driver import PostgresqlDriver
 from hamgr.drivers.postgresql.programs import parse_lsn
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Status
 from hamgr.drivers.replicated.store import StateFile
 from hamgr.drivers.replicated.transport import Envelope, Transport
+from hamgr.drivers.replicated.unit_worker import UnitWorker
+from hamgr.drivers.units.processes import main_process, members, send_signal
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
 from hamgr.replication.model import Ballot, Branch, Policy, Report, State
 from hamgr.replication.summary import ERROR, OPERATION, PENDING_RESTART, MemberSummary
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, WAIT_S, programs
+from tests.support.netns import eventually
+from tests.support.server_units import unit_of
 
 pytestmark = pytest.mark.timeout(600)
 KEY = b"k" * 32
@@ -48,6 +51,8 @@ class Machine:
             "listen_addresses": "",
             "shared_buffers": "8MB",
         }
+        self.unit = unit_of("postgresql", PostgresqlSettings(port=self.port), base)
+        self.log_file = ""
         self.state_file = base / "state/db"
         self.statuses: list[Status] = []
         self.addresses: dict[str, tuple[str, ...]] = {"n1": ("127.0.0.1",)}
@@ -56,8 +61,12 @@ class Machine:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         runner = CommandRunner()
-        self.worker = Worker(
-            runner, "db", PostgresqlDriver.handler, event_type=Status, on_event=self.statuses.append
+        self.worker = UnitWorker(
+            runner,
+            "db",
+            PostgresqlDriver.handler,
+            lambda: self.unit,
+            on_status=self.statuses.append,
         )
         try:
             yield
@@ -73,6 +82,7 @@ class Machine:
             port=self.port,
             parameters=self.parameters,
             pg_hba=self.pg_hba,
+            log_file=self.log_file,
         )
         return Configure(
             cluster="test",
@@ -83,7 +93,7 @@ class Machine:
             port=self.port,
             keys=(KEY,),
             state_file=str(self.state_file),
-            cgroup="",
+            cgroup=self.unit.cgroup,
             paused=False,
             settings=PostgresqlDriver.worker_settings(settings),
         )
@@ -152,7 +162,8 @@ class Machine:
             print(line, file=file)
 
     def crash(self) -> None:
-        self.program("pg_ctl", "-D", self.data, "-mi", "stop")
+        send_signal(members(self.unit.cgroup), signal.SIGQUIT)
+        eventually(lambda: not members(self.unit.cgroup), within_s=WAIT_S)
 
     async def wait(self, condition: Callable[[MemberSummary], object]) -> None:
         deadline = time.monotonic() + WAIT_S
@@ -175,11 +186,12 @@ class Machine:
 
 
 @pytest.fixture(params=[DEBIAN_VERSION, 18], ids=["debian", "v18"])
-def machine(request: pytest.FixtureRequest) -> Iterator[Machine]:
+def machine(request: pytest.FixtureRequest, server_units: None) -> Iterator[Machine]:
     base = Path(tempfile.mkdtemp(prefix="hamgr-postgresql-"))
     shutil.chown(base, "postgres", "postgres")
     machine = Machine(base, programs(request.param))
     yield machine
+    machine.crash()
     stop = [*AS_POSTGRES, machine.programs / "pg_ctl", "-D", machine.data, "-mi", "stop"]
     subprocess.run(stop, capture_output=True, cwd="/", check=False)
     shutil.rmtree(base)
@@ -215,7 +227,7 @@ def test_database_is_created_promoted_restarted_and_never_starts_writable(machin
             assert (await machine.act("probe")).state is ObservedState.PROMOTED
             assert (await machine.act("monitor", 1)).ok
             machine.sql("INSERT INTO t VALUES (2)")
-        machine.program("pg_ctl", "-D", machine.data, "-mi", "stop")
+        machine.crash()
         machine.start_by_hand()
         assert machine.sql("SELECT pg_is_in_recovery(), count(*) FROM t") == "t|2"
 
@@ -240,8 +252,7 @@ def test_running_database_is_adopted_and_overrides_are_removed(machine: Machine)
             await machine.wait(lambda own: "fast" in own.details.get(ERROR, ""))
             assert (await machine.act("demote", 1)).ok
             assert (await machine.act("stop")).ok
-            with pytest.raises(AssertionError):
-                machine.program("pg_ctl", "-D", machine.data, "status")
+            assert not members(machine.unit.cgroup)
 
             machine.data.rename(machine.base / "unmounted")
             machine.data.mkdir()
@@ -264,6 +275,32 @@ def test_primary_is_demoted_without_the_state_disk(machine: Machine) -> None:
             assert not (await machine.act("promote", 2)).ok
 
     asyncio.run(scenario())
+
+
+def test_server_is_stopped_after_its_data_directory_has_gone(machine: Machine) -> None:
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            machine.data.rename(machine.base / "gone")
+            assert (await machine.act("demote", 1)).ok
+            assert not members(machine.unit.cgroup)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("has_log_file", [False, True])
+def test_failed_start_is_explained_from_the_log(machine: Machine, has_log_file: bool) -> None:
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            machine.append_setting("shared_preload_libraries = 'misspelled'")
+            assert (await machine.act("demote", 1)).ok
+            await machine.wait(lambda own: "misspelled" in own.problem)
+
+    log = machine.base / "$HOME %n.log"
+    machine.log_file = str(log) if has_log_file else ""
+    asyncio.run(scenario())
+    assert log.exists() is has_log_file
 
 
 def test_missing_server_fails_only_its_start(machine: Machine) -> None:
@@ -383,7 +420,8 @@ def test_monitor_does_not_succeed_while_the_postmaster_hangs(machine: Machine) -
         async with machine.running():
             await machine.promote(1)
             await machine.wait(lambda own: (machine.data / "standby.signal").exists())
-            pid = int((machine.data / "postmaster.pid").read_text().split()[0])
+            pid = main_process(machine.unit.cgroup)
+            assert pid
             os.kill(pid, signal.SIGSTOP)
             try:
                 await machine.wait(lambda own: "pg_isready" in own.details.get(ERROR, ""))
@@ -413,7 +451,7 @@ from hamgr.drivers.postgresql import layout, server, worker
 layout.DEBIAN_CONFIG = Path("{machine.base}")
 server.PostgresServer = lambda found, *rest: print(found.data)
 settings = dict(version={DEBIAN_VERSION}, bin_directory="{machine.programs}")
-worker.PostgresqlHandler(print).open_server(SimpleNamespace(settings=settings, cgroup=""))
+worker.PostgresqlHandler(print).open_server(SimpleNamespace(settings=settings))
 """
     argv = ["setpriv", "--bounding-set=-all,+setuid,+setgid", sys.executable, "-c", script]
     assert subprocess.check_output(argv, text=True).strip() == str(machine.data)

@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Self
@@ -84,14 +85,18 @@ class SystemdNode(Segment):
         hamgr.write_text(f'#!/bin/sh\nPYTHONPATH={ROOT} exec {sys.executable} {command} "$@"\n')
         hamgr.chmod(0o755)
 
-    def boot(self) -> None:
+    def boot(self, bind_mounts: Mapping[Path, Path] | None = None) -> None:
         """Start systemd in the node and wait until it has booted."""
         systemd.remove_leftovers(self.name)
         self._supervisor = subprocess.Popen(
             systemd.in_cgroups(
                 self._groups,
                 systemd.command(
-                    self.name, self.root, self.namespace("node"), read_only=[*SHARED_PATHS]
+                    self.name,
+                    self.root,
+                    self.namespace("node"),
+                    read_only=[*SHARED_PATHS],
+                    bind_mounts=bind_mounts,
                 ),
             ),
             stdin=subprocess.DEVNULL,

@@ -3,7 +3,6 @@
 import itertools
 import json
 import shutil
-import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -60,9 +59,6 @@ class Cluster(postgresql.Cluster):
         except self.database.errors as error:
             raise LabError(f"{node}: {error}") from error
 
-    def server_logs(self, node: str) -> list[Path]:
-        return list(self.path(node).glob("*.log"))
-
     def create_schema(self, node: str = "") -> None:
         def create() -> bool:
             primary = node or self.primary()
@@ -97,12 +93,6 @@ class Cluster(postgresql.Cluster):
     def lost(self) -> list[Commit]:
         commits = self.commits()
         return self.missing(self.primary(), commits)
-
-    def server_pid(self, node: str) -> int:
-        return self._process(node, str(self.database.program))
-
-    def postmaster(self, node: str) -> int:
-        return self.server_pid(node)
 
     def worker(self, node: str) -> int:
         return self._process(node, f"hamgr.drivers.{self.database.driver}.worker")
@@ -146,14 +136,13 @@ def running_cluster(
                 custom_groups=example(database, tls=tls, multi_primary=multi_primary),
                 private_paths=(ROOT,),
                 agents=False,
+                systemd=True,
                 interval=interval_ms * MILLISECOND,
             )
         )
         cluster = Cluster(lab, database, stack)
+        cluster.mount_disks(ROOT, f"size={disk_mb}m,mode=755")
         for node in cluster.nodes:
-            disk, size = cluster.path(node, ROOT), f"size={disk_mb}m,mode=755"
-            subprocess.run(["mount", "-t", "tmpfs", "-o", size, "tmpfs", disk], check=True)
-            stack.callback(subprocess.check_call, ["umount", "--lazy", str(disk)])
             database.prepare(cluster.path(node))
             cluster.path(node, f"{ROOT}/password").touch(0o600)
             cluster.path(node, f"{ROOT}/password").write_text(f"{PASSWORD}\n")

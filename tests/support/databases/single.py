@@ -15,9 +15,10 @@ from typing import Any
 import pytest
 
 from hamgr.adapters.process.client import CommandRunner
-from hamgr.adapters.process.worker import Worker
 from hamgr.drivers import registry
 from hamgr.drivers.replicated.messages import Act, Configure, Status
+from hamgr.drivers.replicated.unit_worker import UnitWorker
+from hamgr.drivers.units.definition import Unit
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
@@ -25,6 +26,7 @@ from hamgr.replication.model import Policy
 from hamgr.replication.summary import ERROR, TRANSACTIONS, MemberSummary
 from tests.integration.postgresql.cluster import WAIT_S
 from tests.support.databases.product import PASSWORD, SYSTEM_USER, Product
+from tests.support.server_units import unit_of
 
 
 def free_port() -> int:
@@ -51,14 +53,17 @@ class Machine:
         self.statuses: list[Status] = []
         Product.prepare(database, self.data)
 
+    def unit(self) -> Unit:
+        driver = self.database.driver
+        settings = registry.load(driver).settings_type(**self.settings)
+        return unit_of(driver, settings, self.data.parent)
+
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Run a worker. The server outlives it."""
         runner, self.statuses = CommandRunner(), []
         handler = getattr(registry.load(self.database.driver), "handler")  # noqa: B009
-        self.worker = Worker(
-            runner, "db", handler, event_type=Status, on_event=self.statuses.append
-        )
+        self.worker = UnitWorker(runner, "db", handler, self.unit, on_status=self.statuses.append)
         try:
             yield
         finally:
@@ -75,7 +80,7 @@ class Machine:
             port=self.port,
             keys=(b"k" * 32,),
             state_file="",
-            cgroup="",
+            cgroup=self.unit().cgroup,
             paused=self.paused,
             settings=self.settings,
             secrets={"password": self.password},

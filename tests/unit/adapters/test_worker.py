@@ -12,6 +12,7 @@ from hamgr.adapters.process.client import CommandRunner
 from hamgr.adapters.process.worker import (
     RequestFailedError,
     Worker,
+    WorkerError,
     WorkerLostError,
     WorkerTimeoutError,
 )
@@ -107,5 +108,27 @@ def test_a_frozen_worker_ends_when_the_agent_disconnects_from_the_runner():
             await runner.close()
             while is_alive(pid):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
+
+    asyncio.run(main())
+
+
+def test_call_can_fail_as_soon_as_the_worker_cannot_start():
+    async def main():
+        async with running("tests.support.missing:Handler") as (worker, _):
+            for _ in range(2):  # The second call finds the failure recorded.
+                with pytest.raises(WorkerError) as raised:
+                    await worker.call(Do("pid"), int, LONG, fail_fast=True)
+                assert raised.type is WorkerError
+
+    asyncio.run(main())
+
+
+def test_replaced_worker_gets_no_further_request():
+    async def main():
+        async with running() as (worker, _):
+            pid = await worker.call(Do("pid"), int, LONG)
+            await worker.replace()
+            assert await worker.call(Do("pid"), int, LONG, fail_fast=True) != pid
+            assert not is_alive(pid)
 
     asyncio.run(main())

@@ -15,6 +15,7 @@ from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.store import SLOT_BYTES, StateFile
 from hamgr.drivers.settings import ServiceConfig
+from hamgr.drivers.units import definition
 from hamgr.model.types import SECOND
 from hamgr.replication.model import Ballot, Policy, Stored, SyncReplicas
 
@@ -60,6 +61,8 @@ def test_other_services_of_the_group_are_still_waited_for() -> None:
         ('replication = "strict"\nnever_promote = ["n2", "n3"]', "never_promote"),
         ('data_directory = "data"', "data_directory"),
         ('user = "root"', "user"),
+        ("limits = { open_files = 10 }", "open_files"),
+        ("limits = { files = 5000 }", "files"),
         ('parameters = { synchronous_standby_names = "" }', "synchronous_standby_names"),
         ('parameters = { synchronous_commit = "local" }', "synchronous_commit"),
         ('parameters = { work_mem = "1\\nfsync = off" }', "work_mem"),
@@ -78,7 +81,8 @@ def test_two_voters_are_rejected() -> None:
 @pytest.fixture
 def debian(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A machine with the programs of versions 15 and 17, and a cluster of version 15."""
-    for name in ("PROGRAMS", "CONFIG", "DATA", "LOGS"):
+    monkeypatch.setattr(definition, "BOOTED", tmp_path)
+    for name in ("PROGRAMS", "CONFIG", "DATA"):
         monkeypatch.setattr(layout, f"DEBIAN_{name}", tmp_path / name.lower())
     for version in (15, 17):
         (programs := tmp_path / f"programs/{version}/bin").mkdir(parents=True)

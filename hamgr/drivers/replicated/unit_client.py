@@ -1,0 +1,65 @@
+"""A worker's access to its server's unit. The worker is not root, so it asks the agent."""
+
+import asyncio
+import itertools
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import Struct
+
+from hamgr.drivers.replicated.messages import Configure, ReadJournal, StartUnit, UnitAnswer
+from hamgr.drivers.replicated.system import ServerError
+
+START_TIMEOUT_S = 60.0
+JOURNAL_TIMEOUT_S = 3.0
+JOURNAL_WINDOW_S = 60.0
+"""The age up to which lines of the log may explain why a server has exited."""
+
+
+class UnitClient:
+    """Sends the requests that `unit_worker.UnitWorker` serves."""
+
+    def __init__(self, push: Callable[[Struct], None]) -> None:
+        self._push, self._numbers = push, itertools.count()
+        self._answers: dict[int, asyncio.Future[str]] = {}
+        self._start: asyncio.Future[str] | None = None
+        self._started_at = 0.0
+
+    async def start(self, argv: Sequence[str]) -> None:
+        """Run a command as the unit, and return when it has been executed. Raises ServerError."""
+        self._started_at = time.time()
+        answer = self._start = self._ask(StartUnit(next(self._numbers), tuple(argv)))
+        await self.wait_for_start()
+        if error := answer.result() if answer.done() else "the agent did not start the server":
+            raise ServerError(error)
+
+    async def wait_for_start(self) -> None:
+        """Wait for the last `start`, which continues even if its caller was cancelled."""
+        if self._start is not None:
+            await asyncio.wait([self._start], timeout=START_TIMEOUT_S)
+            self._start = None
+
+    async def journal(self) -> str:
+        """Return the recent log of the last server, or "" if it cannot be read in time."""
+        since = max(self._started_at, time.time() - JOURNAL_WINDOW_S)
+        with suppress(TimeoutError):
+            answer = self._ask(ReadJournal(next(self._numbers), since))
+            return await asyncio.wait_for(answer, JOURNAL_TIMEOUT_S)
+        return ""
+
+    def receive(self, answer: UnitAnswer) -> None:
+        """Handle the agent's answer."""
+        with suppress(KeyError, asyncio.InvalidStateError):
+            self._answers.pop(answer.number).set_result(answer.text)
+
+    def _ask(self, request: StartUnit | ReadJournal) -> "asyncio.Future[str]":
+        answer = self._answers[request.number] = asyncio.get_running_loop().create_future()
+        self._push(request)
+        return answer
+
+
+def log_command(configure: Configure) -> str:
+    """Return the command that shows the server's log, for messages."""
+    return f"`journalctl -u {Path(configure.cgroup).name}`"

@@ -1,0 +1,94 @@
+"""The base class of the drivers whose servers run as units."""
+
+import logging
+from functools import cached_property
+from importlib import import_module
+from pathlib import Path
+
+from hamgr.adapters.process import cgroup
+from hamgr.adapters.process.client import cgroup_name
+from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
+from hamgr.drivers.settings import ServiceConfig, SettingsT
+from hamgr.drivers.systemd.diagnostics import BOOTED
+from hamgr.drivers.units import processes
+from hamgr.drivers.units.definition import SLICE, Profile, Unit, unit_name
+from hamgr.model.effects import RunService
+from hamgr.model.types import SECOND, GroupName
+
+log = logging.getLogger(__name__)
+
+FORCED_STOP_S = 4.0
+"""The end of a stop's timeout that is reserved for a stop without the worker."""
+
+
+class UnitDriver(AsyncDriver[SettingsT]):
+    """Locates the units of its services, and stops a server whose worker does not."""
+
+    @classmethod
+    def profile(cls, settings: SettingsT) -> Profile | None:
+        """Return how the server runs, or None if hamgr runs no server for these settings."""
+        return None
+
+    @classmethod
+    def preload(cls) -> None:
+        """Import dbus-fast."""
+        import_module("hamgr.drivers.units.jobs")
+
+    def __init__(self, context: DriverContext) -> None:
+        super().__init__(context)
+        self._mount, self._own_cgroup = cgroup.mount_point(), cgroup.current()
+
+    def unit(self, service: ServiceConfig[SettingsT]) -> Unit | None:
+        """Return the unit of a service, or None if it has no `profile`."""
+        if (profile := self.profile(service.settings)) is None:
+            return None
+        name, mount = unit_name(service.key), self._mount
+        return Unit(
+            name=name,
+            profile=profile,
+            cgroup=f"{mount}/{self._slice}/{name}" if mount and self._slice else "",
+            former_cgroup=f"{mount}/{self._former_cgroup(service)}" if mount else "",
+            run_dir=str(self.context.run_dir),
+        )
+
+    def control_groups(self, group: GroupName) -> list[str]:
+        """Return the units' control groups, and the one in which version 0.2 ran the servers."""
+        keys = (key for key in self.services if key[0] == group and self._slice)
+        return [
+            *(f"{self._slice}/{unit_name(key)}" for key in keys),
+            *super().control_groups(group),
+        ]
+
+    def service_control_groups(self, group: GroupName, service: str) -> list[str]:
+        """Return the control group of one unit."""
+        name = unit_name((group, service))
+        return [path for path in self.control_groups(group) if path.endswith(name)]
+
+    async def force_stop(self, unit: Unit, effect: RunService, cause: str) -> ActionResult:
+        """Stop a server without its worker, systemd, a socket or a disk."""
+        log.warning("stopping %s without its worker: %s", unit.name, cause)
+        try:
+            await processes.force_stop(unit, _reserve_s(effect) / 2)
+        except OSError as error:
+            return ActionResult(False, reason=f"{cause}; {error}")
+        return ActionResult(True)
+
+    def _former_cgroup(self, service: ServiceConfig[SettingsT]) -> str:
+        return f"{self._own_cgroup}/{cgroup_name(service.group)}"
+
+    @cached_property
+    def _slice(self) -> str:
+        """The parent of the units' control groups, relative to the mount; "" without systemd."""
+        try:
+            return str(Path(cgroup.systemd_root(BOOTED.parent), SLICE))
+        except OSError:
+            return ""
+
+
+def worker_stop_time_s(effect: RunService) -> float:
+    """Return how long the worker gets for a stop or a demotion before `force_stop` takes over."""
+    return effect.timeout / SECOND - _reserve_s(effect)
+
+
+def _reserve_s(effect: RunService) -> float:
+    return min(FORCED_STOP_S, effect.timeout / SECOND / 4)

@@ -1,0 +1,104 @@
+"""Lists and ends a server's processes through its control group, without systemd (proc(5))."""
+
+import asyncio
+import errno
+import os
+import pwd
+import signal
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import islice, takewhile
+from pathlib import Path
+
+from hamgr.adapters.process import cgroup
+from hamgr.drivers.units.definition import Profile, Unit, UnitError
+
+_POLL_S = 0.01
+_LISTEN = "0A"
+
+
+def members(directory: str) -> list[int]:
+    """Return the processes of a control group, which need not exist. Raises OSError."""
+    try:
+        text = Path(directory, "cgroup.procs").read_text() if directory else ""
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENODEV):
+            raise
+        return []
+    # A process of another PID namespace appears as 0, which kill(2) takes for the caller's group.
+    return [int(pid) for pid in text.split() if pid != "0"]
+
+
+def main_process(directory: str) -> int:
+    """Return the first process of a control group whose parent is outside it, or 0."""
+    pids = members(directory)
+    return next((pid for pid in pids if _status(pid, "PPid") not in pids), 0)
+
+
+def find_member(directory: str, own_pid: int) -> int:
+    """Return the process of a control group that wrote `own_pid` into its PID file, or 0.
+
+    The two IDs differ if systemd runs in a container and the agent outside it, as in the lab.
+    """
+    return next((pid for pid in members(directory) if _status(pid, "NSpid") == own_pid), 0)
+
+
+def children(pid: int) -> list[int]:
+    """Return the children of a process's main thread."""
+    with suppress(OSError):
+        return list(map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split()))
+    return []
+
+
+def send_signal(pids: Iterable[int], number: int) -> None:
+    """Signal processes. Those that have ended or that the caller may not signal are skipped."""
+    for pid in pids:
+        with suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, number)
+
+
+async def force_stop(unit: Unit, grace_s: float) -> None:
+    """End a server as root, and return when no process is left. It is killed after `grace_s`.
+
+    Raises UnitError if the server runs outside hamgr's control groups, and OSError.
+    """
+    for directory in (unit.cgroup, unit.former_cgroup):
+        await _end_all(directory, unit.profile.abort_signal, grace_s)
+        if not await asyncio.to_thread(_is_listening, unit.profile):
+            return
+    raise UnitError(
+        f"a server that hamgr did not start listens on port {unit.profile.port}; stop it by hand"
+    )
+
+
+async def _end_all(directory: str, number: int, grace_s: float) -> None:
+    deadline = time.monotonic() + grace_s
+    send_signal(members(directory), number)
+    while pids := members(directory):
+        if time.monotonic() >= deadline:
+            try:
+                cgroup.kill(Path(directory))
+            except OSError:
+                send_signal(pids, signal.SIGKILL)
+        await asyncio.sleep(_POLL_S)
+
+
+def _is_listening(profile: Profile) -> bool:
+    """Return whether the server's user listens on its port. Other users cannot fail a stop."""
+    for table in ("tcp", "tcp6"):
+        with suppress(FileNotFoundError, KeyError), open(f"/proc/net/{table}") as file:
+            wanted = f"{profile.port:04X}", str(pwd.getpwnam(profile.user).pw_uid)
+            # The kernel lists the listeners before the connections, of which there may be many.
+            rows = takewhile(lambda row: row[3] == _LISTEN, map(str.split, islice(file, 1, None)))
+            if any((row[1][-4:], row[7]) == wanted for row in rows):
+                return True
+    return False
+
+
+def _status(pid: int, field: str) -> int | None:
+    """Return the last number of a field in a process's status, or None if the process has ended."""
+    with suppress(OSError, IndexError):
+        text = Path(f"/proc/{pid}/status").read_text(errors="replace")
+        return int(text.partition(f"\n{field}:")[2].partition("\n")[0].split()[-1])
+    return None

@@ -1,0 +1,72 @@
+"""A systemd for tests that run a database or proxy driver in their own process."""
+
+import ctypes
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from hamgr.drivers import registry
+from hamgr.drivers.settings import ServiceConfig
+from hamgr.drivers.units.definition import Unit
+from hamgr.drivers.units.driver import UnitDriver
+from hamgr.lab import netns
+from tests.integration.systemd.systemd_node import SystemdNode
+from tests.support.drivers import driver_context
+
+_SHARED = (Path("/run/systemd"), Path("/run/dbus"), Path("/var/log/journal"))
+_CLONE_FS, _CLONE_NEWNS = 0x200, 0x20000
+_libc = ctypes.CDLL(None)
+
+
+@contextmanager
+def attached_systemd() -> Iterator[SystemdNode]:
+    """Boot a container, and give the calling thread its network, its systemd and its journal.
+
+    New threads and processes inherit them, and the units see the files of `tempfile`. Process IDs
+    in the servers' files are those of the container; see `processes.find_member`.
+    """
+    with ExitStack() as stack:
+        # The container would empty /tmp at its boot.
+        base = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
+        base.chmod(0o755)
+        files = base / "files"
+        mounts = {base / path.name: path for path in _SHARED} | {files: files}
+        for directory in (*mounts, *_SHARED):
+            directory.mkdir(exist_ok=True)
+        node = stack.enter_context(SystemdNode(base))
+        node.lay_out()
+        node.boot(mounts)
+        stack.enter_context(netns.entered(node.namespace("node")))
+        stack.enter_context(_private_mounts())
+        for path in _SHARED:
+            netns.run("mount", "--bind", str(base / path.name), str(path))
+        stack.enter_context(patch.object(tempfile, "tempdir", str(files)))
+        yield node
+
+
+def unit_of(driver: str, settings: Any, run_dir: Path) -> Unit:
+    """Return the unit that a driver uses for a service. Its name follows from `run_dir`."""
+    instance = registry.load(driver)(driver_context(lambda event: None, state_dir=run_dir))
+    assert isinstance(instance, UnitDriver)
+    service = ServiceConfig(group=run_dir.name, name="db", driver=driver, settings=settings)
+    unit = instance.unit(service)
+    assert unit is not None
+    return unit
+
+
+@contextmanager
+def _private_mounts() -> Iterator[None]:
+    directory = os.getcwd()
+    with open("/proc/thread-self/ns/mnt", "rb") as original:
+        assert _libc.unshare(_CLONE_NEWNS) == 0
+        try:
+            netns.run("mount", "--make-rslave", "/")
+            yield
+        finally:
+            assert _libc.unshare(_CLONE_FS) == 0
+            assert _libc.setns(original.fileno(), _CLONE_NEWNS) == 0
+            os.chdir(directory)
