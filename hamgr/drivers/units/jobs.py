@@ -26,6 +26,7 @@ _UNIT_EXISTS = "org.freedesktop.systemd1.UnitExists"
 _OPEN_FILES_HARD = 524288
 """systemd's default. MySQL and the proxies raise their soft limit as their settings require."""
 _RETRY_S = 0.01
+_PROGRAM = re.compile(r"/[\w /.,:=+@~-]+")
 
 
 async def start(unit: Unit, argv: Sequence[str], reload_argv: Sequence[str] = ()) -> None:
@@ -97,6 +98,11 @@ async def _run(
 
 
 def _command(argv: Sequence[str]) -> Variant:
+    # A daemon-reload parses the command again from a unit file, where "+sh" means sh as root.
+    if not _PROGRAM.fullmatch(argv[0]):
+        raise UnitError(
+            f"cannot run {argv[0]!r} as a unit; use an absolute path without special characters"
+        )
     # ExecStartEx would need no escaping, but systemd 252 loses it at a daemon-reload.
     return Variant("a(sasb)", [(argv[0], [each.replace("$", "$$") for each in argv], False)])
 
