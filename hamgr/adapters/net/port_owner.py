@@ -1,12 +1,14 @@
-"""Identifies the process that has bound a UDP port, from /proc (proc(5))."""
+"""Identifies who has bound a UDP or TCP port, from /proc (proc(5))."""
 
 import contextlib
 import struct
 from collections.abc import Iterator
-from ipaddress import IPv6Address, ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from itertools import islice, takewhile
 from pathlib import Path
 
 _PROC = Path("/proc")
+_LISTEN = "0A"
 
 
 def describe_udp_owner(address: str, port: int) -> str:
@@ -19,6 +21,24 @@ def describe_udp_owner(address: str, port: int) -> str:
     return ""
 
 
+def tcp_listeners(port: int, uid: int) -> Iterator[IPv4Address | IPv6Address]:
+    """Yield the addresses on which a user listens on a TCP port. Raises OSError."""
+    for table in ("tcp", "tcp6"):
+        with contextlib.suppress(FileNotFoundError), open(_PROC / "net" / table) as file:
+            # The kernel lists the listeners before the connections, of which there may be many.
+            rows = map(str.split, islice(file, 1, None))
+            for row in takewhile(lambda row: row[3] == _LISTEN, rows):
+                host, _, number = row[1].partition(":")
+                if (int(number, 16), int(row[7])) == (port, uid):
+                    yield _address(host)
+
+
+def _address(host: str) -> IPv4Address | IPv6Address:
+    # The kernel prints each 32-bit chunk of the address in host byte order.
+    chunks = [int(host[at : at + 8], 16) for at in range(0, len(host), 8)]
+    return ip_address(struct.pack(f"{len(chunks)}I", *chunks))
+
+
 def _sockets(address: str, port: int) -> Iterator[tuple[int, str]]:
     """Yield the user ID and inode of each socket that is bound to the address or to all."""
     wanted = ip_address(address)
@@ -27,9 +47,7 @@ def _sockets(address: str, port: int) -> Iterator[tuple[int, str]]:
             for line in (_PROC / "thread-self/net" / table).read_text().splitlines()[1:]:
                 fields = line.split()
                 host, _, number = fields[1].partition(":")
-                # The kernel prints each 32-bit chunk of the address in host byte order.
-                chunks = [int(host[at : at + 8], 16) for at in range(0, len(host), 8)]
-                bound = ip_address(struct.pack(f"{len(chunks)}I", *chunks))
+                bound = _address(host)
                 if isinstance(bound, IPv6Address):
                     bound = bound.ipv4_mapped or bound
                 if int(number, 16) == port and (bound.is_unspecified or bound == wanted):

@@ -6,15 +6,12 @@ PostgreSQL starts if it can bind any one of its addresses, and never tries the o
 import errno
 import os
 import socket
-import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from ipaddress import ip_address
-from itertools import islice, takewhile
 
+from hamgr.adapters.net.port_owner import tcp_listeners
 from hamgr.options.values import Address
-
-_LISTEN = "0A"
 
 
 def missing(listen_addresses: str, port: int, node_addresses: Iterable[str]) -> list[str]:
@@ -30,20 +27,9 @@ def missing(listen_addresses: str, port: int, node_addresses: Iterable[str]) -> 
     for name in names:
         with suppress(ValueError):
             wanted.add(ip_address(name))
-    bound = set(_own_listeners(port))
+    bound = set(tcp_listeners(port, os.geteuid()))
     complete = {each.version for each in bound if each.is_unspecified}
     return sorted(str(a) for a in wanted - bound if a.version not in complete and _is_local(a))
-
-
-def _own_listeners(port: int) -> Iterator[Address]:
-    for table in ("tcp", "tcp6"):
-        with suppress(FileNotFoundError), open(f"/proc/net/{table}") as file:
-            # The kernel lists the listeners before the connections, of which there may be many.
-            rows = map(str.split, islice(file, 1, None))
-            for row in takewhile(lambda row: row[3] == _LISTEN, rows):
-                if (int(row[1][-4:], 16), int(row[7])) == (port, os.geteuid()):
-                    words = struct.iter_unpack("!I", bytes.fromhex(row[1][:-5]))
-                    yield ip_address(b"".join(struct.pack("=I", *word) for word in words))
 
 
 def _is_local(address: Address) -> bool:

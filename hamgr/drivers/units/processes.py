@@ -8,14 +8,13 @@ import signal
 import time
 from collections.abc import Iterable
 from contextlib import suppress
-from itertools import islice, takewhile
 from pathlib import Path
 
+from hamgr.adapters.net.port_owner import tcp_listeners
 from hamgr.adapters.process import cgroup
 from hamgr.drivers.units.definition import Profile, Unit, UnitError
 
 _POLL_S = 0.01
-_LISTEN = "0A"
 
 
 def members(directory: str) -> list[int]:
@@ -86,13 +85,8 @@ async def _end_all(directory: str, number: int, grace_s: float) -> None:
 
 def _is_listening(profile: Profile) -> bool:
     """Return whether the server's user listens on its port. Other users cannot fail a stop."""
-    for table in ("tcp", "tcp6"):
-        with suppress(FileNotFoundError, KeyError), open(f"/proc/net/{table}") as file:
-            wanted = f"{profile.port:04X}", str(pwd.getpwnam(profile.user).pw_uid)
-            # The kernel lists the listeners before the connections, of which there may be many.
-            rows = takewhile(lambda row: row[3] == _LISTEN, map(str.split, islice(file, 1, None)))
-            if any((row[1][-4:], row[7]) == wanted for row in rows):
-                return True
+    with suppress(KeyError):
+        return any(tcp_listeners(profile.port, pwd.getpwnam(profile.user).pw_uid))
     return False
 
 
