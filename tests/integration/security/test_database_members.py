@@ -155,6 +155,9 @@ def test_upgrade_from_0_2(kind: type[Database], monkeypatch: pytest.MonkeyPatch)
     """Follow "Upgrade hamgr" in docs/how-to/operate.md."""
     old, new = images.build_release(VERSION_0_2), images.build_package()
     monkeypatch.setattr(images, "build_package", lambda: old)
+    # The nodes reach no mirror from which apt could install a new dependency.
+    dependencies = images.dependencies(new)
+    monkeypatch.setattr(images, "dependencies", lambda package: dependencies)
     with running(kind) as database, client(database):
         primary = database.holder()
 
