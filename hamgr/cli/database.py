@@ -167,6 +167,8 @@ def accept_loss(group: str, node: str, **options: Any) -> None:
     Use this only if those nodes will not return soon, and verify first that they are down. When
     they return, they get a new copy and keep their old data under another name. The permission
     expires after two minutes.
+
+    The command is also needed after the data of all members was restored from snapshots.
     """
     with _reported_errors():
         target = Database.find(options["run_dir"], group)

@@ -77,7 +77,8 @@ class Follower:
         if self._local.has_lost_data:
             return (
                 "the data is older than it was, as after a restore from a snapshot; this node "
-                "cannot be promoted until it has caught up with a primary, so start the other nodes"
+                "cannot be promoted until it has caught up with a primary or the loss is accepted; "
+                "see `hamgr database status`"
             )
         return ""
 

@@ -46,6 +46,8 @@ RETRY: Duration = SECOND
 RETRY_MAX: Duration = 10 * SECOND
 FORCE_LIFETIME: Duration = 120 * SECOND
 """How long an operator's acceptance of data loss remains valid."""
+CANDIDATE_LIFETIME: Duration = 30 * SECOND
+"""How long after a refused promotion the engine is expected to restart the server and try again."""
 SAVE_INTERVAL: Duration = SECOND
 RECOVERY_WAIT: Duration = 30 * SECOND
 """How long a starting member may make no progress before the last primary no longer waits."""
@@ -102,6 +104,7 @@ class Member:
         self._stop_cleanly = False
         self._restart = False
         self._forced_until: Instant = 0
+        self._candidate_until: Instant = 0
         self._retry_at: Instant = 0
         self._failures = 0
         self._unusable: set[NodeName] = set()
@@ -292,7 +295,9 @@ class Member:
             self._fail("an operator has accepted the loss of the other voters")
         elif self.is_primary or local.primary(now) is not None:
             return "the database has a primary; use `hamgr switchover` to move it"
-        if not local.is_recovered:
+        # The holder's server is stopped or starting between two attempts at a promotion.
+        is_candidate = self._promotion is not None or now < self._candidate_until
+        if not (local.is_recovered or (is_candidate and self.stored.data is Data.VALID)):
             return f"the database on {local.node} is {self.state()}, so it cannot be promoted"
         if problem := self._follower.data_problem(now):
             return problem
@@ -433,6 +438,7 @@ class Member:
             return None
         action = promotion.decide(now, forced=now < self._forced_until)
         if promotion.failure:
+            self._candidate_until = now + CANDIDATE_LIFETIME
             self._fail(promotion.failure)
         return action
 

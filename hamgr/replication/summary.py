@@ -57,6 +57,8 @@ class Summary(Struct, frozen=True, kw_only=True):
     """Why no member can be promoted safely; "" if one can, or if there is a primary."""
     newest: NodeName = ""
     """With an `obstacle`, the reporting member that has the newest data, if there is any."""
+    all_compared: bool = False
+    """With an `obstacle`, whether all voters answer and the data of all members is known."""
     self_electing: bool = False
     """The database elects its primary, so a member that restarts may return in another role."""
     traffic: Traffic = Traffic()
@@ -114,8 +116,20 @@ def summarize(
         for report in ready
     }
     # An operator must not be advised to accept a loss before all reachable data is known.
-    is_early = any(report.is_recovering for report in reports.values())
+    is_early = any(
+        each.is_recovering
+        or (each.has_lost_data and each.state is State.PROMOTING and not each.final)
+        for each in reports.values()
+    )
     if primary is not None or is_early or not ready or not all(obstacles.values()):
         return Summary(members=members)
-    newest = max(ready, key=lambda each: (_end(each), not each.unused, each.timeline, each.offset))
-    return Summary(members=members, obstacle=obstacles[newest.node], newest=newest.node)
+    # A holder that has lost data is stopped after each refused promotion, but keeps its position.
+    known = [r for r in reports.values() if r in ready or (r.has_lost_data and r.final)]
+    newest = max(known, key=lambda each: (_end(each), not each.unused, each.timeline, each.offset))
+    unknown = {*policy.members} - {report.node for report in known}
+    return Summary(
+        members=members,
+        obstacle=obstacles.get(newest.node, obstacles[ready[0].node]),
+        newest=newest.node,
+        all_compared=not unknown and reports.keys() >= {*policy.voters},
+    )

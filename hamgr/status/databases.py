@@ -18,9 +18,14 @@ def database_problems(agent: AgentStatus, group: GroupName) -> Iterator[Problem]
 
 def no_candidate_message(group: GroupName, service: str, summary: Summary) -> str:
     """Say why a database has no primary, and how an operator can force one."""
+    cause = f"{group}/{service} has no safe candidate for promotion: {summary.obstacle}"
+    command = f"`hamgr database accept-loss {group}/{service} {summary.newest}`"
+    if summary.all_compared:
+        return (
+            f"{cause}. All nodes answer, and {summary.newest} has the newest data. To continue "
+            f"with that data and give up any commits that it lacks, run {command}"
+        )
     return (
-        f"{group}/{service} has no safe candidate for promotion: {summary.obstacle}. Of the "
-        f"reachable nodes, {summary.newest} has the newest data. Bring the missing nodes back, or "
-        f"verify that they are down and run `hamgr database accept-loss {group}/{service} "
-        f"{summary.newest}`"
+        f"{cause}. Of the reachable nodes, {summary.newest} has the newest data. Bring the missing "
+        f"nodes back, or verify that they are down and run {command}"
     )

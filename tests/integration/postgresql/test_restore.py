@@ -70,6 +70,35 @@ def test_replica_takes_over_after_a_cold_start_with_a_restored_primary(database)
     )
 
 
+@pytest.mark.parametrize("choice", ["holder", "replica"])
+def test_operator_chooses_any_member_after_all_data_volumes_were_restored(database, choice):
+    holder = database.holder()
+    commits = write(database, 5)
+    wait_replicated(database, commits)
+    for node in (*database.others(holder), holder):
+        node.disks[database.data_volume].take_snapshot()
+    wait_replicated(database, write(database, 30))
+    database.site.power_off()
+    for node in database.nodes:
+        node.restore_snapshot(database.data_volume)
+    database.site.heal()
+    for node in database.nodes:
+        wait_loss_reported(database, node)
+    wait_for(lambda: "All nodes answer" in holder.attempt("hamgr status").stdout, "the advice")
+    assert not any(node.has_address(VIP) for node in database.nodes)
+
+    # There is a holder only if the leader chose one before the members had noticed the loss.
+    for node in database.nodes:
+        if "is promoting" in node.run("journalctl -b -t hamgr"):
+            holder = node
+    with suppress(TimeoutError):
+        wait_for(lambda: database.member(holder)["state"] == "stopped", "a pause", within_s=15)
+    chosen = holder if choice == "holder" else database.others(holder)[0]
+    chosen.run(f"hamgr database accept-loss {GROUP} {chosen.name} --yes")
+    commits += write(database, 1)
+    wait_replicated(database, commits)
+
+
 def restore_machine(database: Postgresql, restored: Node) -> list[Commit]:
     """Leave the primary restored and off, and the others in standby. Return the commits it lost."""
     volumes, replicas = (database.data_volume, STATE_VOLUME), database.others(restored)

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.model.types import SECOND
-from hamgr.replication.member import RECOVERY_WAIT, SAVE_INTERVAL, Member
+from hamgr.replication.member import RECOVERY_WAIT, SAVE_INTERVAL, Member, Score
 from hamgr.replication.model import (
     Data,
     Install,
@@ -29,6 +29,7 @@ from tests.simulator.database import server
 from tests.simulator.database.adversary import SHAPES, Adversary
 from tests.simulator.database.mutants import MUTANTS, UNSAFE
 from tests.simulator.database.server import Violation
+from tests.simulator.database.site import Snapshot
 from tests.simulator.database.world import DatabaseWorld, database_scenario
 
 THREE, WITNESSED, _, REMOTE, _ = SHAPES
@@ -474,6 +475,35 @@ def test_operator_can_promote_restored_data() -> None:
     assert run.recover() == ""
 
 
+def test_restored_holder_is_advised_and_accepted_between_two_promotions() -> None:
+    run = started()
+    snapshots = {}
+    for name in ("n3", "n2", "n1"):
+        snapshots[name] = run.site.snapshot(name)
+        run.wait(3)
+    for name in snapshots:
+        run.site.power_off(name)
+    for snapshot in snapshots.values():
+        run.site.restore(snapshot)
+    run.site.ledger.acknowledged.clear()
+    run.heal()
+    assert not try_promotion(run, "n1")
+    for name in ("n1", "n3"):
+        member(run, name).stop()
+    run.wait(3)
+    assert (summary(run, "n2").newest, summary(run, "n2").all_compared) == ("n1", True)
+    run.switch_off("n3")
+    run.wait(3)
+    assert summary(run, "n2").obstacle
+    assert not summary(run, "n2").all_compared
+    member(run, "n2").stop()
+    run.wait(3)
+    assert member(run, "n2").accept_loss(run.now)
+    assert member(run, "n1").accept_loss(run.now) == ""
+    member(run, "n2").run_as_replica()
+    assert try_promotion(run, "n1")
+
+
 def test_last_primary_does_not_wait_forever_for_a_hung_replica() -> None:
     run = started(WITNESSED)
     run.site.servers["n2"].replays = False
@@ -644,6 +674,45 @@ def test_adversary_causes_no_loss_and_the_database_recovers(seed: int) -> None:
 def test_database_survives_random_faults_under_the_engine(seed: int) -> None:
     world = DatabaseWorld(database_scenario(seed))
     assert world.run().violations == ()
+
+
+@pytest.mark.parametrize("chosen", ["n1", "n2"])
+@pytest.mark.parametrize("accepted_at", [70, 76])
+def test_any_restored_member_can_be_chosen_while_the_holder_retries(
+    chosen: str, accepted_at: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cuts = tuple(
+        Fault(at=18 * SECOND, kind="power_off", target=name, duration=3 * SECOND)
+        for name in THREE.members
+    )
+    world = DatabaseWorld(Scenario(seed=1, groups=("replicas",), faults=cuts))
+    site, score = world.site, Member.score
+    snapshots: list[Snapshot] = []
+
+    def late_score(self: Member, now: int) -> Score:
+        """n1 becomes the holder before its score shows the loss."""
+        is_late = self.local.node == "n1" and self.stored.promised == snapshots[0].stored.promised
+        return Score(100) if is_late else score(self, now)
+
+    def restore() -> None:
+        for snapshot in snapshots:
+            site.restore(snapshot)
+        site.ledger.acknowledged.clear()
+        monkeypatch.setattr(Member, "score", late_score)
+
+    def accept() -> None:
+        found = site.nodes[chosen].member
+        assert found is not None
+        assert found.stored.promised.attempt > 2
+        assert not site.ledger.acknowledged
+        assert found.accept_loss(world.now) == ""
+
+    world.scheduler.after(14 * SECOND, lambda: snapshots.extend(map(site.snapshot, site.nodes)))
+    world.scheduler.after(19 * SECOND, restore)
+    world.scheduler.after(accepted_at * SECOND, accept)
+    assert world.run().violations == ()
+    assert world.now > accepted_at * SECOND
+    assert site.servers[chosen].primary
 
 
 def violations_with_frozen_holder(mode: Mode, stop_within: int) -> list[str]:
