@@ -1,4 +1,4 @@
-"""One installed cluster that the tests of the guarantees and of the package's life cycle share."""
+"""An installed cluster for the tests of the guarantees and of the life cycle of the package."""
 
 from collections.abc import Iterator
 
@@ -26,7 +26,7 @@ unit = "app.service"
 HOOK = '#!/bin/sh\necho "$HAMGR_ACTION $HAMGR_EPOCH $HAMGR_PLANNED" >>/var/log/hooks\n'
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def installed() -> Iterator[Cluster]:
     with fresh_nodes() as site:
         for node in site.nodes:
