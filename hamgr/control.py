@@ -215,6 +215,10 @@ class WebState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The process has receivers for alerts, and its node is in contact with the cluster."""
     is_failing: bool = False
     """The web process currently cannot deliver alerts to any receiver."""
+    is_running: bool = False
+    """The web process has published its state recently. The agent sets this."""
+    broken: Annotated[tuple[_Key, ...], Meta(max_length=16)] = ()
+    """The configured integrations that could not be started."""
     record: DeliveryRecord = field(default_factory=DeliveryRecord)
     anomalies: Annotated[tuple[Anomaly, ...], Meta(max_length=ANOMALIES_MAX)] = ()
 

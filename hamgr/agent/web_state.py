@@ -25,5 +25,5 @@ class PublishedWebState:
     def current(self) -> WebState:
         """Return the state. Only the record outlasts the web process, for its next run."""
         if time.monotonic_ns() < self._fresh_until:
-            return self._state
-        return replace(self._state, can_send=False, anomalies=())
+            return replace(self._state, is_running=True)
+        return replace(self._state, is_running=False, can_send=False, anomalies=())

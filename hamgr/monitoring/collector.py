@@ -128,18 +128,19 @@ class Collector:
         )
 
     async def _publish(self) -> None:
-        if (local := self.latest.agent) is None:
+        if self.latest.agent is None:
             return
         self._web_state = replace(
-            self._web_state, anomalies=self._detector.anomalies[:ANOMALIES_MAX]
+            self._web_state,
+            anomalies=self._detector.anomalies[:ANOMALIES_MAX],
+            broken=tuple(self.broken_integrations),
         )
-        if self._web_state != WebState() or local.web.anomalies:
-            try:
-                await self._source.call(WebStateCommand(self._web_state))
-            except (AgentDown, AgentRefused) as error:
-                self._publish_errors.update(f"{error}; alerts may be repeated")
-            else:
-                self._publish_errors.update("")
+        try:
+            await self._source.call(WebStateCommand(self._web_state))
+        except (AgentDown, AgentRefused) as error:
+            self._publish_errors.update(f"{error}; alerts may be repeated")
+        else:
+            self._publish_errors.update("")
 
     def report(self, since: float, until: float) -> Report:
         """Return the report for a period. Blocks, and raises sqlite3.Error."""

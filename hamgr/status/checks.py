@@ -16,6 +16,7 @@ def check_problems(inputs: StatusInputs) -> Iterator[Problem]:
             if check.state == "unknown" or (check.state in _FAILED and not check.weight):
                 yield degraded(
                     ProblemCode.CHECK_FAILING,
+                    f"{check.name}/{node}",
                     f"check {check.name} is {check.state} on {node}: {check.last_error}",
                 )
 

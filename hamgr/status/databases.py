@@ -13,7 +13,7 @@ def database_problems(agent: AgentStatus, group: GroupName) -> Iterator[Problem]
     for service, summary in agent.databases.get(group, {}).items():
         if summary.obstacle:
             message = no_candidate_message(group, service, summary)
-            yield failed(ProblemCode.NO_SAFE_CANDIDATE, message)
+            yield failed(ProblemCode.NO_SAFE_CANDIDATE, f"{group}/{service}", message)
 
 
 def no_candidate_message(group: GroupName, service: str, summary: Summary) -> str:

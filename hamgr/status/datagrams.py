@@ -30,17 +30,19 @@ def heartbeat_port_problems(agent: AgentStatus) -> Iterator[Problem]:
     """Yield a problem for each peer whose agent does not match this one."""
     for is_problem, text in _drops(agent, agent.node, agent.counters.get(RECENT_DROPS, {})):
         if is_problem:
-            yield degraded(ProblemCode.HEARTBEATS_DROPPED, text)
+            yield degraded(ProblemCode.HEARTBEATS_DROPPED, agent.node, text)
 
 
 def report_port_problems(agent: AgentStatus) -> Iterator[Problem]:
     """Yield a problem for each port that a worker cannot bind, and each peer that it refuses."""
     for worker, traffic in _workers(agent):
         if traffic.bind_error:
-            yield degraded(ProblemCode.REPORT_PORT_UNAVAILABLE, f"{worker} {traffic.bind_error}")
+            yield degraded(
+                ProblemCode.REPORT_PORT_UNAVAILABLE, agent.node, f"{worker} {traffic.bind_error}"
+            )
         for is_problem, text in _drops(agent, worker, traffic.dropped, traffic.connected):
             if is_problem:
-                yield degraded(ProblemCode.REPORTS_DROPPED, text)
+                yield degraded(ProblemCode.REPORTS_DROPPED, agent.node, text)
 
 
 def drop_notes(agent: AgentStatus) -> Iterator[str]:

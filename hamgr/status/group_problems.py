@@ -11,7 +11,7 @@ from hamgr.model.types import NodeName
 from hamgr.status import peers
 from hamgr.status.databases import database_problems
 from hamgr.status.inputs import StatusInputs
-from hamgr.status.model import GroupRow, Problem, ProblemCode, VipRow, degraded, failed
+from hamgr.status.model import GroupRow, Problem, ProblemCode, VipRow, degraded, failed, vip_subject
 from hamgr.status.services import service_problems
 
 _ATTRIBUTE_RULES = (Code.ATTRIBUTE, Code.ATTRIBUTE_UNSET)
@@ -74,7 +74,7 @@ def _problems_without_agent(inputs: StatusInputs, group: GroupRow) -> Iterator[P
         )
     else:
         text = f"{group.name} is not assigned to any node"
-    yield failed(ProblemCode.GROUP_NOT_RUNNING, text)
+    yield failed(ProblemCode.GROUP_NOT_RUNNING, group.name, text)
 
 
 def _leftover_vip(node: NodeName, group: GroupRow, vip: VipRow) -> Problem:
@@ -82,16 +82,19 @@ def _leftover_vip(node: NodeName, group: GroupRow, vip: VipRow) -> Problem:
     if group.in_maintenance:
         return degraded(
             ProblemCode.VIP_UNGUARDED,
+            vip_subject(group.name, vip.address),
             f"{leftover}; it stays because {group.name} is in maintenance",
         )
     if vip.lifetime_s is None:
         return failed(
             ProblemCode.VIP_UNGUARDED,
+            vip_subject(group.name, vip.address),
             f"{leftover}, and the address never expires. Unless the group is in maintenance, start "
             "the agent or run `hamgr agent --cleanup`",
         )
     return failed(
         ProblemCode.VIP_UNGUARDED,
+        vip_subject(group.name, vip.address),
         f"{leftover}; the address expires in {vip.lifetime_s} s unless it is renewed",
     )
 
@@ -105,29 +108,33 @@ def _placement_problems(
     leased = {agent.node, *(peer.node for peer in peers.leased_peers(agent))}
     if group.clone:
         if not active:
-            yield failed(ProblemCode.GROUP_NOT_RUNNING, f"{name} is not running on any node")
+            yield failed(ProblemCode.GROUP_NOT_RUNNING, name, f"{name} is not running on any node")
     elif len(active + moving) > 1:
         yield failed(
             ProblemCode.GROUP_MULTIPLE_ACTIVE,
+            name,
             f"{name} is active on more than one node: {', '.join(active + moving)}",
         )
     elif group.is_unmonitored and holder in leased:
         yield failed(
             ProblemCode.GROUP_NOT_RUNNING,
+            name,
             f"{name} is no longer running on {holder}, and will not be started until "
             f"`hamgr maintenance off --group {name}`",
         )
     elif group.is_unmonitored:
         yield degraded(
             ProblemCode.GROUP_UNMONITORED,
+            name,
             f"the state of {name} is unknown: it is in maintenance on {holder}, whose agent is "
             "unreachable or has no lease",
         )
     elif not active:
-        yield failed(ProblemCode.GROUP_NOT_RUNNING, _explain_not_running(agent, group, local))
+        yield failed(ProblemCode.GROUP_NOT_RUNNING, name, _explain_not_running(agent, group, local))
     elif plan is not None and active[0] not in (holder, group.successor):
         yield failed(
             ProblemCode.GROUP_MISPLACED,
+            name,
             f"{name} is active on {active[0]}, but the plan assigns it to {holder or 'no node'}",
         )
 
@@ -168,18 +175,22 @@ def _kernel_problems(node: NodeName, group: GroupRow, vip: VipRow) -> Iterator[P
     """Report a mismatch between the local kernel's VIPs and whether the group is active here."""
     if group.phase == "inactive" and vip.present and not group.in_maintenance:
         yield failed(
-            ProblemCode.VIP_MISPLACED, f"{vip.address} is on {node}, where {group.name} is inactive"
+            ProblemCode.VIP_MISPLACED,
+            vip_subject(group.name, vip.address),
+            f"{vip.address} is on {node}, where {group.name} is inactive",
         )
     if group.phase != "active":
         return
     if not vip.present:
         yield failed(
             ProblemCode.VIP_MISSING,
+            vip_subject(group.name, vip.address),
             f"{vip.address} is missing on {node}, where {group.name} is active",
         )
     elif vip.lifetime_s is not None and group.maintenance == "on":
         yield degraded(
             ProblemCode.VIP_NOT_PINNED,
+            vip_subject(group.name, vip.address),
             f"{vip.address} still has a limited lifetime although {group.name} is in maintenance; "
             "see the journal for the cause",
         )
@@ -194,6 +205,7 @@ def _probe_problems(node: NodeName, group: GroupRow, vip: VipRow) -> Iterator[Pr
         if vip.interface and not vip.probe.needs_root:
             yield degraded(
                 ProblemCode.VIP_PROBE_FAILED,
+                vip_subject(group.name, vip.address),
                 f"cannot determine which host answers for {address}: {vip.probe.reason}",
             )
         return
@@ -202,22 +214,30 @@ def _probe_problems(node: NodeName, group: GroupRow, vip: VipRow) -> Iterator[Pr
     hosts = [node, *replies] if vip.present else [*replies]
     if len(hosts) > 1:
         yield failed(
-            ProblemCode.VIP_CONFLICT, f"address conflict: {address} is in use on {', '.join(hosts)}"
+            ProblemCode.VIP_CONFLICT,
+            vip_subject(group.name, vip.address),
+            f"address conflict: {address} is in use on {', '.join(hosts)}",
         )
     elif not hosts and active:
-        yield failed(ProblemCode.VIP_UNREACHABLE, f"no host answers ARP/ND requests for {address}")
+        yield failed(
+            ProblemCode.VIP_UNREACHABLE,
+            vip_subject(group.name, vip.address),
+            f"no host answers ARP/ND requests for {address}",
+        )
     elif replies:
         [reply] = replies.values()
         state = f"active on {', '.join(active)}" if active else "not running"
         if not reply.node:
             yield degraded(
                 ProblemCode.VIP_UNKNOWN_HOST,
+                vip_subject(group.name, vip.address),
                 f"the unknown host {reply.mac} answers for {address} while {group.name} is "
                 f"{state}; find out which machine has this MAC address",
             )
         elif reply.node not in active and not (group.is_unmonitored and reply.node == group.holder):
             yield failed(
                 ProblemCode.VIP_MISPLACED,
+                vip_subject(group.name, vip.address),
                 f"{reply.node} answers for {address}, but {group.name} is {state}",
             )
 
@@ -229,6 +249,7 @@ def _failover_problems(
     if group.in_maintenance:
         yield degraded(
             ProblemCode.MAINTENANCE,
+            group.name,
             f"{group.name} is in maintenance ({group.maintenance}) and will not fail over",
         )
         return
@@ -236,12 +257,15 @@ def _failover_problems(
     if needs_successor and not group.successor and not _can_displace(agent.spec, plan, spec):
         yield degraded(
             ProblemCode.NO_SUCCESSOR,
+            group.name,
             f"{group.name} has no successor and cannot fail over immediately",
         )
     if group.phase != "active":
         return
     if {DEADMAN, DEADMAN_CHILD}.isdisjoint(group.guarded_by or ()):
-        yield degraded(ProblemCode.DEADMAN_MISSING, f"{group.name} is not guarded by the deadman")
+        yield degraded(
+            ProblemCode.DEADMAN_MISSING, agent.node, f"{group.name} is not guarded by the deadman"
+        )
 
 
 def _peer_kernel_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
@@ -252,6 +276,7 @@ def _peer_kernel_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Pro
             if vip.group == group.name and not vip.present:
                 yield failed(
                     ProblemCode.VIP_MISSING,
+                    vip_subject(group.name, vip.address),
                     f"{vip.address} is missing on {node}, where {group.name} is active",
                 )
 
@@ -297,7 +322,7 @@ def _peer_problems(
         return
     for node in plan.groups.get(spec.name, UNPLANNED).strays if plan is not None else ():
         text = f"{spec.name} cannot start or fail over: {Code.STRAY_ON(node=node)}"
-        yield degraded(ProblemCode.SERVICE_PROBLEM, text)
+        yield degraded(ProblemCode.SERVICE_PROBLEM, f"{group.name}/{node}", text)
     standby = plan.standby if plan is not None else ()
     for node, report in peers.reports(peers.reachable_peers(agent), spec.name).items():
         reason = report.reason or (None if report.eligible else Code.CONDITION())
@@ -308,14 +333,20 @@ def _peer_problems(
         if report.eligible and node in described and reason.code in _SERVICE_FAILURES:
             continue
         if report.eligible:
-            yield degraded(ProblemCode.SERVICE_PROBLEM, f"{spec.name} on {node}: {reason}")
+            yield degraded(
+                ProblemCode.SERVICE_PROBLEM,
+                f"{group.name}/{node}",
+                f"{spec.name} on {node}: {reason}",
+            )
         elif not _is_spare(node, group, reason):
             yield _ineligible(node, group, reason)
 
 
 def _ineligible(node: NodeName, group: GroupRow, reason: Reason | None) -> Problem:
     return degraded(
-        ProblemCode.NODE_INELIGIBLE, f"{node} cannot run {group.name}: {reason or 'ineligible'}"
+        ProblemCode.NODE_INELIGIBLE,
+        f"{group.name}/{node}",
+        f"{node} cannot run {group.name}: {reason or 'ineligible'}",
     )
 
 

@@ -15,18 +15,19 @@ def identity_problems(inputs: StatusInputs) -> Iterator[Problem]:
     for node, member in records.members.items() if records is not None else ():
         if member.duplicate:
             text = str(Code.DUPLICATE_NODE(peer=node, machine=member.duplicate))
-            yield degraded(ProblemCode.NODE_DUPLICATE, text)
+            yield degraded(ProblemCode.NODE_DUPLICATE, node, text)
     if records is not None and inputs.spec is not None:
         yield from _unconfirmed_boots(records, inputs.spec)
     snapshot = inputs.agent.snapshot if inputs.agent is not None else None
     if snapshot is None:
         return
     if snapshot.join_wait is not None:
-        yield degraded(ProblemCode.NODE_NOT_JOINED, str(snapshot.join_wait))
+        yield degraded(ProblemCode.NODE_NOT_JOINED, snapshot.node, str(snapshot.join_wait))
     for peer in snapshot.peers:
         if peer.unjoined:
             yield degraded(
                 ProblemCode.NODE_NOT_JOINED,
+                peer.node,
                 f"a rebooted or second machine sends heartbeats as {peer.node}, but has not "
                 "joined; it needs ZooKeeper to do so",
             )
@@ -51,6 +52,7 @@ def _unconfirmed_boots(records: ClusterRecords, spec: ClusterSpec) -> Iterator[P
             ):
                 yield degraded(
                     ProblemCode.BOOT_UNCONFIRMED,
+                    f"{name}/{grant.node}",
                     f"{name} waits for {grant.node} to be fenced, because the machine that now "
                     f"runs as {grant.node} may be a copy. If it has only rebooted, or the original "
                     f"is off, run `hamgr fence --confirm {grant.node}`",

@@ -8,9 +8,12 @@ from collections.abc import Iterable
 from enum import StrEnum, auto
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from hamgr.model.types import DeviceName, Epoch, GroupName, NodeName
 from hamgr.ports import BackendStatus, CheckStatus, DetailValue, FenceTestRecord
+from hamgr.status.codes import DESCRIPTIONS, OUTAGES
+from hamgr.status.codes import ProblemCode as ProblemCode
 
 SCHEMA = 2
 """Increase this when a field is renamed or removed, or changes its meaning."""
@@ -25,67 +28,13 @@ class Health(StrEnum):
     UNKNOWN = auto()
 
 
-class ProblemCode(StrEnum):
-    """Stable identifiers of problems. Programs should match these instead of the text."""
+class RequirementState(StrEnum):
+    """What the evidence says about a requirement."""
 
-    AGENT_UNAVAILABLE = auto()
-    AGENT_NOT_READY = auto()
-    ZOOKEEPER_UNAVAILABLE = auto()
-    ZOOKEEPER_SERVER_STOPPED = auto()
-    RECORD_REJECTED = auto()
-    NAME_UNRESOLVED = auto()
-    RECOVERY = auto()
-    NO_QUORUM = auto()
-    ISOLATED = auto()
-    NO_LEADER = auto()
-
-    NODE_OFFLINE = auto()
-    NODE_NOT_READY = auto()
-    NODE_STATUS_MISSING = auto()
-    NODE_SUSPECTED = auto()
-    NODE_DUPLICATE = auto()
-    NODE_NOT_JOINED = auto()
-    BOOT_UNCONFIRMED = auto()
-    LEASE_EXPIRED = auto()
-    LINK_DOWN = auto()
-    RING_DOWN = auto()
-    HEARTBEATS_DROPPED = auto()
-    REPORTS_DROPPED = auto()
-    REPORT_PORT_UNAVAILABLE = auto()
-    KEY_MISSING = auto()
-    CERTIFICATE_EXPIRING = auto()
-    FENCE_TEST_DUE = auto()
-    STATE_DISK_FAILED = auto()
-
-    CONFIG_MISMATCH = auto()
-    CONFIG_REJECTED = auto()
-    CONFIG_INCOMPLETE = auto()
-    ORPHAN_RUNNING = auto()
-
-    GROUP_NOT_RUNNING = auto()
-    GROUP_MULTIPLE_ACTIVE = auto()
-    GROUP_MISPLACED = auto()
-    GROUP_UNMONITORED = auto()
-    MAINTENANCE = auto()
-    NO_SUCCESSOR = auto()
-    NO_SAFE_CANDIDATE = auto()
-    NODE_INELIGIBLE = auto()
-    SERVICE_PROBLEM = auto()
-    NOT_REPLICATING = auto()
-    CHECK_FAILING = auto()
-    DEADMAN_MISSING = auto()
-    WATCHDOG_MISSING = auto()
-    KILL_UNAVAILABLE = auto()
-    PEER_UNPROTECTED = auto()
-
-    VIP_MISSING = auto()
-    VIP_MISPLACED = auto()
-    VIP_CONFLICT = auto()
-    VIP_UNREACHABLE = auto()
-    VIP_UNKNOWN_HOST = auto()
-    VIP_PROBE_FAILED = auto()
-    VIP_NOT_PINNED = auto()
-    VIP_UNGUARDED = auto()
+    MET = auto()
+    VIOLATED = auto()
+    UNKNOWN = auto()
+    """The evidence is missing or too old."""
 
 
 class ProbeReply(Struct, frozen=True, kw_only=True):
@@ -221,12 +170,38 @@ class NodeRow(Struct, frozen=True, kw_only=True):
     """The health checks that the node is sampling."""
 
 
-class Problem(Struct, frozen=True, kw_only=True):
-    """A condition that needs the operator's attention."""
+class Requirement(Struct, frozen=True, kw_only=True):
+    """A condition of a healthy cluster, and its state."""
 
     code: ProblemCode
+    subject: str
+    """What the condition is about, from the general to the specific: "n1", "crm", "crm/db/n1" or
+    "crm/10.0.0.100:5432". It is empty for the whole cluster, and is the same on every node."""
+    state: RequirementState
     severity: Health
-    text: str
+    """The best health that the cluster can have with this state."""
+    text: str = ""
+    remedy: str = ""
+    age_s: float | None = 0.0
+    """The age of the evidence; None if there is none."""
+    violated_for_s: float | None = None
+    """The time since the first failed probe of a violation; None if it is not known."""
+    is_outage: bool = False
+    """The violation means that users are not served. The subject then begins with the group."""
+
+    @property
+    def key(self) -> str:
+        """The code and the subject, which are unique within a status."""
+        return f"{self.code}/{self.subject}".removesuffix("/")
+
+    @property
+    def message(self) -> str:
+        """The text, followed by the remedy."""
+        return "; ".join(filter(None, (self.text, self.remedy)))
+
+
+Problem = Requirement
+"""A requirement that is violated or unknown."""
 
 
 class JournalEntry(Struct, frozen=True, kw_only=True):
@@ -274,26 +249,58 @@ class ClusterStatus(Struct, frozen=True, kw_only=True):
     """Information that does not affect `health`."""
     counters: dict[str, dict[str, int]] = field(default_factory=dict)
     """The local agent's statistics."""
+    met: tuple[Requirement, ...] = ()
+    """The requirements for which there is recent evidence."""
     problems: tuple[Problem, ...] = ()
+    """All other requirements, the most severe first."""
     health: Health
 
 
+SEVERITIES = (Health.HEALTHY, Health.DEGRADED, Health.UNKNOWN, Health.FAILED)
+"""In ascending order. A definite failure outranks missing information."""
+
+
 def overall_health(problems: Iterable[Problem]) -> Health:
-    """Return the highest severity. A definite failure outranks missing information."""
-    order = (Health.HEALTHY, Health.DEGRADED, Health.UNKNOWN, Health.FAILED)
-    return max((problem.severity for problem in problems), key=order.index, default=Health.HEALTHY)
+    """Return the highest severity."""
+    return max((each.severity for each in problems), key=SEVERITIES.index, default=Health.HEALTHY)
 
 
-def degraded(code: ProblemCode, text: str) -> Problem:
-    """Return a problem that leaves the groups running."""
-    return Problem(code=code, severity=Health.DEGRADED, text=text)
+def met(code: ProblemCode, subject: str, age_s: float = 0.0) -> Requirement:
+    """Return a requirement that evidence of this age confirms."""
+    return Requirement(
+        code=code, subject=subject, state=RequirementState.MET, severity=Health.HEALTHY, age_s=age_s
+    )
 
 
-def failed(code: ProblemCode, text: str) -> Problem:
-    """Return a problem that affects clients or endangers data, and needs immediate action."""
-    return Problem(code=code, severity=Health.FAILED, text=text)
+def degraded(code: ProblemCode, subject: str, text: str, remedy: str = "") -> Problem:
+    """Return a violation that leaves the groups running. The default remedy is the code's."""
+    return Problem(
+        code=code,
+        subject=subject,
+        state=RequirementState.VIOLATED,
+        severity=Health.DEGRADED,
+        text=text,
+        remedy=remedy or DESCRIPTIONS[code].remedy,
+    )
 
 
-def unknown(code: ProblemCode, text: str) -> Problem:
+def failed(code: ProblemCode, subject: str, text: str, remedy: str = "") -> Problem:
+    """Return a violation that affects clients or endangers data, and needs immediate action."""
+    problem = degraded(code, subject, text, remedy)
+    return replace(problem, severity=Health.FAILED, is_outage=code in OUTAGES)
+
+
+def unverified(code: ProblemCode, subject: str, text: str, remedy: str = "") -> Problem:
+    """Return a requirement without recent evidence. It makes the cluster degraded."""
+    problem = degraded(code, subject, text, remedy)
+    return replace(problem, state=RequirementState.UNKNOWN, age_s=None)
+
+
+def unknown(code: ProblemCode, subject: str, text: str) -> Problem:
     """Return a problem that prevents the cluster's health from being determined."""
-    return Problem(code=code, severity=Health.UNKNOWN, text=text)
+    return replace(unverified(code, subject, text), severity=Health.UNKNOWN)
+
+
+def vip_subject(group: GroupName, address: str) -> str:
+    """Return the subject for a VIP, whose address may have a prefix length."""
+    return f"{group}/{address.partition('/')[0]}"

@@ -74,10 +74,12 @@ def find_problems(
     has_current_records = snapshot is None or snapshot.zookeeper
     if records is not None and has_current_records and not (records.leader and records.leader.node):
         yield degraded(
-            ProblemCode.NO_LEADER, "there is no leader; the plan cannot change until one is elected"
+            ProblemCode.NO_LEADER,
+            "",
+            "there is no leader; the plan cannot change until one is elected",
         )
     for text in _overdue_fence_tests(inputs, nodes, required=True):
-        yield degraded(ProblemCode.FENCE_TEST_DUE, text)
+        yield degraded(ProblemCode.FENCE_TEST_DUE, "", text)
 
 
 def find_notes(
@@ -101,14 +103,14 @@ def _source_problems(inputs: StatusInputs) -> Iterator[Problem]:
     if agent is not None:
         if agent.snapshot is None:
             text = agent.process.reason or f"the agent on {agent.node} is {agent.process.phase}"
-            yield unknown(ProblemCode.AGENT_NOT_READY, text)
+            yield unknown(ProblemCode.AGENT_NOT_READY, agent.node, text)
         yield from rejected_record_problems(agent.rejected_records)
     elif records is not None:
-        yield degraded(ProblemCode.AGENT_UNAVAILABLE, inputs.agent_error)
+        yield degraded(ProblemCode.AGENT_UNAVAILABLE, "", inputs.agent_error)
         yield from rejected_record_problems(records.rejected)
     else:
-        yield unknown(ProblemCode.AGENT_UNAVAILABLE, inputs.agent_error)
-        yield unknown(ProblemCode.ZOOKEEPER_UNAVAILABLE, inputs.zookeeper_error)
+        yield unknown(ProblemCode.AGENT_UNAVAILABLE, "", inputs.agent_error)
+        yield unknown(ProblemCode.ZOOKEEPER_UNAVAILABLE, "", inputs.zookeeper_error)
 
 
 def _isolation_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Problem]:
@@ -116,6 +118,7 @@ def _isolation_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Prob
         zookeeper = "" if snapshot.zookeeper else " and cannot use ZooKeeper"
         yield failed(
             ProblemCode.ISOLATED,
+            agent.node,
             f"{agent.node} is isolated: it receives no heartbeats from any other node{zookeeper}. "
             "The state of the other nodes and their groups is unknown here; run `hamgr status` on "
             "another node",
@@ -128,7 +131,9 @@ def _peer_agent_problems(inputs: StatusInputs, nodes: Sequence[NodeRow]) -> Iter
     if local is None or local.snapshot is None or inputs.peers is None:
         return
     if local.snapshot.stopping:
-        yield degraded(ProblemCode.NODE_NOT_READY, f"the agent on {local.node} is stopping")
+        yield degraded(
+            ProblemCode.NODE_NOT_READY, local.node, f"the agent on {local.node} is stopping"
+        )
     for node in nodes:
         peer = inputs.peers.get(node.name)
         if peer is not None:
@@ -136,6 +141,7 @@ def _peer_agent_problems(inputs: StatusInputs, nodes: Sequence[NodeRow]) -> Iter
         elif node.alive and node.name != local.node:
             yield degraded(
                 ProblemCode.NODE_STATUS_MISSING,
+                node.name,
                 f"{node.name} did not send its status, so the state of its services is unknown; "
                 f"run `hamgr status` on {node.name}",
             )
@@ -145,15 +151,18 @@ def _own_problems(peer: AgentStatus, is_zookeeper_up: bool) -> Iterator[Problem]
     node, process, snapshot = peer.node, peer.process, peer.snapshot
     if snapshot is None or snapshot.stopping or process.reason:
         text = f"the agent on {node} is {process.phase}: {process.reason}".removesuffix(": ")
-        yield degraded(ProblemCode.NODE_NOT_READY, text)
+        yield degraded(ProblemCode.NODE_NOT_READY, node, text)
     if process.config_refused:
         yield degraded(
             ProblemCode.CONFIG_REJECTED,
+            node,
             f"{node} rejected the applied configuration: {process.config_refused}",
         )
     if is_zookeeper_up and snapshot is not None and not snapshot.zookeeper:
         cause = peer.zookeeper_error or snapshot.zookeeper_reason
-        yield degraded(ProblemCode.ZOOKEEPER_UNAVAILABLE, f"{node} cannot use ZooKeeper: {cause}")
+        yield degraded(
+            ProblemCode.ZOOKEEPER_UNAVAILABLE, node, f"{node} cannot use ZooKeeper: {cause}"
+        )
 
 
 def _quorum_problems(snapshot: Snapshot, nodes: Sequence[NodeRow]) -> Iterator[Problem]:
@@ -167,6 +176,7 @@ def _quorum_problems(snapshot: Snapshot, nodes: Sequence[NodeRow]) -> Iterator[P
         )
         yield failed(
             ProblemCode.NO_QUORUM,
+            "",
             f"{snapshot.node} reaches only {reachable} of {len(snapshot.voters)} voters. It may be "
             "partitioned, in which case groups may be running elsewhere; check its network first"
             f"{remedy}",
@@ -179,30 +189,37 @@ def _node_problems(agent: AgentStatus | None, nodes: Sequence[NodeRow]) -> Itera
         if node.state == "left" and not node.alive:
             yield degraded(
                 ProblemCode.NODE_OFFLINE,
+                node.name,
                 f"{node.name} has left the cluster (its agent was stopped)",
             )
         elif not node.alive and agent is not None and node.name in relays:
             yield degraded(
                 ProblemCode.LINK_DOWN,
+                node.name,
                 f"{node.name} is unreachable from {agent.node} but reachable from "
                 f"{relays[node.name]}; check the network between {agent.node} and {node.name}",
             )
         elif node.state == "never seen":
-            yield degraded(ProblemCode.NODE_OFFLINE, f"{node.name} has never joined the cluster")
+            yield degraded(
+                ProblemCode.NODE_OFFLINE, node.name, f"{node.name} has never joined the cluster"
+            )
         elif not node.alive:
-            yield degraded(ProblemCode.NODE_OFFLINE, f"{node.name} is {node.state}")
+            yield degraded(ProblemCode.NODE_OFFLINE, node.name, f"{node.name} is {node.state}")
         elif node.suspected_by:
             yield degraded(
                 ProblemCode.NODE_SUSPECTED,
+                node.name,
                 f"{node.name} is running, but is suspected by {', '.join(node.suspected_by)}; "
                 "further suspicions may end its lease",
             )
         if node.state == "joining" and node.alive:
             yield degraded(
-                ProblemCode.NODE_NOT_READY, f"{node.name} has not joined the cluster yet"
+                ProblemCode.NODE_NOT_READY, node.name, f"{node.name} has not joined the cluster yet"
             )
         if node.state == "expired":
-            yield degraded(ProblemCode.LEASE_EXPIRED, f"the lease of {node.name} has expired")
+            yield degraded(
+                ProblemCode.LEASE_EXPIRED, node.name, f"the lease of {node.name} has expired"
+            )
 
 
 def _orphan_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Problem]:
@@ -222,6 +239,7 @@ def _orphan_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Problem
             reported.add(node)
             yield degraded(
                 ProblemCode.ORPHAN_RUNNING,
+                node,
                 f"{group} was removed from the configuration but still runs on {node}: "
                 f"{reason or 'it is being stopped'}",
             )
@@ -231,6 +249,7 @@ def _orphan_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Problem
         if node not in reported:
             yield degraded(
                 ProblemCode.ORPHAN_RUNNING,
+                node,
                 f"{node} is still stopping services that were removed from the configuration",
             )
 
@@ -246,6 +265,7 @@ def _ring_problems(agent: AgentStatus) -> Iterator[Problem]:
         links = f"the link of {agent.node}" if affects_all else "links"
         yield degraded(
             ProblemCode.RING_DOWN,
+            str(ring),
             f"no heartbeats arrive from {', '.join(nodes)} on ring {ring}, although another ring "
             f"works; check {links}, switches and firewalls",
         )
@@ -254,11 +274,12 @@ def _ring_problems(agent: AgentStatus) -> Iterator[Problem]:
 def _protection_problems(agent: AgentStatus) -> Iterator[Problem]:
     for protection, cause in agent.failed_protections.items():
         code, impact = _PROTECTIONS[protection]
-        yield degraded(code, f"{impact.format(node=agent.node)}: {cause}")
+        yield degraded(code, agent.node, f"{impact.format(node=agent.node)}: {cause}")
     for peer in peers.reachable_peers(agent):
         if peer.protection_failed:
             yield degraded(
                 ProblemCode.PEER_UNPROTECTED,
+                peer.node,
                 f"a configured protection cannot work on {peer.node}; `hamgr status` on "
                 f"{peer.node} shows the cause",
             )
@@ -274,6 +295,7 @@ def _disk_problems(agent: AgentStatus) -> Iterator[Problem]:
     for node, cause in causes.items():
         yield degraded(
             ProblemCode.STATE_DISK_FAILED,
+            node,
             f"{node} cannot write to its state directory ({cause}); until the disk is repaired, "
             "the node cannot rejoin, enter maintenance or apply a configuration",
         )
@@ -282,10 +304,11 @@ def _disk_problems(agent: AgentStatus) -> Iterator[Problem]:
 def _recovery_problems(snapshot: Snapshot) -> Iterator[Problem]:
     reason = snapshot.zookeeper_reason
     if reason is not None and reason.code is Code.ZK_RECOVERY:
-        yield degraded(ProblemCode.RECOVERY, f"{snapshot.node} runs no groups: {reason}")
+        yield degraded(ProblemCode.RECOVERY, "", f"{snapshot.node} runs no groups: {reason}")
     elif snapshot.plan is not None and snapshot.plan.recovery is not None:
         yield degraded(
             ProblemCode.RECOVERY,
+            "",
             f"{snapshot.plan.recovery.describe()}; no group can fail over. When ZooKeeper and the "
             "other nodes are back, run `hamgr recover finish` on this node",
         )
@@ -295,6 +318,7 @@ def _zookeeper_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Prob
     for name, error in agent.unresolved_servers.items():
         yield degraded(
             ProblemCode.NAME_UNRESOLVED,
+            agent.node,
             f"{agent.node} cannot resolve the ZooKeeper server {name} ({error}), and uses its last "
             "known address, if any; check the name and /etc/resolv.conf",
         )
@@ -317,7 +341,9 @@ def _zookeeper_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Prob
         impact = "groups keep running, but a cluster with two voters cannot fail over"
     remedy = ". Unless a lagging server is catching up, run `hamgr rebuild` on one node"
     yield degraded(
-        ProblemCode.ZOOKEEPER_UNAVAILABLE, f"{cause}; {impact}{remedy if data_unusable else ''}"
+        ProblemCode.ZOOKEEPER_UNAVAILABLE,
+        agent.node,
+        f"{cause}; {impact}{remedy if data_unusable else ''}",
     )
 
 
@@ -326,11 +352,13 @@ def _config_problems(agent: AgentStatus, plan: Plan | None) -> Iterator[Problem]
         if peers.has_other_config(agent, peer):
             yield degraded(
                 ProblemCode.CONFIG_MISMATCH,
+                "",
                 f"{peer.node} uses a different configuration than {agent.node}",
             )
     if agent.process.config_refused:
         yield degraded(
             ProblemCode.CONFIG_REJECTED,
+            agent.node,
             f"{agent.node} rejected the applied configuration and keeps its previous one: "
             f"{agent.process.config_refused}",
         )
@@ -348,6 +376,7 @@ def _config_problems(agent: AgentStatus, plan: Plan | None) -> Iterator[Problem]
 def _incomplete_change(subject: str, configured: str, in_effect: str) -> Problem:
     return degraded(
         ProblemCode.CONFIG_INCOMPLETE,
+        "",
         f"the configured {subject} ({configured}) differ from those in effect ({in_effect}); run "
         "`hamgr config apply` to complete the change",
     )
@@ -368,6 +397,7 @@ def _stopped_server_problems(inputs: StatusInputs) -> Iterator[Problem]:
         if agent.is_zookeeper_stopped:
             yield degraded(
                 ProblemCode.ZOOKEEPER_SERVER_STOPPED,
+                node,
                 f"the ZooKeeper server on {node} is not running, so another failure can cost the "
                 "ensemble its quorum; run `systemctl start hamgr-zookeeper` there",
             )
@@ -379,6 +409,7 @@ def _certificate_problems(agent: AgentStatus) -> Iterator[Problem]:
         if when := expiry_notice(datetime.fromisoformat(end), now):
             yield degraded(
                 ProblemCode.CERTIFICATE_EXPIRING,
+                agent.node,
                 f"the certificate {path} on {agent.node} {when}, which ends its access to "
                 "ZooKeeper; run `hamgr certificate renew` on each node in turn",
             )
@@ -394,6 +425,7 @@ def _key_problems(agent: AgentStatus) -> Iterator[Problem]:
         if missing := sorted(node for node, keys in keys_by_node.items() if key not in keys):
             yield degraded(
                 ProblemCode.KEY_MISSING,
+                key,
                 f"key {key} is missing on {', '.join(missing)}, so heartbeats from "
                 f"{', '.join(signers)} are dropped there; run `hamgr key add` on "
                 f"{', '.join(missing)}",

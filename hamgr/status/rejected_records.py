@@ -20,7 +20,7 @@ _REMEDIES = {
 def rejected_record_problems(rejected: Mapping[str, RejectedRecord]) -> Iterator[Problem]:
     """Yield one problem for each record."""
     for path, record in rejected.items():
-        yield degraded(ProblemCode.RECORD_REJECTED, describe_rejection(path, record))
+        yield degraded(ProblemCode.RECORD_REJECTED, path, describe_rejection(path, record))
 
 
 def describe_rejection(path: str, record: RejectedRecord) -> str:

@@ -78,12 +78,15 @@ def service_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]
         for service in view.services if view is not None else ():
             assert view is not None
             if text := _failure(node, group, view, service):
-                yield degraded(ProblemCode.SERVICE_PROBLEM, text)
+                yield degraded(
+                    ProblemCode.SERVICE_PROBLEM, f"{group.name}/{service.name}/{node}", text
+                )
             details = agent.service_details.get(group.name, {}).get(service.name, _NO_DETAILS)
             if details.problem and service.state != "stopped":
                 code = ProblemCode.SERVICE_PROBLEM
                 yield degraded(
                     ProblemCode.NOT_REPLICATING if details.not_replicating else code,
+                    f"{group.name}/{service.name}/{node}",
                     f"service {service.name} of {group.name} on {node}: {details.problem}",
                 )
 
