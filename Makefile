@@ -96,6 +96,7 @@ docs: $(VENV) ## regenerate the reference pages and build the manual in build/si
 	@$(BIN)/python docs/generate_cli.py
 	@$(BIN)/python docs/generate_configuration.py
 	@$(BIN)/python docs/generate_monitoring.py
+	@$(BIN)/python docs/generate_troubleshooting.py
 	@$(BIN)/mkdocs build --strict --quiet
 
 deb: $(VENV) ## build the Debian package in build/; RELEASE=trixie for another release (needs root)

@@ -57,6 +57,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/status.md
+      - reference/troubleshooting.md
       - reference/import.md
       - reference/http-api.md
       - reference/metrics.md

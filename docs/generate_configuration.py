@@ -48,6 +48,7 @@ SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Address", "[address]", schema.AddressSettings),
     ("Watchdog", "[watchdog]", schema.WatchdogSettings),
     ("Web", "[web]", WebSettings),
+    ("Probes", "[probes]", monitoring.ProbeSettings),
     ("Alerts", "[alerts]", monitoring.AlertSettings),
     ("Consul", "[consul]", monitoring.ConsulSettings),
     ("Datadog", "[datadog]", monitoring.DatadogSettings),

@@ -12,6 +12,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta, Struct, field
 
 from hamgr.model.drill import DrillResult, DrillStep
+from hamgr.model.probes import Expectations, ProbeStatus
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.snapshot import Snapshot
 from hamgr.model.spec import ClusterSpec
@@ -256,8 +257,13 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     heartbeat has arrived are omitted."""
     certificates: dict[str, str] = field(default_factory=dict)
     """The earliest expiry time (UTC, ISO 8601) in each of the agent's certificate files."""
-    is_zookeeper_stopped: bool = False
-    """`hamgr init` or `hamgr join` installed a ZooKeeper server here, and it is not listening."""
+    service_certificates: dict[str, str] = field(default_factory=dict)
+    """The same for the certificates of services, with "" for a file that cannot be read."""
+    expected: Expectations | None = None
+    """None in the status of a peer, and from an agent of version 0.2."""
+    probes: tuple[ProbeStatus, ...] = ()
+    macs: tuple[str, ...] = ()
+    """The MAC addresses with which this node answers for VIPs."""
     fence_tests: dict[NodeName, FenceTestRecord | None] = field(default_factory=dict)
     """The last successful fence test by node: None if never tested, no entry if not read yet."""
     fence_test_interval_s: float = 0.0

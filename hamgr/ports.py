@@ -17,9 +17,11 @@ from hamgr.model.drill import DrillReply, DrillResult, DrillStep
 from hamgr.model.effects import NotifyReplicas, RunDevice, RunService, Write
 from hamgr.model.events import Event
 from hamgr.model.heartbeat import Heartbeat
+from hamgr.model.probes import Expectations, ProbeStatus
 from hamgr.model.records import ConfigRecord, Plan, Record
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import (
+    CheckState,
     DeviceName,
     Duration,
     Epoch,
@@ -70,6 +72,22 @@ class PeerStatus(Protocol):
 
     async def fetch(self, nodes: Iterable[NodeName]) -> dict[NodeName, bytes]:
         """Return the status of each node that sends it within PEER_STATUS_TIMEOUT_S."""
+
+
+class Probes(Protocol):
+    """Verifies VIPs, ports and ZooKeeper servers as a client would."""
+
+    async def start(self) -> None:
+        """Begin to probe."""
+
+    def expectations(self) -> Expectations:
+        """Return what the current configuration requires."""
+
+    def statuses(self) -> tuple[ProbeStatus, ...]:
+        """Return the results of this node's probes."""
+
+    async def close(self) -> None:
+        """Stop probing."""
 
 
 class Drills(Protocol):
@@ -242,14 +260,23 @@ class Watchdog(Protocol):
 DetailValue = str | int | float | bool | None
 
 
+class BackendState(StrEnum):
+    """The state of a backend. DOWN means that its health check fails."""
+
+    UP = "up"
+    STARTING = "starting"
+    DOWN = "down"
+    DRAINING = "draining"
+    OUT = "out"
+
+
 class BackendStatus(Struct, frozen=True, kw_only=True):
     """One backend of a load balancer. None means that the balancer does not report the value."""
 
     name: str
     """The node, or the address and port of a fixed backend."""
     address: str
-    state: str
-    """up, starting, down (the health check fails), draining or out."""
+    state: BackendState
     weight: int | None = None
     connections: int | None = None
     requests: int | None = None
@@ -272,6 +299,12 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     """The problem gets the code `not_replicating` instead of `service_problem`."""
     backends: tuple[BackendStatus, ...] = ()
     """The backends, if the service is a load balancer."""
+    crashes: int = 0
+    """How often the driver itself has restarted a crashed server in the last five minutes."""
+    archive_error: str = ""
+    """Why a database's log is not archived."""
+    installation_error: str = ""
+    """Why the service can no longer be started here. It is also shown for a stopped service."""
 
 
 class CheckStatus(Struct, frozen=True, kw_only=True):
@@ -283,8 +316,7 @@ class CheckStatus(Struct, frozen=True, kw_only=True):
     service: str = ""
     """The service for which the check runs; empty if groups track it."""
     weight: int = 0
-    state: str
-    """The value of a `CheckState`, or "unknown" if hamgr could not take the latest sample."""
+    state: CheckState
     consecutive_failures: int = 0
     last_error: str = ""
     latency_ms: float | None = None
@@ -614,7 +646,8 @@ class AdapterStatus(Struct, frozen=True, kw_only=True):
     counters: dict[str, dict[str, int]]
     keys: dict[NodeName, tuple[str, ...]]
     certificates: dict[str, str] = {}
-    is_zookeeper_stopped: bool = False
+    service_certificates: dict[str, str] = {}
+    macs: tuple[str, ...] = ()
 
 
 class Diagnostics(Protocol):
@@ -635,6 +668,7 @@ class Ports:
 
     transport: Transport
     peer_status: PeerStatus
+    probes: Probes
     drills: Drills
     coordinator: Coordinator
     addresses: Addresses

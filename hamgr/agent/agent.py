@@ -247,6 +247,7 @@ class Agent:
             ("start the fence device runner", ports.devices.start),
             ("open the heartbeat sockets", ports.transport.start),
             ("start the ZooKeeper client", ports.coordinator.start),
+            ("start the probes", ports.probes.start),
         )
 
     async def _run_incarnation(self, above: int) -> EndCause:
@@ -444,6 +445,7 @@ class Agent:
         await self._status_server.close()
         await self._monitor_server.close()
         self._config.close()
+        await ports.probes.close()
         await ports.coordinator.close(CLOSE_S)
         await ports.services.close()
         await ports.devices.close()

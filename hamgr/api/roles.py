@@ -10,10 +10,10 @@ from litestar.params import FromPath, Parameter
 
 from hamgr.client.agent import AgentDown
 from hamgr.control import AgentStatus
-from hamgr.monitoring.collector import status_inputs
 from hamgr.monitoring.roles import LAG_PATTERN, Role, is_usable_replica, local_role, parse_lag
 from hamgr.monitoring.source import AgentSource
 from hamgr.status.build import build_status
+from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ClusterStatus
 
 _ENDPOINT: dict[str, Any] = {
@@ -35,7 +35,7 @@ def role_router(source: AgentSource) -> Router:
         except AgentDown as error:
             return Role(group=group, node=None, role="none", reason=str(error))
         if built is None or built[0] is not agent:
-            built = agent, build_status(status_inputs(agent))
+            built = agent, build_status(StatusInputs.from_agent(agent))
         if not any(spec.name == group for spec in agent.spec.groups):
             raise NotFoundException("no group has this name; see `hamgr status`")
         return local_role(*built, group, time.monotonic_ns())

@@ -57,7 +57,7 @@ class History:
             group=group,
             service=service,
             weight=0 if service else check.weight,
-            state="unknown" if is_unknown else self.state.value,
+            state=CheckState.UNKNOWN if is_unknown else self.state,
             consecutive_failures=self.failures,
             last_error=self.last_error,
             latency_ms=None if latency_s is None else round(latency_s * 1000, 3),

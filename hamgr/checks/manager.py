@@ -51,7 +51,7 @@ class CheckManager:
     def __init__(self, cluster: str, node: NodeName, post: Post) -> None:
         self._node, self._post = node, post
         self._environment = {"HAMGR_CLUSTER": cluster, "HAMGR_NODE": node}
-        self._sampler = Sampler(node)
+        self.sampler = Sampler(node)
         self._wanted: dict[Use, tuple[Check, bool]] = {}
         """The settings of each use, and whether it is sampled continuously."""
         self._entries: dict[Use, _Entry] = {}
@@ -81,7 +81,7 @@ class CheckManager:
         self._is_started = True
         for use in [use for use in self._entries if use not in self._wanted]:
             self._drop(use)
-        self._sampler.prepare(check for check, _ in self._wanted.values())
+        self.sampler.prepare(check for check, _ in self._wanted.values())
         for use, (check, repeats) in self._wanted.items():
             if use in self._entries and _target(self._entries[use].check) != _target(check):
                 self._drop(use)
@@ -130,7 +130,7 @@ class CheckManager:
         for entry in self._entries.values():
             if entry.task is not None:
                 entry.task.cancel()
-        await self._sampler.close()
+        await self.sampler.close()
 
     def _drop(self, use: Use) -> None:
         entry = self._entries.pop(use)
@@ -209,7 +209,7 @@ class CheckManager:
             "HAMGR_GROUP": use.group,
             "HAMGR_SERVICE": use.service,
         }
-        return await self._sampler.sample(check, {**self._environment, **names})
+        return await self.sampler.sample(check, {**self._environment, **names})
 
     def _report(self, use: Use, history: History) -> None:
         self._post(CheckChanged(name=use.check, state=history.state, reason=history.last_error))

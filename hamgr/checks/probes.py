@@ -8,15 +8,29 @@ import re
 import socket
 import ssl
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from urllib.parse import urlsplit
 
 import hamgr
 from hamgr.adapters.net.icmp import Echo
+from hamgr.adapters.net.neighbours import known_macs
 from hamgr.adapters.net.probe import probe_address
 from hamgr.adapters.process.worker_server import Handler, run_blocking
-from hamgr.checks.settings import BODY_BYTES_MAX, Probe, Sample
+from hamgr.adapters.zookeeper_commands import FORBIDDEN, parsed, query
+from hamgr.checks.settings import (
+    BODY_BYTES_MAX,
+    SERVER_TIMEOUT_S,
+    Answer,
+    Probe,
+    Sample,
+    ServerQuery,
+    Sweep,
+)
+from hamgr.checks.sweep import sweep
+from hamgr.model.probes import ProbeReply
+from hamgr.model.types import NodeName
+from hamgr.options.secrets import SecretFileError, client_context
 from hamgr.options.values import Server
 
 ERROR_MAX = 200
@@ -33,10 +47,30 @@ class ProbeError(Exception):
 class ProbeHandler(Handler):
     """Takes one sample per request, each in its own thread."""
 
-    request_type = Probe
+    request_type = Probe | Sweep | ServerQuery
+    _macs: Mapping[str, NodeName] = {}
 
-    async def handle(self, request: Probe) -> Sample:
-        """Return the result and the latency of a probe."""
+    async def handle(self, request: Probe | Sweep | ServerQuery) -> Sample | list[Answer]:
+        """Return the sample of a check, or the answers to the agent's own probes."""
+        if isinstance(request, Sweep):
+            return await run_blocking(lambda: self._sweep(request))
+        if isinstance(request, ServerQuery):
+            return [await run_blocking(lambda: _ask_server(request))]
+        return await self.sample(request)
+
+    def _sweep(self, request: Sweep) -> list[Answer]:
+        answers = sweep(request.questions)
+        if any(reply.mac not in self._macs for answer in answers for reply in answer.replies):
+            self._macs = known_macs(request.node, request.rings)
+        for answer in answers:
+            macs = (reply.mac for reply in answer.replies)
+            answer.replies = tuple(
+                ProbeReply(mac=mac, node=self._macs.get(mac, "")) for mac in macs
+            )
+        return answers
+
+    async def sample(self, request: Probe) -> Sample:
+        """Return the result and the latency of a check."""
         connections: list[socket.socket] = []
         probe, started, error = _PROBES[request.kind], time.monotonic(), ""
         try:
@@ -56,6 +90,26 @@ class ProbeHandler(Handler):
                     socket.socket.shutdown(connection, socket.SHUT_RDWR)
         error = "".join(filter(str.isprintable, error[:ERROR_MAX]))
         return Sample(error and f"{request.target}: {error}", time.monotonic() - started)
+
+
+def _ask_server(request: ServerQuery) -> Answer:
+    """Test that a ZooKeeper server is in a quorum."""
+    ca_file, cert_file, key_file = request.tls
+    try:
+        tls = client_context(ca_file, cert_file, key_file) if ca_file else None
+        reply, _ = query(tls, Server.parse(request.target.endpoint), "srvr", SERVER_TIMEOUT_S)
+    except SecretFileError as error:
+        return Answer(error=str(error), is_skipped=True)
+    except OSError as error:
+        return Answer(error=error.strerror or str(error) or "it closes the connection")
+    if FORBIDDEN in reply:
+        return Answer(error="4lw.commands.whitelist lacks srvr", is_skipped=True)
+    mode = parsed(reply.decode(errors="replace")).get("Mode")
+    if mode in ("leader", "follower", "observer") or (
+        mode == "standalone" and not request.has_peers
+    ):
+        return Answer()
+    return Answer(error="it is not in the quorum" if reply else "it does not answer")
 
 
 def _tcp(probe: Probe, register: Register) -> None:

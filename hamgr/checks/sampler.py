@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from hamgr.adapters.process.client import CommandResult, CommandRunner
 from hamgr.adapters.process.worker import Worker, WorkerError, WorkerTimeoutError
-from hamgr.checks.settings import Check, Probe, Sample
+from hamgr.checks.settings import Answer, Check, Probe, Sample, ServerQuery, Sweep
 from hamgr.model.types import SECOND, NodeName
 
 HANDLER = "hamgr.checks.probes:ProbeHandler"
@@ -45,6 +45,10 @@ class Sampler:
             return await self._worker.call(probe_of(check, self._node), Sample, timeout_s + GRACE_S)
         except WorkerError as error:
             return Sample(f"the check could not be run: {error}")
+
+    async def ask(self, request: Sweep | ServerQuery) -> list[Answer]:
+        """Have the worker send the agent's own probes. Raises WorkerError."""
+        return await self._worker.call(request, list[Answer], STARTUP_S)
 
     async def close(self) -> None:
         """End the child processes."""

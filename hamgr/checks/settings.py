@@ -9,12 +9,18 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from hamgr.model.types import SECOND, Duration, NodeName
+from hamgr.model.probes import Expectations, ProbeReply, Target
+from hamgr.model.types import SECOND, Duration, GroupName, NodeName
 from hamgr.options.values import Command, LinkName, TimeSpan
 
 KINDS = ("tcp", "http", "command", "ping", "arp")
 """The keys that select the kind of a check. A check has exactly one of them."""
 BODY_BYTES_MAX = 64 * 1024
+SWEEP_TIMEOUT_S = 1.6
+SERVER_TIMEOUT_S = 4.0
+
+TlsFiles = tuple[str | None, str | None, str | None]
+"""`ca_file`, `cert_file` and `key_file` of [zookeeper]."""
 
 
 class Check(Struct, frozen=True, kw_only=True):
@@ -86,7 +92,7 @@ class ChecksConfig:
     """The checks that each node runs for its groups."""
 
 
-class Probe(Struct, frozen=True, kw_only=True):
+class Probe(Struct, frozen=True, kw_only=True, tag=True):
     """The request for one sample of a network check. The fields are those of `Check`."""
 
     kind: str
@@ -107,3 +113,57 @@ class Sample(Struct, frozen=True):
     """Empty if the sample succeeded."""
     latency_s: float | None = None
     """None if hamgr could not take the sample, so that it says nothing about the target."""
+
+
+class ProbePlan(Struct, frozen=True, kw_only=True):
+    """The probes of a configuration, and what is needed to send them."""
+
+    expected: Expectations
+    nodes: dict[GroupName, tuple[NodeName, ...]]
+    voters: tuple[NodeName, ...]
+    rings: dict[NodeName, tuple[str, ...]]
+    checks: dict[str, Check]
+    zookeeper_tls: TlsFiles
+    move_after_s: float
+
+
+class Question(Struct, frozen=True):
+    """One probe of a sweep."""
+
+    target: Target
+    interface: str
+    """The local interface on the VIP's network, or ""."""
+    expects_answer: bool = True
+    """Whether the sweep waits for the answer."""
+
+
+class Sweep(Struct, frozen=True, tag=True):
+    """The request to probe VIPs and ports. The result has an `Answer` for each question."""
+
+    questions: tuple[Question, ...]
+    node: NodeName
+    rings: dict[NodeName, tuple[str, ...]]
+    """The nodes' addresses, by which the hosts that reply are identified."""
+
+
+class ServerQuery(Struct, frozen=True, tag=True):
+    """The request to ask a ZooKeeper server for its mode. The result has one `Answer`."""
+
+    target: Target
+    tls: TlsFiles
+    has_peers: bool
+
+
+class Answer(Struct, kw_only=True):
+    """One sample of a probe. The fields are those of `ProbeStatus`."""
+
+    error: str = ""
+    is_skipped: bool = False
+    replies: tuple[ProbeReply, ...] = ()
+    source: str = ""
+    """This node's address in the target's subnet, or ""."""
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the probe was sent, and did not get the required answer."""
+        return bool(self.error) and not self.is_skipped

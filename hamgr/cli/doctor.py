@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from hamgr.cli import screen
 from hamgr.cli.layout import printable, wrap
 from hamgr.cli.options import config_option, json_option, run_dir_option
-from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.status import evaluated_status
 from hamgr.control import AgentStatus
 from hamgr.doctor.facts import Facts, Missing
 from hamgr.doctor.finding import Finding, Severity
@@ -47,7 +47,8 @@ WORST_FIRST = list(reversed(Severity))
 def doctor(show_passed: bool, as_json: bool, config: Path, run_dir: Path) -> None:
     """Check this node and its environment, and suggest remedies.
 
-    The checks cover keys, heartbeat rings, ZooKeeper, kernel settings, clocks, systemd units,
+    The command reports the problems of `hamgr status`, and adds its own checks.
+    They cover keys, heartbeat rings, ZooKeeper, kernel settings, clocks, systemd units,
     services and fence devices. The command changes nothing and also works without an agent.
 
     Exit status: 0 no action needed; 1 warnings; 2 faults; 3 no faults, but some checks could not
@@ -105,7 +106,7 @@ def render(
 
 def _agent_status(run_dir: Path) -> AgentStatus | Missing:
     try:
-        return agent.status(run_dir)
+        return evaluated_status(run_dir)[0]
     except (AgentDown, AgentRefused) as error:
         return Missing(str(error))
 

@@ -4,14 +4,16 @@ from collections.abc import Iterator
 
 from rich.text import Text
 
+from hamgr.cli import overview
 from hamgr.cli.layout import printable, styled_table, wrap
+from hamgr.model.types import CheckState, InstanceState, Maintenance
 from hamgr.status.formatting import format_duration
 from hamgr.status.model import (
     ClusterStatus,
     GroupRow,
-    Health,
     JournalEntry,
     NodeRow,
+    ServiceRole,
     ServiceRow,
     VipRow,
 )
@@ -41,29 +43,36 @@ BACKEND_HEADER = (
     "RESPONSE",
 )
 CHECK_HEADER = ("CHECK", "KIND", "NODE", "SERVICE", "STATE", "LATENCY")
-COLOURS = {
-    Health.HEALTHY: "green",
-    Health.DEGRADED: "yellow",
-    Health.FAILED: "red",
-    Health.UNKNOWN: "magenta",
-}
+PROBE_HEADER = ("PROBE", "FROM", "AGE", "RESULT")
 UNKNOWN = "?"
 NO_BREAK_SPACE = "\xa0"
 
 Cells = list[str | Text]
 
 
-def styled(status: ClusterStatus, width: int | None = None) -> Text:
+def styled(status: ClusterStatus, width: int | None = None, *, verbose: bool = False) -> Text:
     """Return the output of `hamgr status`, wrapped to `width` columns unless that is None."""
-    return Text("\n\n").join(_sections(status, width))
+    return Text("\n\n").join(_sections(status, width, verbose))
 
 
-def text(status: ClusterStatus, width: int | None = None) -> str:
+def text(status: ClusterStatus, width: int | None = None, *, verbose: bool = False) -> str:
     """Return the output of `hamgr status` without colour, ending with a newline."""
-    return styled(status, width).plain + "\n"
+    return styled(status, width, verbose=verbose).plain + "\n"
 
 
-def _sections(status: ClusterStatus, width: int | None) -> Iterator[Text]:
+def _sections(status: ClusterStatus, width: int | None, verbose: bool) -> Iterator[Text]:
+    yield overview.verdict(status, width, verbose=verbose)
+    yield from (_details if verbose else overview.tables)(status, width)
+    if status.requests:
+        yield _paragraph([f"pending requests: {'; '.join(status.requests)}"], width)
+    if status.notes:
+        yield _paragraph(list(status.notes), width)
+    if status.recent_logs:
+        entries = styled_table(None, map(_journal_row, status.recent_logs), width)
+        yield Text.assemble("recent journal entries of the local agent:\n", entries)
+
+
+def _details(status: ClusterStatus, width: int | None) -> Iterator[Text]:
     yield _paragraph([_summary(status, width), f"source: {status.source_detail}"], width)
     if status.nodes:
         yield _node_table(status, width)
@@ -76,14 +85,12 @@ def _sections(status: ClusterStatus, width: int | None) -> Iterator[Text]:
         yield styled_table(BACKEND_HEADER, backends, width)
     if any(node.checks for node in status.nodes):
         yield _check_table(status, width)
-    if status.requests:
-        yield _paragraph([f"pending requests: {'; '.join(status.requests)}"], width)
-    if status.notes:
-        yield _paragraph(list(status.notes), width)
-    if status.recent_logs:
-        entries = styled_table(None, map(_journal_row, status.recent_logs), width)
-        yield Text.assemble("recent journal entries of the local agent:\n", entries)
-    yield _health(status, width)
+    if probes := sorted(
+        (each.name, node.name, format_duration(each.age_s), each.error or "ok")
+        for node in status.nodes
+        for each in node.probes or ()
+    ):
+        yield styled_table(PROBE_HEADER, probes, width)
 
 
 def _paragraph(lines: list[str], width: int | None) -> Text:
@@ -125,11 +132,10 @@ def _node_table(status: ClusterStatus, width: int | None) -> Text:
 
 
 def _node_row(status: ClusterStatus, node: NodeRow) -> Cells:
-    colour = "green" if node.state == "online" else "yellow" if node.alive else "red"
     active = [group.name for group in status.groups if node.name in (group.active or ())]
     return [
         node.name,
-        Text(printable(node.state), colour),
+        overview.node_state(node),
         format_duration(None if node.last_seen_ms is None else node.last_seen_ms / 1000),
         str(node.generation or "-"),
         " +".join(node.keys or ()) or "-",
@@ -194,7 +200,7 @@ def _group_summary(group: GroupRow) -> str:
         states.append(f"maintenance {group.maintenance}")
     elif group.handover:
         states.append("handover in progress")
-    if group.active_for_s is not None and group.maintenance == "on":
+    if group.active_for_s is not None and group.maintenance == Maintenance.ON:
         states.append("assumed active here, not monitored")
     elif group.active_for_s is not None:
         states.append(f"active here for {format_duration(group.active_for_s)}")
@@ -206,15 +212,15 @@ def _service_sections(status: ClusterStatus, width: int | None) -> Iterator[Text
     """Yield the table of services and their last errors, omitting idle instances on standbys."""
     shown = []
     for group in status.groups:
-        known = {row.name for row in group.services if row.role not in (None, "passive")}
+        known = {row.name for row in group.services if row.role not in (None, ServiceRole.PASSIVE)}
         shown += [
             (group, row)
             for row in group.services
             if row.name not in known
             or row.last_error
             or (row.role is None and row.node == group.holder)
-            or row.state not in ("stopped", "unknown")
-            or row.role not in (None, "passive")
+            or row.state not in (InstanceState.STOPPED, InstanceState.UNKNOWN)
+            or row.role not in (None, ServiceRole.PASSIVE)
         ]
     if shown and status.source == "agent":
         yield styled_table(SERVICE_HEADER, [_service_row(*entry) for entry in shown], width)
@@ -229,8 +235,18 @@ def _service_sections(status: ClusterStatus, width: int | None) -> Iterator[Text
 
 
 def _service_row(group: GroupRow, row: ServiceRow) -> Cells:
-    works = row.state in ("started", "promoted") and not row.problem and not row.failed_monitors
-    colour = "green" if works else "red" if row.state in ("failed", "blocked") else "yellow"
+    works = (
+        row.state in (InstanceState.STARTED, InstanceState.PROMOTED)
+        and not row.problem
+        and not row.failed_monitors
+    )
+    colour = (
+        "green"
+        if works
+        else "red"
+        if row.state in (InstanceState.FAILED, InstanceState.BLOCKED)
+        else "yellow"
+    )
     details = [f"{name}={value}" for name, value in row.details.items() if value is not None]
     return [
         group.name,
@@ -263,7 +279,9 @@ def _check_table(status: ClusterStatus, width: int | None) -> Text:
     checks = [(check, node.name) for node in status.nodes for check in node.checks or ()]
     rows: list[Cells] = []
     for check, node in sorted(checks, key=lambda entry: entry[0].name):
-        colour = "yellow" if check.consecutive_failures or check.state != "passing" else "green"
+        colour = (
+            "yellow" if check.consecutive_failures or check.state != CheckState.PASSING else "green"
+        )
         failures = f" ({check.consecutive_failures} failed)" if check.consecutive_failures else ""
         rows.append(
             [
@@ -272,7 +290,8 @@ def _check_table(status: ClusterStatus, width: int | None) -> Text:
                 node,
                 f"{check.group}/{check.service}" if check.service else "-",
                 Text(
-                    printable(check.state + failures), "red" if check.state == "failing" else colour
+                    printable(check.state + failures),
+                    "red" if check.state == CheckState.FAILING else colour,
                 ),
                 "-" if check.latency_ms is None else f"{check.latency_ms:.1f} ms",
             ]
@@ -282,12 +301,3 @@ def _check_table(status: ClusterStatus, width: int | None) -> Text:
 
 def _journal_row(entry: JournalEntry) -> Cells:
     return [f"  {entry.time}", entry.level or "-", entry.by, entry.text.partition("\n")[0]]
-
-
-def _health(status: ClusterStatus, width: int | None) -> Text:
-    heading = f"{status.health}:" if status.problems else str(status.health)
-    lines = [Text(heading, f"bold {COLOURS[status.health]}")]
-    for problem in status.problems:
-        line = printable(wrap(f"  {problem.text}", width, "    "))
-        lines.append(Text(line, COLOURS[problem.severity]))
-    return Text("\n").join(lines)

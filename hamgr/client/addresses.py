@@ -5,17 +5,15 @@ table for the heartbeat networks, and the MAC addresses that the agents publish 
 """
 
 import errno
-import ipaddress
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from hamgr.adapters.net.neighbours import neighbours
+from hamgr.adapters.net.neighbours import known_macs
 from hamgr.adapters.net.probe import probe_address
 from hamgr.control import AgentStatus
 from hamgr.model.types import NodeName
@@ -27,26 +25,15 @@ if TYPE_CHECKING:  # `hamgr status` normally does without the configuration's mo
     from hamgr.config.schema import Config
 
 PROBE_TIMEOUT_S = 0.2
-QUICK_PROBE_S = 0.03
-"""Kernels answer ARP and ND without involving a process, normally within a millisecond."""
-INTERFACES = Path("/sys/class/net")
 NO_INTERFACE = "this node has no interface in the VIP's subnet"
 
 
-def probe_vips(
-    status: AgentStatus,
-    quick: bool = False,
-    meanwhile: Callable[[], object] = lambda: None,
-) -> dict[str, ProbeResult]:
-    """Probe all VIPs known to the agent and return the results by address.
-
-    With `quick`, a probe waits for the full timeout only if the VIP has not been found after
-    QUICK_PROBE_S. If there is anything to probe, `meanwhile` is called while the probes wait.
-    """
+def probe_vips(status: AgentStatus) -> dict[str, ProbeResult]:
+    """Probe all VIPs known to the agent and return the results by address."""
     if Path("/proc/self/ns/net").stat().st_ino != status.process.network_namespace:
         skipped = ProbeResult(sent=False, reason="the agent runs in another network namespace")
         return {vip.address: skipped for vip in status.addresses}
-    probes = _probe_all(status.addresses, quick, meanwhile)
+    probes = _probe_all(status.addresses)
     if not any(probe.replies for probe in probes.values()):
         return probes
     macs = known_macs(status.node, status.rings)
@@ -79,30 +66,6 @@ def inspect_local_node(
     return LocalState(node=node, addresses=addresses, probes=probes)
 
 
-def known_macs(local: NodeName, rings: Mapping[NodeName, Iterable[str]]) -> dict[str, NodeName]:
-    """Map MAC addresses to nodes, using the local interfaces and the kernel's neighbour table.
-
-    `rings` contains the heartbeat addresses of each node.
-    """
-    nodes = {
-        ipaddress.ip_address(address.partition("%")[0]).packed: name
-        for name, addresses in rings.items()
-        for address in addresses
-    }
-    try:
-        table = neighbours()
-    except OSError:
-        table = {}  # The status then shows MAC addresses instead of node names.
-    peers = {mac: nodes[packed] for packed, mac in table.items() if packed in nodes}
-    return peers | dict.fromkeys(_local_macs(), local)
-
-
-def _local_macs() -> Iterator[str]:
-    for path in INTERFACES.glob("*/address"):
-        with suppress(OSError):  # The interface may have been removed since it was listed.
-            yield path.read_text().strip()
-
-
 def _published_macs(config_file: Path) -> dict[str, NodeName]:
     from hamgr.client import zookeeper
     from hamgr.config.load import load
@@ -133,28 +96,21 @@ def _kernel_addresses(config: "Config", node: NodeName) -> tuple[KernelAddress, 
     )
 
 
-def _probe_all(
-    vips: Sequence[KernelAddress],
-    quick: bool = False,
-    meanwhile: Callable[[], object] = lambda: None,
-) -> dict[str, ProbeResult]:
+def _probe_all(vips: Sequence[KernelAddress]) -> dict[str, ProbeResult]:
     """Probe the VIPs in parallel, because every probe waits for its full timeout."""
     if not vips:
         return {}
     with ThreadPoolExecutor(len(vips)) as threads:
-        results = threads.map(lambda vip: _probe(vip, quick), vips)
-        meanwhile()
+        results = threads.map(_probe, vips)
         return {vip.address: result for vip, result in zip(vips, results, strict=True)}
 
 
-def _probe(vip: KernelAddress, quick: bool) -> ProbeResult:
+def _probe(vip: KernelAddress) -> ProbeResult:
     if not vip.interface:
         return ProbeResult(sent=False, reason=NO_INTERFACE)
     address = vip.address.partition("/")[0]
     try:
-        macs = tuple(probe_address(address, vip.interface, QUICK_PROBE_S)) if quick else ()
-        if not (quick and (macs or vip.present)):
-            macs = tuple(probe_address(address, vip.interface, PROBE_TIMEOUT_S))
+        macs = tuple(probe_address(address, vip.interface, PROBE_TIMEOUT_S))
     except OSError as error:
         if error.errno == errno.EPERM and os.geteuid():
             return ProbeResult(sent=False, reason="only root can probe", needs_root=True)

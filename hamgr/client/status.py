@@ -1,43 +1,71 @@
 """Collect the inputs of the cluster status from the best available source.
 
 Loading the configuration's modules takes longer than all the rest, so they are imported only if the
-agent is down or the configuration file has been edited. `status.build` is imported while the probes
-wait.
+agent is down or the configuration file has been edited.
 """
 
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
-from importlib import import_module
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from hamgr.client import agent
-from hamgr.client.addresses import probe_vips
 from hamgr.client.agent import RUN_DIR, AgentAccessDenied, AgentDown, AgentRefused
 from hamgr.client.journal import recent_logs
 from hamgr.control import AgentStatus, ProcessStatus, text_hash
+from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
-from hamgr.status.model import ClusterStatus
+from hamgr.status.model import ClusterStatus, RequirementState
 
 RECONNECT_S = 0.1
 POLL_S = 1.0
+PENDING_S = 1.5
+RETRY_S = 0.25
 
 
-def read_status(
-    run_dir: Path, config_file: Path, meanwhile: Callable[[], object] = lambda: None
-) -> ClusterStatus:
+def evaluated_status(run_dir: Path) -> tuple[AgentStatus, ClusterStatus]:
+    """Return the agent's status and its evaluation. Raises AgentDown or AgentRefused.
+
+    If only evidence is missing, as it is just after a move, the call waits PENDING_S for it.
+    """
+    deadline = time.monotonic() + PENDING_S
+    while True:
+        status = agent.status(run_dir, peers=True)
+        result = _with_agent(status)
+        is_pending = {each.state for each in result.problems} == {RequirementState.UNKNOWN}
+        if not is_pending or status.snapshot is None or time.monotonic() >= deadline:
+            return status, result
+        time.sleep(RETRY_S)
+
+
+def read_status(run_dir: Path, config_file: Path) -> ClusterStatus:
     """Return the cluster status from the agent or, failing that, from ZooKeeper and the kernel.
 
     `config_file` is read only if the agent does not respond. Unavailable sources are reported as
-    problems in the result. `meanwhile` may be called while the probes of the VIPs wait.
+    problems in the result.
     """
     try:
-        return _with_agent(agent.status(run_dir, peers=True), meanwhile, quick=True)
+        return evaluated_status(run_dir)[1]
     except (AgentDown, AgentRefused) as error:
         return _without_agent(error, run_dir, config_file)
+
+
+def wait_until_healthy(run_dir: Path, config_file: Path, timeout_s: float) -> ClusterStatus:
+    """Return the first healthy status whose evidence is newer than this call, or else the last.
+
+    Older evidence could predate the restart for whose end the caller waits.
+    """
+    began = time.monotonic()
+    while (waited_s := time.monotonic() - began) < timeout_s:
+        with suppress(AgentDown, AgentRefused):
+            status = _with_agent(agent.status(run_dir, peers=True))
+            if not status.problems and all((each.age_s or 0) <= waited_s for each in status.met):
+                return status
+        time.sleep(RETRY_S)
+    return read_status(run_dir, config_file)
 
 
 def watch_status(run_dir: Path, config_file: Path) -> Iterator[ClusterStatus | Exception]:
@@ -62,17 +90,9 @@ def watch_status(run_dir: Path, config_file: Path) -> Iterator[ClusterStatus | E
             time.sleep(POLL_S)
 
 
-def _with_agent(
-    status: AgentStatus, meanwhile: Callable[[], object] = lambda: None, quick: bool = False
-) -> ClusterStatus:
-    probes = probe_vips(status, quick, lambda: (import_module("hamgr.status.build"), meanwhile()))
-    from hamgr.status.build import build_status
-
-    result = build_status(StatusInputs.from_agent(status, probes))
-    notes = [*result.notes, *_file_notes(status.process)]
-    if any(probe.needs_root for probe in probes.values()):
-        notes.append("the VIPs were not probed for address conflicts, because that needs root")
-    return replace(result, notes=tuple(notes))
+def _with_agent(status: AgentStatus) -> ClusterStatus:
+    result = build_status(StatusInputs.from_agent(status))
+    return replace(result, notes=(*result.notes, *_file_notes(status.process)))
 
 
 def _file_notes(process: ProcessStatus) -> Iterator[str]:
@@ -96,7 +116,6 @@ def _file_notes(process: ProcessStatus) -> Iterator[str]:
 
 def _without_agent(error: Exception, run_dir: Path, config_file: Path) -> ClusterStatus:
     from hamgr.client.fallback import fallback_inputs
-    from hamgr.status.build import build_status
 
     inputs = replace(
         fallback_inputs(config_file),

@@ -265,6 +265,8 @@ def _changed(
     yield from _services(name, old, new, here)
     if old.stop_within != new.stop_within:
         yield _effect("setting", f"{name}: the new stop_within takes effect immediately")
+    if old.end_to_end_check != new.end_to_end_check:
+        yield _effect("setting", f"the end-to-end check of {name} changes immediately")
     if (old.track_checks, old.track_gateway) != (new.track_checks, new.track_gateway):
         yield _effect(
             "setting", f"{name} tracks other checks; it moves only if its holder alone fails one"
@@ -406,7 +408,7 @@ def _other_settings(old: Config, new: Config) -> Iterator[Consequence]:
             yield _effect(
                 "setting", f"fence device {name} uses the new settings for its next action"
             )
-    for table in ("fencing", "watchdog", "web", "alerts", "consul", "datadog"):
+    for table in ("fencing", "watchdog", "web", "probes", "alerts", "consul", "datadog"):
         if getattr(old, table) != getattr(new, table):
             yield _effect("setting", f"the new [{table}] settings take effect immediately")
     for (table, key), name in READ_AT_STARTUP.items():

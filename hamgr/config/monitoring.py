@@ -11,6 +11,17 @@ from hamgr.options.issues import Issues
 from hamgr.options.values import Command, TimeSpan
 
 
+class ProbeSettings(Struct, frozen=True, kw_only=True):
+    """The [probes](status.md#probes) by which the nodes verify VIPs, ports and ZooKeeper."""
+
+    disable: tuple[str, ...] = ()
+    """Probes that a firewall forbids: a kind (`"arp"`, `"ping"`, `"port"` or `"zookeeper"`), or one
+    probe, such as `"port 10.0.0.100:5432"`. `hamgr status` lists them as not verified."""
+    move_after: TimeSpan = TimeSpan(10 * SECOND)
+    """A group moves if, for this long, two nodes reach each other but not its VIP. At least 5 s.
+    With `"0s"`, the failure is only reported."""
+
+
 class AlertSettings(Struct, frozen=True, kw_only=True):
     """The [alerts](../how-to/alerts.md) that `hamgr web` sends about failovers and problems."""
 

@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from msgspec import Meta, Struct, field
 
 from hamgr.checks.settings import Check, gateway_check
-from hamgr.config.monitoring import AlertSettings, ConsulSettings, DatadogSettings, LogSettings
+from hamgr.config.monitoring import (
+    AlertSettings,
+    ConsulSettings,
+    DatadogSettings,
+    LogSettings,
+    ProbeSettings,
+)
 from hamgr.config.web import WebSettings
 from hamgr.drivers import registry
 from hamgr.drivers.settings import Monitor, PlaceholderSettings
@@ -457,6 +463,9 @@ class Group(Struct, frozen=True, kw_only=True):
     track_gateway: str = ""
     """IP address that a node must be able to ping to run the group. It is sampled every second and
     has failed after three lost replies. If it answers no node, the group still runs."""
+    end_to_end_check: str = ""
+    """Name of a [check](#check) that uses the group as a client does, such as a URL with its VIP.
+    Other nodes run it. Its failure makes the cluster `failed`, and moves or restarts nothing."""
     prefer: dict[NodeName, Preference] = field(default_factory=dict)
     """Score of each node, such as `{ n1 = 100, n2 = "never" }`. Other nodes score 0."""
     stickiness: int = GROUP_DEFAULTS.stickiness
@@ -496,6 +505,7 @@ class Config(Struct, frozen=True, kw_only=True):
     address: AddressSettings = AddressSettings()
     watchdog: WatchdogSettings = WatchdogSettings()
     web: WebSettings = WebSettings()
+    probes: ProbeSettings = ProbeSettings()
     alerts: AlertSettings = AlertSettings()
     consul: ConsulSettings = field(default_factory=ConsulSettings)
     datadog: DatadogSettings = DatadogSettings()

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 import msgspec
 
 from hamgr.config.monitoring import check_addresses, check_consul
+from hamgr.config.probes import check_probes
 from hamgr.config.schema import Config, Fence, Group, Service, WatchdogSettings
 from hamgr.config.specs import group_spec, service_config
 from hamgr.config.validate_checks import check_health_checks
@@ -818,6 +819,7 @@ def check(config: Config, issues: Issues) -> None:
     check_addresses(config.datadog, config.log, issues)
     _names(config, issues)
     check_policies(config, issues)
+    check_probes(config, issues)
 
 
 def _node_names(config: Config, issues: Issues) -> None:

@@ -26,6 +26,9 @@ def check_health_checks(config: Config, issues: Issues) -> None:
         path: KeyPath = ("group", name)
         _references(config, group.track_checks, (*path, "track_checks"), issues)
         used.update(group.track_checks)
+        if group.end_to_end_check:
+            _references(config, (group.end_to_end_check,), (*path, "end_to_end_check"), issues)
+            used.add(group.end_to_end_check)
         if group.track_gateway:
             _address(group.track_gateway, (*path, "track_gateway"), issues)
         _interfaces(config, name, group, issues)
@@ -40,7 +43,8 @@ def check_health_checks(config: Config, issues: Issues) -> None:
         if name not in used:
             issues.warn(
                 ("check", name),
-                "is never run; name it in track_checks, monitor_checks or ready_checks",
+                "is never run; name it in track_checks, monitor_checks, ready_checks or "
+                "end_to_end_check",
             )
 
 

@@ -2,35 +2,41 @@
 
 import asyncio
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 
-from hamgr.config.schema import ZooKeeperSettings
 from hamgr.options.secrets import SecretFileError, expiry_dates
 
 _MAX_AGE_S = 10.0
 
 
 class CertificateExpiry:
-    """The expiry times of the certificate files that [zookeeper] names."""
+    """The expiry times of some certificate files."""
 
-    def __init__(self, settings: ZooKeeperSettings) -> None:
+    def __init__(self, paths: Iterable[str | None]) -> None:
         """Read the files once."""
-        self._paths = [path for path in (settings.ca_file, settings.cert_file) if path is not None]
+        self._paths = tuple(filter(None, paths))
         self._times: dict[str, str] = {}
         self._read_at = 0.0
         self._reading: asyncio.Future[None] | None = None
         self.read()
 
+    def configure(self, paths: tuple[str, ...]) -> None:
+        """Replace the files, and read them in a thread."""
+        self._paths, self._read_at = paths, 0.0
+        self._times = {path: end for path, end in self._times.items() if path in paths}
+        self.times()
+
     def read(self) -> None:
         """Read the files again. This blocks, and may run in any thread."""
-        times = {}
-        for path in self._paths:
-            with suppress(SecretFileError):  # The ZooKeeper client reports an unusable file.
+        times = dict.fromkeys(self._paths, "")
+        for path in times:
+            with suppress(SecretFileError):  # The file's user reports that it is unusable.
                 times[path] = min(expiry_dates(path)).isoformat()
         self._times, self._read_at = times, time.monotonic()
 
     def times(self) -> dict[str, str]:
-        """Return the earliest expiry time (ISO 8601) in each file, as last read.
+        """Return the earliest expiry time (ISO 8601) in each file, as last read, or "".
 
         If that was a while ago, a thread reads the files again for later calls.
         """

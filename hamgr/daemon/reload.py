@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from hamgr.adapters.net.interfaces import missing_interface_reasons
+from hamgr.checks.settings import ProbePlan
 from hamgr.config.diff import (
     changes_during_maintenance,
     immutable_key_changes,
@@ -17,6 +18,7 @@ from hamgr.config.keys import read_keys
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.local_files import check_commands
 from hamgr.config.network import group_networks
+from hamgr.config.probes import probe_plan
 from hamgr.config.schema import Config
 from hamgr.config.specs import service_configs
 from hamgr.config.validate import check_files, check_secrets
@@ -32,6 +34,7 @@ from hamgr.ports import ConfigRefusedError, NodeConfig, RefusalCode
 class LoadedConfig(NodeConfig):
     """A NodeConfig together with the complete settings, which the adapters need."""
 
+    probes: ProbePlan
     config: Config
     merged: Config
     """`config` plus the groups and services of former configurations."""
@@ -49,6 +52,7 @@ def loaded_config(
         rings=rings(config),
         fence_test_interval=int(config.fencing.test_interval),
         web_token_file=config.web.token_file,
+        probes=probe_plan(config),
         config=config,
         merged=merged,
     )

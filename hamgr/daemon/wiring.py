@@ -34,10 +34,12 @@ from hamgr.adapters.zookeeper import RecordCodec, ZooKeeper, deadline_for
 from hamgr.attributes.gossip import AttributeGossip
 from hamgr.attributes.persistence import FILE, AttributeFile, FileCopy, boot_id
 from hamgr.attributes.replication import SharedAttributes
+from hamgr.checks.prober import Prober
 from hamgr.config.diff import groups_exempt_from_cleanup, missing_maintenance_items
 from hamgr.config.keys import read_keys
 from hamgr.config.load import digest, read
 from hamgr.config.network import group_network, group_networks, local_vip
+from hamgr.config.probes import probe_plan, service_certificates
 from hamgr.config.schema import Config, Group
 from hamgr.config.specs import drivers_config
 from hamgr.config.wiring import configured_devices, fence_device_digests, zookeeper_access
@@ -67,7 +69,6 @@ from hamgr.ports import (
     ReloadNote,
     Timer,
 )
-from hamgr.provision.zookeeper import is_server_stopped
 
 
 class Adapters:
@@ -85,7 +86,10 @@ class Adapters:
         keys = read_keys(config.cluster.key_file)
         self._codec = HeartbeatCodec(config.cluster.name, keys)
         self.store = create_store(startup)
-        self.certificates = CertificateExpiry(config.zookeeper)
+        self.certificates = CertificateExpiry(
+            (config.zookeeper.ca_file, config.zookeeper.cert_file)
+        )
+        self.service_certificates = CertificateExpiry(service_certificates(config, startup.node))
         self.notifier = Notifier()
         self.garbage = ManualCollector()
         attributes = self._attributes = create_attributes(startup)
@@ -130,6 +134,13 @@ class Adapters:
         self.watchdog = KernelWatchdog(startup.run_dir)
         self._configure_watchdog()
         self.drivers = create_drivers(startup, post, attributes)
+        self.prober = Prober(
+            startup.node,
+            probe_plan(config),
+            self.drivers.checks.sampler,
+            self.transport.channel,
+            self.addresses,
+        )
         self.devices = Devices(configured_devices(config), post)
         self.drills = DrillParticipant(
             startup.node, self.transport.channel, self._local_faults(), drill_results
@@ -149,6 +160,7 @@ class Adapters:
         return Ports(
             transport=self.transport,
             peer_status=self.peer_status,
+            probes=self.prober,
             drills=self.drills,
             coordinator=self.coordinator,
             addresses=self.addresses,
@@ -178,6 +190,7 @@ class Adapters:
             return engine is not None and is_service_up(engine, group, service)
 
         self.drivers.set_topology_source(topology)
+        self.prober.topology = topology
         self.drivers.checks.is_service_up = is_up
         self._current_engine = current_engine
 
@@ -229,6 +242,8 @@ class Adapters:
         """Make a prepared configuration the current one."""
         assert isinstance(config, LoadedConfig)
         self.config, self._merged, self._text = config.config, config.merged, config.record.document
+        self.prober.plan = config.probes
+        self.service_certificates.configure(service_certificates(self.config, self._node))
         self.fence_tests.configure(fence_device_digests(self.config))
         self._configure_watchdog()
         self.deadman.configure(tuple(self._merged.group))
@@ -245,6 +260,7 @@ class Adapters:
     def reload(self) -> tuple[ReloadNote, ...]:
         """Reload the keys and fence secrets, and compare the local file with the configuration."""
         self.certificates.read()
+        self.service_certificates.read()
         return (
             *self._reload_keys(),
             *(ReloadNote(ReloadCode.SECRET_UNUSABLE, text) for text in self.devices.read_secrets()),
@@ -402,7 +418,8 @@ class _Diagnostics:
             collections=tuple(adapters.garbage.collections),
             keys=transport.keys(),
             certificates=adapters.certificates.times(),
-            is_zookeeper_stopped=is_server_stopped(adapters.config, self._node),
+            service_certificates=adapters.service_certificates.times(),
+            macs=adapters.addresses.macs(),
             counters={
                 "heartbeats": dict(transport.counters()),
                 "dropped_last_minute": dict(transport.recent_drops()),

@@ -4,11 +4,10 @@ from collections.abc import Iterator
 
 from hamgr.control import AgentStatus
 from hamgr.doctor.facts import ConfigFile, KeyFile, LocalNode
-from hamgr.doctor.finding import Finding, fault, note, ok, warning
+from hamgr.doctor.finding import Finding, fault, note, ok, unknown, warning
 from hamgr.doctor.heartbeats import reachable_peers
-
-DROPPED = "dropped_last_minute"
-"""Name of the agent's counters of dropped heartbeats, which are keyed by reason and node."""
+from hamgr.status.codes import REMINDERS, ProblemCode
+from hamgr.status.model import ClusterStatus, RequirementState
 
 
 def configuration(config: ConfigFile) -> Iterator[Finding]:
@@ -32,13 +31,6 @@ def configuration(config: ConfigFile) -> Iterator[Finding]:
 
 def configuration_in_use(here: LocalNode, agent: AgentStatus) -> Iterator[Finding]:
     """Check that the agent uses the configuration in the file, on which other checks rely."""
-    if refused := agent.process.config_refused:
-        yield fault(
-            agent.node,
-            "the agent rejected the applied configuration and still uses the previous one: "
-            f"{refused}",
-            "correct the problem on this node or in the file, then run `hamgr config apply`",
-        )
     if here.digest == agent.process.config_digest:
         yield ok(agent.node, "the agent uses the configuration in the file")
     else:
@@ -50,27 +42,15 @@ def configuration_in_use(here: LocalNode, agent: AgentStatus) -> Iterator[Findin
         )
 
 
-def agent_running(agent: AgentStatus) -> Iterator[Finding]:
-    """Check that the agent has finished starting and that its peers use the same configuration."""
-    if agent.snapshot is None:
-        reason = agent.process.reason or f"it is {agent.process.phase}"
-        yield fault(
-            agent.node,
-            f"the agent has not finished starting: {reason}",
-            "remove that cause; the agent retries every second",
-        )
-        return
-    yield ok(agent.node, f"the agent is running (process {agent.process.pid})")
-    for peer in agent.snapshot.peers:
-        if peer.node in reachable_peers(agent) and peer.config not in (
-            "",
-            agent.process.config_digest,
-        ):
-            yield fault(
-                peer.node,
-                "uses a different configuration from this node",
-                "put the same file on every node",
-            )
+def requirements(status: ClusterStatus) -> Iterator[Finding]:
+    """Report the problems of `hamgr status`. No other check repeats its rules."""
+    for problem in status.problems:
+        is_expected = problem.code in (*REMINDERS, ProblemCode.MAINTENANCE)
+        is_unknown = problem.state is RequirementState.UNKNOWN
+        finding = unknown if is_unknown else warning if is_expected else fault
+        yield finding(problem.key, problem.text, problem.remedy)
+    if not status.problems:
+        yield ok("cluster", "is healthy")
 
 
 def key_file(key: KeyFile) -> Iterator[Finding]:
@@ -104,31 +84,12 @@ def key_in_use(key: KeyFile, agent: AgentStatus) -> Iterator[Finding]:
 
 
 def key_on_all_nodes(agent: AgentStatus) -> Iterator[Finding]:
-    """Check that every node has the keys with which the other nodes sign their heartbeats."""
-    drops = agent.counters.get(DROPPED, {})
-    for node in (spec.name for spec in agent.spec.nodes):
-        if count := drops.get(f"key.{node}"):
-            yield fault(
-                node,
-                f"{count} of its heartbeats in the last minute were signed with a "
-                "key that this node does not have",
-                "compare `hamgr key show` on both nodes, copy the correct key file, and run "
-                "`systemctl reload hamgr`",
-            )
+    """Check that no key rotation is unfinished."""
     keys = {
         node: agent.keys[node]
         for node in (agent.node, *reachable_peers(agent))
         if agent.keys.get(node)
     }
-    for node, node_keys in keys.items():
-        missing = sorted({others[0] for others in keys.values()} - {*node_keys})
-        for key in missing:
-            signers = ", ".join(other for other, used in keys.items() if used[0] == key)
-            yield fault(
-                node,
-                f"lacks key {key}, the signing key of {signers}",
-                f"run `hamgr key add` on {node}",
-            )
     if len({*keys.values()}) == 1:
         yield ok(", ".join(keys), f"use {_listed(keys[agent.node])}")
     elif keys:

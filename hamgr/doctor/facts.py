@@ -6,6 +6,7 @@ from hamgr.config.schema import Config
 from hamgr.control import AgentStatus
 from hamgr.drivers.settings import Diagnosis
 from hamgr.model.types import GroupName, NodeName, ServiceName
+from hamgr.status.model import ClusterStatus
 
 
 class Missing(Struct, frozen=True):
@@ -270,6 +271,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     config: ConfigFile
     here: LocalNode | Missing
     agent: AgentStatus | Missing
+    status: ClusterStatus | Missing
     key: KeyFile | Missing
     network: Network | Missing
     ensemble: Ensemble | Missing

@@ -12,7 +12,7 @@ from hamgr.control import AgentStatus
 from hamgr.doctor.facts import Ensemble, LocalNode, Server
 from hamgr.doctor.finding import Finding, fault, note, ok, warning
 from hamgr.doctor.heartbeats import reachable_peers
-from hamgr.model.types import MILLISECOND, SECOND
+from hamgr.model.types import MILLISECOND
 from hamgr.provision.files import ZOO_CFG
 from hamgr.provision.zookeeper import UNIT, is_managed
 
@@ -293,7 +293,7 @@ def session(here: LocalNode, ensemble: Ensemble) -> Iterator[Finding]:
 
 
 def connected(agent: AgentStatus) -> Iterator[Finding]:
-    """Check that the agent is connected to ZooKeeper and has the current plan (rule 25)."""
+    """Check that a connected agent has the current plan (rule 25)."""
     if agent.snapshot is None:
         return
     known = agent.snapshot.plan.revision if agent.snapshot.plan else 0
@@ -312,13 +312,6 @@ def connected(agent: AgentStatus) -> Iterator[Finding]:
         )
     elif agent.snapshot.zookeeper:
         yield ok(agent.node, "the agent is connected and has the current plan")
-    elif agent.process.started_ago_s > agent.spec.timing.lease_ttl / SECOND:
-        reason = agent.zookeeper_error or agent.snapshot.zookeeper_reason or "reason unknown"
-        yield fault(
-            agent.node,
-            f"the agent cannot use ZooKeeper: {reason}",
-            "run `hamgr status` for the remedy, and check the servers and the journal",
-        )
 
 
 def _mode(server: Server) -> str:

@@ -12,10 +12,10 @@ from hamgr.model.drill import DURATION_MAX_S, DrillFault, DrillKind
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import SECOND, GroupName, NodeName, OnFailure
 from hamgr.simulation.prediction import InjectedEvent, Prediction, predict
+from hamgr.status.codes import REMINDERS
 from hamgr.status.initial_state import InitialState
-from hamgr.status.model import ClusterStatus, GroupRow, Problem, ProblemCode
+from hamgr.status.model import ClusterStatus, GroupRow, Problem
 
-_REMINDERS = (ProblemCode.FENCE_TEST_DUE, ProblemCode.CERTIFICATE_EXPIRING)
 """Problems that do not affect a failover."""
 _NODE_FAULTS = (DrillKind.KILL_AGENT, DrillKind.ISOLATE, DrillKind.FENCE)
 _EVENTS = {DrillKind.ZOOKEEPER: "zookeeper-down", DrillKind.FENCE: "crash"}
@@ -65,7 +65,7 @@ class DrillPlan(NamedTuple):
 
 def obstacles(status: ClusterStatus) -> list[Problem]:
     """Return the problems with which a drill must neither begin nor end."""
-    return [problem for problem in status.problems if problem.code not in _REMINDERS]
+    return [problem for problem in status.problems if problem.code not in REMINDERS]
 
 
 def plan_drill(kind: DrillKind, request: Request, observation: Observation) -> DrillPlan:

@@ -11,10 +11,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from hamgr.client import agent, operations
-from hamgr.client.addresses import probe_vips
 from hamgr.client.agent import AgentDown, AgentRefused, Progress
 from hamgr.client.database import checkpoint_databases
 from hamgr.client.initial_state import StateUnavailable, read_live
+from hamgr.client.status import evaluated_status
 from hamgr.config.load import parse
 from hamgr.control import SOCKET
 from hamgr.drill.planning import DrillPlan, DrillRefused, Observation, obstacles
@@ -33,8 +33,6 @@ from hamgr.model.drill import (
 )
 from hamgr.model.records import Request
 from hamgr.model.types import SECOND, Instant, NodeName, RequestKind
-from hamgr.status.build import build_status
-from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ClusterStatus
 
 POLL_S = 0.5
@@ -77,8 +75,7 @@ def read_observation(run_dir: Path) -> Observation:
 
 
 def _status(run_dir: Path) -> ClusterStatus:
-    status = agent.status(run_dir, peers=True)
-    return build_status(StatusInputs.from_agent(status, probe_vips(status)))
+    return evaluated_status(run_dir)[1]
 
 
 class DrillRunner:

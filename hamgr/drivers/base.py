@@ -12,7 +12,7 @@ child process with `DriverContext.runner`, and import such libraries only in tha
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -35,6 +35,7 @@ from hamgr.drivers.settings import (
     BackendUse,
     Diagnosis,
     Monitor,
+    Offer,
     ServiceConfig,
     ServiceKey,
     SettingsT,
@@ -188,6 +189,11 @@ class Driver(ABC, Generic[SettingsT]):
         return None
 
     @classmethod
+    def offer(cls, settings: SettingsT) -> Offer:
+        """Return what a service provides to clients, so that hamgr can verify it."""
+        return Offer()
+
+    @classmethod
     def backend_use(cls, settings: SettingsT) -> BackendUse | None:
         """Return the group to which a load balancer sends traffic, or None.
 
@@ -287,6 +293,10 @@ class Driver(ABC, Generic[SettingsT]):
     def service_control_groups(self, group: GroupName, service: str) -> list[str]:
         """Return those of `control_groups` that contain one service, for `hamgr drill`."""
         return self.control_groups(group)
+
+    def installation_errors(self) -> Mapping[ServiceKey, str]:
+        """Return why services that were installed on this node could no longer be started."""
+        return {}
 
     def kill_obstacle(self) -> str:
         """Return the reason why `control_groups` is incomplete, or "". `hamgr status` shows it."""

@@ -8,7 +8,7 @@ See docs/reference/drivers/hook.md.
 import asyncio
 import os
 import re
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -110,6 +110,10 @@ class HookDriver(Driver[HookSettings]):
         """Abort all actions in progress. Services keep running."""
         self._installation.retain(())
         await super().close()
+
+    def installation_errors(self) -> Mapping[ServiceKey, str]:
+        """Return the services that have been removed from this node."""
+        return self._installation.removed
 
     async def _installation_error(self, key: ServiceKey) -> str:
         settings = self.services[key].settings

@@ -183,6 +183,9 @@ class DriverManager:
                     valid = msgspec.json.decode(msgspec.json.encode(details), type=ServiceDetails)
                     problem = self._secrets.mask(valid.problem)
                     result.setdefault(group, {})[service] = replace(valid, problem=problem)
+                for (group, service), error in driver.installation_errors().items():
+                    known = result.setdefault(group, {}).get(service, ServiceDetails())
+                    result[group][service] = replace(known, installation_error=str(error))
         return result
 
     def check_statuses(self) -> tuple[CheckStatus, ...]:

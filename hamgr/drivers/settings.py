@@ -134,3 +134,18 @@ class Diagnosis(NamedTuple):
     remedy: str
     is_error: bool = True
     """True if the service cannot work on this node, False for a warning."""
+
+
+class Offer(Struct, frozen=True, kw_only=True):
+    """What a service provides to clients. `healthy` requires evidence of it."""
+
+    port: int = 0
+    """The TCP port, which other nodes probe at the VIPs; 0 if it is not known."""
+    address: str = "::"
+    """The address on which the service listens. "::" includes all IPv4 addresses."""
+    certificates: tuple[str, ...] = ()
+    """PEM files that must not expire."""
+    is_database: bool = False
+    """The driver reports a `summary`, and the primary's detail `last_flush`."""
+    is_balancer: bool = False
+    """The driver reports `backends`."""

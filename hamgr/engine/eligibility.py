@@ -228,7 +228,7 @@ class Eligibility:
             return self._negative_score() or Code.UNCHECKED(service=spec.name)
         if service.has_failed or service.awaits_cleanup:
             return Code.FAILED(service=spec.name, detail=service.reason)
-        return Code.NOT_READY(service=spec.name, state=service.status, detail=service.reason)
+        return Code.NOT_READY(service=spec.name, state=service.status.value, detail=service.reason)
 
     def _negative_score(self) -> Reason | None:
         """Return a reason that names the first service with a negative score, or None."""

@@ -795,7 +795,7 @@ class LocalGroup:
         if ok:
             effects: list[fx.Effect] = []
             if not self.is_active and service.is_in(self._inactive_role(service)):
-                reason = Code.SERVICE_STATE(service=service.spec.name, state=service.status)
+                reason = Code.SERVICE_STATE(service=service.spec.name, state=service.status.value)
                 effects.append(self._log(reason))
             return [*effects, *self._advance(now)]
         if action in UP_ACTIONS:

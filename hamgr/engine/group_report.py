@@ -109,7 +109,7 @@ def unexpected_instance(local: LocalGroup) -> Reason | None:
         if service.role <= service.passive_role:
             continue
         if local.mode.is_end_requested and service.is_confirmed and service.spec.has_status:
-            return Code.STRAY(service=service.spec.name, state=service.status)
+            return Code.STRAY(service=service.spec.name, state=service.status.value)
         if service.retry_at and not local.mode.is_frozen:
             return Code.STRAY_NO_STOP(service=service.spec.name, detail=service.reason)
     for service in local.stray_services() if local.mode.is_end_requested else ():
@@ -180,7 +180,7 @@ def _slow_step(local: LocalGroup, now: Instant) -> Reason | None:
         return None
     for service in local.services:
         if service.action:
-            return Code.SLOW(service=service.spec.name, state=service.status, seconds=seconds)
+            return Code.SLOW(service=service.spec.name, state=service.status.value, seconds=seconds)
     if local.phase is Phase.STARTING:
         # If a service is down, the group is only pausing before its next attempt.
         services_are_up = local.addresses is not AddressState.PRESENT and all(

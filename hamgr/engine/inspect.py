@@ -46,6 +46,7 @@ from hamgr.model.snapshot import GroupView, PeerView, ServiceView, Snapshot
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.topology import ClusterTopology, Instance, ServiceLocations
 from hamgr.model.types import (
+    CRASH_WINDOW,
     SECOND,
     Epoch,
     GroupName,
@@ -69,7 +70,7 @@ def snapshot(engine: Engine, now: Instant) -> Snapshot:
         node=view.node,
         incarnation=view.incarnation,
         generation=lease_manager.generation,
-        lease=lease_manager.state.value,
+        lease=lease_manager.state,
         lease_left=lease_manager.deadline - now if lease_manager.deadline else 0,
         zookeeper=not view.zk_problem(),
         zookeeper_reason=view.zk_problem(),
@@ -167,7 +168,7 @@ def _group(managed: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
     return GroupView(
         name=managed.name,
         role=role,
-        phase=local.phase.value,
+        phase=local.phase,
         epoch=local.epoch,
         released=managed.grants.released,
         eligible=not ineligibility,
@@ -185,6 +186,7 @@ def _group(managed: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
             ServiceView(
                 name=service.spec.name,
                 state=service.status,
+                crashes=sum(now - at < CRASH_WINDOW for at in service.crash_times),
                 reason=service.reason,
                 failures=service.failures(now),
                 failed_monitors=service.failed_monitors,

@@ -16,9 +16,11 @@ from enum import Enum, auto
 from hamgr.engine.transitions import next_state
 from hamgr.model.spec import GroupSpec, ServiceSpec
 from hamgr.model.types import (
+    CRASHES_MAX,
     NEVER,
     SECOND,
     Duration,
+    InstanceState,
     Instant,
     ObservedState,
     OnFailure,
@@ -227,11 +229,11 @@ _ROLE_AFTER = {
     ServiceAction.STOP: Role.STOPPED,
 }
 _STATUS_DURING = {
-    ServiceAction.START: "starting",
-    ServiceAction.PROMOTE: "promoting",
-    ServiceAction.DEMOTE: "demoting",
-    ServiceAction.STOP: "stopping",
-    ServiceAction.PROBE: "probing",
+    ServiceAction.START: InstanceState.STARTING,
+    ServiceAction.PROMOTE: InstanceState.PROMOTING,
+    ServiceAction.DEMOTE: InstanceState.DEMOTING,
+    ServiceAction.STOP: InstanceState.STOPPING,
+    ServiceAction.PROBE: InstanceState.PROBING,
 }
 _PROBED_ROLE = {
     ObservedState.STOPPED: Role.STOPPED,
@@ -267,6 +269,8 @@ class LocalService:
         """The service exceeded its restart limit and is left as it is until `hamgr clear`."""
         self._was_primary = False
         """The last failure was that of a working primary."""
+        self.crash_times: list[Instant] = []
+        """When the service last failed after it had worked. This is only displayed."""
         self.failure_times: list[Instant] = []
         """The failures that count toward the restart limit, oldest first."""
         self.has_worked = False
@@ -335,19 +339,19 @@ class LocalService:
         return next((action for action in UP_ACTIONS if action in self.spec.actions), None)
 
     @property
-    def status(self) -> str:
+    def status(self) -> InstanceState:
         """The state as shown to operators, such as "promoting", "blocked" or "started"."""
         if self.action:
             return _STATUS_DURING[self.action]
         if not self.is_probed:
-            return "unknown"
+            return InstanceState.UNKNOWN
         if self.blocked:
-            return "blocked"
+            return InstanceState.BLOCKED
         if not self.is_confirmed:
-            return "failed"
+            return InstanceState.FAILED
         if self.role is Role.STARTED and self._start_action is ServiceAction.PROMOTE:
-            return "stopped"  # Without a start action, nothing runs before the promotion.
-        return self.role.name.lower()
+            return InstanceState.STOPPED  # Nothing runs before the promotion.
+        return InstanceState[self.role.name]
 
     def is_in(self, role: Role) -> bool:
         """Return whether the service is confirmed to be in `role`, with no action in progress."""
@@ -632,6 +636,8 @@ class LocalService:
         earlier = self.failure_times if self.has_worked else [now] * len(self.failure_times)
         earlier = [at for at in earlier if now - at < self.spec.restart_window]
         self.failure_times = [*earlier, now]
+        if self.has_worked:
+            self.crash_times = [*self.crash_times[-CRASHES_MAX:], now]
         self.has_worked, self._was_primary = False, is_primary
         return len(self.failure_times)
 
@@ -687,7 +693,7 @@ class LocalService:
 
     def clear(self) -> None:
         """Forget all failures and delays, and unblock the service (`hamgr clear`)."""
-        self.failure_times = []
+        self.failure_times, self.crash_times = [], []
         self.blocked = False
         self.reason = self.last_error = ""
         self.retry_at = self.start_at = 0

@@ -8,7 +8,16 @@ from msgspec import Struct
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.reasons import Reason
 from hamgr.model.records import Leader, MemberRecord, Plan, Request
-from hamgr.model.types import Duration, Epoch, GroupName, NodeName, ServiceName
+from hamgr.model.types import (
+    Duration,
+    Epoch,
+    GroupName,
+    InstanceState,
+    LeaseState,
+    NodeName,
+    Phase,
+    ServiceName,
+)
 
 
 class PeerView(Struct, frozen=True, kw_only=True):
@@ -50,8 +59,9 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     """The state of a service on this node."""
 
     name: ServiceName
-    state: str
-    """stopped, promoting, promoted, demoting or failed."""
+    state: InstanceState
+    crashes: int = 0
+    """The failures of the working service within CRASH_WINDOW."""
     failures: int = 0
     reason: str = ""
     failed_monitors: int = 0
@@ -69,8 +79,7 @@ class GroupView(Struct, frozen=True, kw_only=True):
     name: GroupName
     role: str
     """This node's grant in the plan that it has read: holder, successor, revoked or none."""
-    phase: str
-    """The value of the group's `Phase`."""
+    phase: Phase
     epoch: Epoch = 0
     """The epoch in use, or 0 if the group is inactive."""
     released: Epoch = 0
@@ -104,8 +113,7 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     node: NodeName
     incarnation: int
     generation: int
-    lease: str
-    """The value of this node's `LeaseState`."""
+    lease: LeaseState
     lease_left: Duration
     """The remaining lease time. It is 0 without a lease, and negative if the deadline has just
     passed.

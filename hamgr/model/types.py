@@ -61,7 +61,7 @@ class MemberState(str, Enum):
     """The agent has shut down cleanly."""
 
 
-class LeaseState(str, Enum):
+class LeaseState(StrEnum):
     """A node's local lease state. See the diagram in docs/reference/protocol.md."""
 
     JOINING = "joining"
@@ -113,7 +113,7 @@ class Rejection(StrEnum):
         return self is Rejection.INVALID
 
 
-class Maintenance(str, Enum):
+class Maintenance(StrEnum):
     """The maintenance state of a group (rule 22)."""
 
     OFF = "off"
@@ -221,7 +221,7 @@ class Power(str, Enum):
     OFF = "off"
 
 
-class CheckState(str, Enum):
+class CheckState(StrEnum):
     """The state of a health check on one node. Only PASSING counts as healthy."""
 
     PENDING = "pending"
@@ -230,6 +230,8 @@ class CheckState(str, Enum):
     FAILING = "failing"
     RECOVERING = "recovering"
     """The check has failed, and has since succeeded fewer than `rise` times in a row."""
+    UNKNOWN = "unknown"
+    """hamgr could not take the latest sample. This is only displayed."""
 
 
 class HardwareId(NamedTuple):
@@ -288,13 +290,34 @@ ADDRESS_RETRY: Duration = 1 * SECOND
 """The delay before adding a VIP is retried after an address conflict."""
 
 
-class Phase(str, Enum):
+class Phase(StrEnum):
     """The run state of a group on a node."""
 
     INACTIVE = "inactive"
     STARTING = "starting"
     ACTIVE = "active"
     STOPPING = "stopping"
+
+
+class InstanceState(StrEnum):
+    """The state of a service on one node, as shown to operators."""
+
+    STOPPED = "stopped"
+    STARTING = "starting"
+    STARTED = "started"
+    PROMOTING = "promoting"
+    PROMOTED = "promoted"
+    DEMOTING = "demoting"
+    STOPPING = "stopping"
+    PROBING = "probing"
+    FAILED = "failed"
+    BLOCKED = "blocked"
+    UNKNOWN = "unknown"
+
+
+CRASH_WINDOW: Duration = 300 * SECOND
+CRASHES_MAX = 2
+"""A service that fails more often within CRASH_WINDOW, each time after it worked, is reported."""
 
 
 class Cause(Struct, frozen=True):

@@ -35,7 +35,7 @@ from hamgr.monitoring.store import FILE, Store
 from hamgr.ports import PEER_STATUS_TIMEOUT_S
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
-from hamgr.status.model import ClusterStatus, ProbeResult
+from hamgr.status.model import ClusterStatus
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +45,6 @@ _CLOCK_STEP_S = 5.0
 """A larger change of an agent's clock offset means that this machine's wall clock was set."""
 _CLOCK_DRIFT = 0.0005
 """The largest rate at which NTP slews a clock (adjtimex(2))."""
-_NOT_PROBED = ProbeResult(sent=False, reason="only root can probe", needs_root=True)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,11 +68,6 @@ class Observation:
     def agents(self) -> dict[NodeName, AgentStatus]:
         """All agents that responded, including the local one."""
         return {self.agent.node: self.agent, **self.peers} if self.agent else {}
-
-
-def status_inputs(status: AgentStatus) -> StatusInputs:
-    """Return the inputs of the cluster status that an unprivileged process can collect."""
-    return StatusInputs.from_agent(status, {vip.address: _NOT_PROBED for vip in status.addresses})
 
 
 class Collector:
@@ -154,7 +148,7 @@ class Collector:
             local = agent.decode_status(reply)
         except (AgentDown, AgentRefused) as error:
             return _without_agent(str(error)), []
-        now, inputs = time.time(), status_inputs(local)
+        now, inputs = time.time(), StatusInputs.from_agent(local)
         status = build_status(inputs)
         observation = Observation(
             time=now,

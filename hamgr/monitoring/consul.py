@@ -17,11 +17,11 @@ import msgspec
 from hamgr.client.agent import AgentDown
 from hamgr.config.monitoring import ConsulSettings
 from hamgr.model.types import MILLISECOND, GroupName
-from hamgr.monitoring.collector import status_inputs
 from hamgr.monitoring.integration import IntegrationError, RetryLog, read_credential
 from hamgr.monitoring.roles import Role, local_role
 from hamgr.monitoring.source import AgentSource
 from hamgr.status.build import build_status
+from hamgr.status.inputs import StatusInputs
 
 INTERVAL_S = 1.0
 TIMEOUT_S = 2.0
@@ -85,7 +85,7 @@ class ConsulRegistrar:
             return [
                 Role(group=group, node=None, role="none", reason=str(error)) for group in self._tags
             ]
-        status, now = build_status(status_inputs(agent)), time.monotonic_ns()
+        status, now = build_status(StatusInputs.from_agent(agent)), time.monotonic_ns()
         groups = (group.name for group in agent.spec.groups if agent.node in group.nodes)
         return [local_role(agent, status, group, now) for group in groups]
 

@@ -9,12 +9,16 @@ from enum import Enum
 from typing import NamedTuple
 
 from hamgr.control import AgentStatus, OutageCause
+from hamgr.model.types import CheckState, InstanceState
 from hamgr.monitoring.anomalies import SIGNALS
 from hamgr.monitoring.collector import Collector, Observation
 from hamgr.monitoring.failovers import is_in_contact
 from hamgr.monitoring.links import link_counts, round_trips_s, zookeeper_latency_s
-from hamgr.ports import BackendStatus
-from hamgr.status.model import ClusterStatus, Health
+from hamgr.ports import BackendState, BackendStatus
+from hamgr.status.model import (
+    ClusterStatus,
+    Health,
+)
 
 _GROUP, _LINK, _CHECK = ("group",), ("peer", "ring"), ("check", "group", "service")
 _SERVICE = ("group", "service")
@@ -139,7 +143,11 @@ def _group_values(status: ClusterStatus) -> Iterator[Value]:
             yield Value(Family.GROUP_EPOCH, group.epoch, labels)
         for service in (each for each in group.services if each.node == status.node):
             names = (group.name, service.name)
-            yield Value(Family.SERVICE_RUNNING, service.state in ("started", "promoted"), names)
+            yield Value(
+                Family.SERVICE_RUNNING,
+                service.state in (InstanceState.STARTED, InstanceState.PROMOTED),
+                names,
+            )
             for key, family in details.items():
                 if isinstance(value := service.details.get(key), int | float):
                     yield Value(family, value, names)
@@ -150,7 +158,7 @@ def _group_values(status: ClusterStatus) -> Iterator[Value]:
 def _backend_values(backend: BackendStatus, labels: tuple[str, ...]) -> Iterator[Value]:
     time_ms = backend.response_time_ms
     values = {
-        Family.BACKEND_UP: backend.state == "up",
+        Family.BACKEND_UP: backend.state == BackendState.UP,
         Family.BACKEND_WEIGHT: backend.weight,
         Family.BACKEND_CONNECTIONS: backend.connections,
         Family.BACKEND_REQUESTS_TOTAL: backend.requests,
@@ -163,7 +171,7 @@ def _backend_values(backend: BackendStatus, labels: tuple[str, ...]) -> Iterator
 def _check_values(agent: AgentStatus) -> Iterator[Value]:
     for check in agent.checks:
         labels = (check.name, check.group, check.service)
-        yield Value(Family.CHECK_PASSING, check.state == "passing", labels)
+        yield Value(Family.CHECK_PASSING, check.state == CheckState.PASSING, labels)
         yield Value(Family.CHECK_SAMPLES_TOTAL, check.samples, labels)
         yield Value(Family.CHECK_FAILURES_TOTAL, check.failed_samples, labels)
         yield Value(Family.CHECK_DURATION_SECONDS_TOTAL, check.latency_sum_ms / 1000, labels)

@@ -8,8 +8,17 @@ import re
 from msgspec import Struct
 
 from hamgr.control import AgentStatus
-from hamgr.model.types import GroupName, Instant, NodeName
-from hamgr.status.model import ClusterStatus
+from hamgr.model.types import (
+    GroupName,
+    InstanceState,
+    Instant,
+    NodeName,
+    Phase,
+)
+from hamgr.status.model import (
+    ClusterStatus,
+    ServiceRole,
+)
 
 LAG_PATTERN = r"^[0-9]{1,15} ?(B|kB|MB|GB|TB)?$"
 _UNITS = ("B", "kB", "MB", "GB", "TB")
@@ -47,7 +56,11 @@ def local_role(agent: AgentStatus, status: ClusterStatus, group: GroupName, now:
     if snapshot is None or view is None:
         return role("none", "the group does not run on this node")
     row = next(row for row in status.groups if row.name == group)
-    services = [item for item in row.services if item.node == agent.node and item.role != "removed"]
+    services = [
+        item
+        for item in row.services
+        if item.node == agent.node and item.role != ServiceRole.REMOVED
+    ]
     # A group stays active while a service is blocked, or has failed in maintenance. At other times,
     # a failed service of an active group is a new one, on which the group does not depend yet.
     down = ("blocked", "failed") if view.maintenance else ("blocked",)
@@ -60,10 +73,10 @@ def local_role(agent: AgentStatus, status: ClusterStatus, group: GroupName, now:
         if view.maintenance or now < agent.timeline.now + snapshot.lease_left:
             return role("primary")
         return role("none", "the lease of this node has expired")
-    replicas = [item for item in services if item.role == "replica"]
-    if not replicas or view.phase != "inactive":
+    replicas = [item for item in services if item.role == ServiceRole.REPLICA]
+    if not replicas or view.phase != Phase.INACTIVE:
         return role("none", "the group is not active on this node")
-    if stopped := [item.name for item in replicas if item.state != "started"]:
+    if stopped := [item.name for item in replicas if item.state != InstanceState.STARTED]:
         return role("none", f"service {stopped[0]} is not running")
     lags = [lag for item in replicas if isinstance(lag := item.details.get("lag_bytes"), int)]
     problem = next((item.problem for item in replicas if item.problem), "")

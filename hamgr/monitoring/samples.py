@@ -6,8 +6,10 @@ from typing import NamedTuple
 
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName
-from hamgr.ports import BackendStatus
-from hamgr.status.model import ClusterStatus
+from hamgr.ports import BackendState, BackendStatus
+from hamgr.status.model import (
+    ClusterStatus,
+)
 
 _BACKEND_SEPARATOR = " to "
 
@@ -57,7 +59,7 @@ class Sampler:
         """Return the series that have a new value. `now_s` is a monotonic time in seconds."""
         values = {key: Sample(lag) for key, lag in _details(status, "lag_bytes", Metric.LAG_BYTES)}
         for key, backend in _backends(status):
-            if backend.state == "up" and backend.weight is not None:
+            if backend.state == BackendState.UP and backend.weight is not None:
                 values[Series(Metric.WEIGHT, *key)] = Sample(backend.weight)
             if backend.requests_per_s and backend.response_time_ms is not None:
                 values[Series(Metric.RESPONSE_TIME_MS, *key)] = Sample(

@@ -4,7 +4,6 @@ The settings are described in the ZooKeeper Administrator's Guide, version 3.8.
 """
 
 import secrets
-import socket
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -52,26 +51,6 @@ def server_id(config: Config, node: NodeName) -> int | None:
         n for n, server in enumerate(config.cluster.zookeeper, 1) if server.host in addresses
     )
     return next(numbers, None) if is_managed(config) else None
-
-
-def is_server_stopped(config: Config, node: NodeName) -> bool:
-    """Return whether the local `node` hosts a managed server whose client port is closed.
-
-    The call does not block. It binds the port instead of connecting, because the server logs every
-    connection. With SO_REUSEADDR, a bind conflicts only with a listening socket (socket(7)), so it
-    cannot disturb a server that is starting.
-    """
-    number = server_id(config, node) if node in config.node else None
-    if number is None:
-        return False
-    server = config.cluster.zookeeper[number - 1]
-    try:
-        with socket.socket(socket.AF_INET6 if ":" in server.host else socket.AF_INET) as sock:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            sock.bind((server.host, server.port))
-    except OSError:
-        return False
-    return True
 
 
 def new_password() -> str:

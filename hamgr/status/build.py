@@ -7,7 +7,6 @@ available input provides is None.
 
 from collections.abc import Iterator
 from datetime import datetime
-from ipaddress import ip_address, ip_interface
 
 from msgspec.structs import replace
 
@@ -16,23 +15,35 @@ from hamgr.model.reasons import Code
 from hamgr.model.records import UNPLANNED, MemberRecord
 from hamgr.model.snapshot import GroupView, PeerView, Snapshot
 from hamgr.model.spec import GroupSpec, NodeSpec
-from hamgr.model.types import MILLISECOND, SECOND, LeaseState, MemberState, NodeName, majority
+from hamgr.model.types import (
+    MILLISECOND,
+    SECOND,
+    MemberState,
+    NodeName,
+    Phase,
+    majority,
+)
 from hamgr.ports import WatchdogStatus
 from hamgr.status import peers
 from hamgr.status.inputs import ClusterRecords, StatusInputs
 from hamgr.status.model import (
     ClusterStatus,
     GroupRow,
+    LastFailover,
     NodeRow,
+    NodeState,
     ProbeResult,
+    RequirementState,
     VipRow,
     overall_health,
 )
-from hamgr.status.problems import find_notes, find_problems
+from hamgr.status.probes import answering_hosts
+from hamgr.status.problems import find_notes
+from hamgr.status.requirements import evaluate
 from hamgr.status.services import service_rows
 
 NOT_PROBED = ProbeResult(sent=False, reason="no probe was sent")
-ACKING_STATES = (LeaseState.ONLINE.value, LeaseState.ZK_LEASE.value)
+ACKING_STATES = (NodeState.ONLINE, NodeState.ZK_LEASE)
 """The node states in which a voter counts towards the failure tolerance."""
 
 
@@ -45,7 +56,8 @@ def build_status(inputs: StatusInputs) -> ClusterStatus:
         nodes = tuple(_node(inputs, records, node) for node in spec.nodes)
     if spec is not None and (records is not None or local is not None):
         groups = tuple(_group(inputs, group, nodes) for group in spec.groups)
-    problems = tuple(find_problems(inputs, nodes, groups))
+    requirements = evaluate(inputs, nodes, groups)
+    problems = tuple(each for each in requirements if each.state is not RequirementState.MET)
     source, source_detail = _source(inputs)
     status = ClusterStatus(
         source=source,
@@ -56,6 +68,8 @@ def build_status(inputs: StatusInputs) -> ClusterStatus:
         groups=groups,
         notes=tuple(find_notes(inputs, nodes, groups)),
         counters=agent.counters if agent is not None else {},
+        last_failover=min(_failovers(inputs), key=lambda each: each.ago_s, default=None),
+        met=tuple(requirements[len(problems) :]),
         problems=problems,
         health=overall_health(problems),
     )
@@ -64,6 +78,25 @@ def build_status(inputs: StatusInputs) -> ClusterStatus:
     if agent is not None and agent.snapshot is not None:
         status = _with_agent(status, agent, agent.snapshot)
     return status
+
+
+def _failovers(inputs: StatusInputs) -> Iterator[LastFailover]:
+    """Yield each move as seen by the agent that saw it end first, which was not cut off."""
+    moves: dict[tuple[str, int], LastFailover] = {}
+    for timeline in (agent.timeline for agent in inputs.agents.values()):
+        for each in timeline.outages:
+            if each.ended and each.epoch and each.origin not in ("", each.target):
+                ago_s, key = (timeline.now - each.ended) / SECOND, (each.group, each.epoch)
+                if key not in moves or ago_s > moves[key].ago_s:
+                    moves[key] = LastFailover(
+                        group=each.group,
+                        origin=each.origin,
+                        target=each.target,
+                        cause=each.cause,
+                        ago_s=round(ago_s, 3),
+                        down_s=round((each.ended - each.began) / SECOND, 3),
+                    )
+    yield from moves.values()
 
 
 def _with_records(status: ClusterStatus, records: ClusterRecords) -> ClusterStatus:
@@ -168,27 +201,32 @@ def _node(inputs: StatusInputs, records: ClusterRecords, spec: NodeSpec) -> Node
         session = "ZooKeeper session" if has_session else "no ZooKeeper session"
         return replace(row, note=", ".join([*_roles(row), session]))
     own = inputs.agents.get(spec.name)
-    row = replace(row, keys=agent.keys.get(spec.name), checks=own.checks if own else None)
+    row = replace(
+        row,
+        keys=agent.keys.get(spec.name),
+        checks=own.checks if own else None,
+        probes=own.probes if own else None,
+    )
     if spec.name == agent.node:
         return _local_node(row, agent, agent.snapshot)
     return _peer_node(row, agent, agent.snapshot, member)
 
 
-def _state_from_record(member: MemberRecord | None, has_session: bool) -> tuple[str, bool]:
+def _state_from_record(member: MemberRecord | None, has_session: bool) -> tuple[NodeState, bool]:
     """Return a node's state and whether it is alive, judging by ZooKeeper alone."""
     if member is None:
-        return "joining" if has_session else "never seen", False
+        return NodeState.JOINING if has_session else NodeState.NEVER_SEEN, False
     if member.state is MemberState.DEAD:
-        return "down", False
+        return NodeState.DOWN, False
     if member.state is MemberState.LEFT:
-        return "left", False
-    return member.state.value if has_session else "unreachable", has_session
+        return NodeState.LEFT, False
+    return NodeState(member.state.value) if has_session else NodeState.UNREACHABLE, has_session
 
 
 def _local_node(row: NodeRow, agent: AgentStatus, snapshot: Snapshot) -> NodeRow:
     row = replace(
         row,
-        state=snapshot.lease,
+        state=NodeState(snapshot.lease),
         alive=True,
         incarnation=snapshot.incarnation,
         generation=snapshot.generation,
@@ -233,19 +271,21 @@ def _peer_node(
 
 def _peer_state(
     peer: PeerView, member: MemberRecord | None, reachable: bool, no_heartbeats_expected: bool
-) -> tuple[str, bool]:
+) -> tuple[NodeState, bool]:
     """Return a peer's state and whether it is alive, as seen by the local agent."""
     if reachable:
-        return "expired" if peer.expired else peer.lease_state or "joining", True
+        return NodeState.EXPIRED if peer.expired else NodeState(
+            peer.lease_state or NodeState.JOINING
+        ), True
     if member is not None and member.state is MemberState.LEFT:
-        return "left", False
+        return NodeState.LEFT, False
     if member is None and peer.last_seen_ago is None:
-        return "never seen", False
+        return NodeState.NEVER_SEEN, False
     if peer.suspected or peer.evicted or (member is not None and member.state is MemberState.DEAD):
-        return "down", False
+        return NodeState.DOWN, False
     if no_heartbeats_expected and member is not None:
-        return member.state.value, True
-    return "unreachable", False
+        return NodeState(member.state.value), True
+    return NodeState.UNREACHABLE, False
 
 
 def _roles(row: NodeRow) -> Iterator[str]:
@@ -259,7 +299,7 @@ def _roles(row: NodeRow) -> Iterator[str]:
 
 def _suspicions(row: NodeRow) -> Iterator[str]:
     # Peers also suspect a node that has left in order, but that says nothing about its health.
-    if row.suspected_by and row.state != "left":
+    if row.suspected_by and row.state != NodeState.LEFT:
         yield f"suspected by {', '.join(row.suspected_by)}"
 
 
@@ -321,13 +361,14 @@ def _group(inputs: StatusInputs, spec: GroupSpec, nodes: tuple[NodeRow, ...]) ->
         holder=holder,
         successor=planned.successor.node if planned.successor is not None else "",
         epoch=planned.holder.epoch if planned.holder is not None else 0,
-        maintenance=planned.maintenance.value,
+        maintenance=planned.maintenance,
         handover=planned.handover,
         reason=planned.reason or ("runs on every eligible node" if spec.clone else ""),
     )
     if inputs.agent is not None:
         row = _with_reports(row, spec, inputs.agent, inputs.group_view(spec.name))
-        return _with_virtual_mac_identified(row, inputs)
+        vips = (replace(vip, probe=answering_hosts(inputs, row, vip.address)) for vip in row.vips)
+        return replace(row, vips=tuple(vips))
     if spec.clone:
         return row  # ZooKeeper does not record where a clone runs.
     active = tuple(node.name for node in nodes if node.name == holder and node.alive)
@@ -368,16 +409,16 @@ def _with_reports(
     active = [node for node, report in running.items() if report.up]
     moving = [node for node, report in granted.items() if not report.up]
     armed = any(report.armed for report in granted.values())
-    row = replace(row, phase="inactive", guarded_by=(DEADMAN,) if armed else ())
+    row = replace(row, phase=Phase.INACTIVE, guarded_by=(DEADMAN,) if armed else ())
     if local is not None:
         row = replace(row, phase=local.phase)
         if local.up:
             active.append(agent.node)
-        if local.phase in ("starting", "stopping"):
+        if local.phase in (Phase.STARTING, Phase.STOPPING):
             moving.append(agent.node)
-        if local.phase == "active":
+        if local.phase == Phase.ACTIVE:
             row = replace(row, guarded_by=agent.layers.get(spec.name, ()))
-        if local.phase != "inactive" and local.reason:
+        if local.phase != Phase.INACTIVE and local.reason:
             row = replace(row, reason=local.reason)
         if local.active_for is not None:
             row = replace(row, active_for_s=round(local.active_for / SECOND, 1))
@@ -394,8 +435,6 @@ def _vip(inputs: StatusInputs, address: str) -> VipRow:
         return VipRow(address=address, probe=NOT_PROBED)
     kernel = next(vip for vip in inputs.local.addresses if vip.address == address)
     probe = inputs.local.probes.get(address, NOT_PROBED)
-    if inputs.agent is not None:
-        probe = _discount_if_isolated(inputs.agent, address, probe)
     return VipRow(
         address=address,
         present=kernel.present,
@@ -403,20 +442,3 @@ def _vip(inputs: StatusInputs, address: str) -> VipRow:
         lifetime_s=kernel.lifetime_s,
         probe=probe,
     )
-
-
-def _discount_if_isolated(agent: AgentStatus, address: str, probe: ProbeResult) -> ProbeResult:
-    """Discard an unanswered ARP/ND probe for a VIP if no peer is reachable in the VIP's subnet.
-
-    The local link is then the likely cause, so the lack of a reply proves nothing about the VIP.
-    """
-    failed = [peers.failed_rings(agent, peer) for peer in peers.reachable_peers(agent)]
-    if not probe.sent or probe.replies or not failed:
-        return probe
-    subnet = ip_interface(address).network
-    for ring, local_address in enumerate(agent.rings.get(agent.node, ()), 1):
-        in_subnet = ip_address(local_address.partition("%")[0]) in subnet
-        if in_subnet and all(ring in rings for rings in failed):
-            reason = f"{agent.node} receives no heartbeats on ring {ring}, which uses that subnet"
-            return ProbeResult(sent=False, reason=reason)
-    return probe

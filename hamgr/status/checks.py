@@ -4,16 +4,30 @@ from collections.abc import Iterator
 
 from hamgr.model.types import CheckState
 from hamgr.status.inputs import StatusInputs
-from hamgr.status.model import Problem, ProblemCode, degraded
+from hamgr.status.model import (
+    Problem,
+    ProblemCode,
+    degraded,
+)
 
-_FAILED = (CheckState.FAILING.value, CheckState.RECOVERING.value)
+_FAILED = (CheckState.FAILING, CheckState.RECOVERING)
 
 
 def check_problems(inputs: StatusInputs) -> Iterator[Problem]:
-    """Yield a problem for each check that cannot be run, or that fails and has no weight."""
+    """Yield a problem for each check that cannot be run, or that fails and has no weight.
+
+    A check with a weight is a problem if it passes nowhere, because it then prefers no node.
+    """
+    passing = {
+        check.name
+        for agent in inputs.agents.values()
+        for check in agent.checks
+        if check.state not in _FAILED
+    }
     for node, agent in inputs.agents.items():
         for check in agent.checks:
-            if check.state == "unknown" or (check.state in _FAILED and not check.weight):
+            is_preference = check.weight and check.name in passing
+            if check.state == CheckState.UNKNOWN or (check.state in _FAILED and not is_preference):
                 yield degraded(
                     ProblemCode.CHECK_FAILING,
                     f"{check.name}/{node}",

@@ -1,11 +1,29 @@
 """The problems of replicated databases that concern the database as a whole."""
 
 from collections.abc import Iterator
+from datetime import datetime
+
+from msgspec.structs import replace
 
 from hamgr.control import AgentStatus
 from hamgr.model.types import GroupName
+from hamgr.replication.model import State
 from hamgr.replication.summary import Summary
-from hamgr.status.model import Problem, ProblemCode, failed
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import (
+    GroupRow,
+    Problem,
+    ProblemCode,
+    Requirement,
+    ServiceRow,
+    degraded,
+    failed,
+    met,
+    unverified,
+)
+
+FLUSH_AGE_MAX_S = 6
+LAST_FLUSH = "last_flush"
 
 
 def database_problems(agent: AgentStatus, group: GroupName) -> Iterator[Problem]:
@@ -29,3 +47,41 @@ def no_candidate_message(group: GroupName, service: str, summary: Summary) -> st
         f"{cause}. Of the reachable nodes, {summary.newest} has the newest data. Bring the missing "
         f"nodes back, or verify that they are down and run {command}"
     )
+
+
+def database_findings(inputs: StatusInputs, group: GroupRow) -> Iterator[Requirement]:
+    """Yield whether each database of a running group commits, and could fail over promptly."""
+    for row in group.services:
+        is_database = (group.name, row.name) in inputs.expected.databases
+        if not is_database or row.node not in (group.active or ()) or group.in_maintenance:
+            continue
+        subject, agent = f"{group.name}/{row.name}", inputs.agents.get(row.node)
+        if agent and (summary := agent.databases.get(group.name, {}).get(row.name)):
+            yield _commits(subject, agent, row, is_only_primary=len(group.active or ()) == 1)
+            if not group.clone and len(summary.members) > 1:
+                yield _has_ready_replica(subject, summary)
+
+
+def _commits(
+    subject: str, agent: AgentStatus, row: ServiceRow, *, is_only_primary: bool
+) -> Requirement:
+    code, flushed_at = ProblemCode.NOT_COMMITTING, row.details.get(LAST_FLUSH)
+    text = f"the primary of {subject} on {row.node} has not proven that it can commit"
+    if not isinstance(flushed_at, int):
+        return unverified(code, subject, text)
+    age_s = abs(datetime.fromisoformat(agent.wall_clock).timestamp() - flushed_at)
+    if age_s <= FLUSH_AGE_MAX_S:
+        return met(code, subject, age_s)
+    if not row.problem:  # The worker may be stalled instead of the database.
+        return replace(unverified(code, subject, text), age_s=age_s)
+    text = f"the primary of {subject} on {row.node} cannot commit: {row.problem}"
+    return replace(
+        (failed if is_only_primary else degraded)(code, subject, text), violated_for_s=age_s
+    )
+
+
+def _has_ready_replica(subject: str, summary: Summary) -> Requirement:
+    if any(each.state is State.STREAMING and not each.problem for each in summary.members):
+        return met(ProblemCode.NO_READY_REPLICA, subject)
+    text = f"{subject} has no replica that could take over promptly"
+    return degraded(ProblemCode.NO_READY_REPLICA, subject, text)

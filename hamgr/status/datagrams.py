@@ -6,7 +6,11 @@ from hamgr.control import AgentStatus
 from hamgr.model.types import NodeName
 from hamgr.replication.summary import Traffic
 from hamgr.status.formatting import plural
-from hamgr.status.model import Problem, ProblemCode, degraded
+from hamgr.status.model import (
+    Problem,
+    ProblemCode,
+    degraded,
+)
 
 RECENT_DROPS = "dropped_last_minute"
 """The agent's counters of dropped datagrams, keyed by "cause.peer"."""

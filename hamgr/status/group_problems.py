@@ -7,12 +7,20 @@ from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import UNPLANNED, Plan
 from hamgr.model.snapshot import GroupView
 from hamgr.model.spec import ClusterSpec, GroupSpec
-from hamgr.model.types import NodeName
+from hamgr.model.types import InstanceState, Maintenance, NodeName, Phase
 from hamgr.status import peers
-from hamgr.status.databases import database_problems
+from hamgr.status.databases import database_findings, database_problems
 from hamgr.status.inputs import StatusInputs
-from hamgr.status.model import GroupRow, Problem, ProblemCode, VipRow, degraded, failed, vip_subject
-from hamgr.status.services import service_problems
+from hamgr.status.model import (
+    GroupRow,
+    Problem,
+    ProblemCode,
+    VipRow,
+    degraded,
+    failed,
+    vip_subject,
+)
+from hamgr.status.services import service_findings
 
 _ATTRIBUTE_RULES = (Code.ATTRIBUTE, Code.ATTRIBUTE_UNSET)
 _SERVICE_FAILURES = (Code.FAILED, Code.IS_BLOCKED)
@@ -24,7 +32,7 @@ def group_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
     if agent is None:
         yield from _problems_without_agent(inputs, group)
         return
-    if not group.active and peers.is_isolated(agent) and group.phase == "inactive":
+    if not group.active and peers.is_isolated(agent) and group.phase == Phase.INACTIVE:
         for vip in group.vips:
             yield from _kernel_problems(agent.node, group, vip)
         return  # The group may well be running on the other side.
@@ -38,13 +46,19 @@ def group_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
     yield from database_problems(agent, group.name)
     for vip in group.vips:
         yield from _kernel_problems(agent.node, group, vip)
-        yield from _probe_problems(agent.node, group, vip)
+        if vip.probe.replies:  # `probes` judges a lack of replies.
+            yield from _probe_problems(agent.node, group, vip)
     yield from _failover_problems(agent, plan, spec, group)
     yield from _peer_kernel_problems(inputs, group)
-    yield from service_problems(inputs, group)
+    yield from service_findings(inputs, spec, group)
+    yield from database_findings(inputs, group)
     if local is not None:
         yield from _local_eligibility_problems(agent.node, plan, spec, group, local)
-    described = {row.node for row in group.services if row.state in ("failed", "blocked")}
+    described = {
+        row.node
+        for row in group.services
+        if row.state in (InstanceState.FAILED, InstanceState.BLOCKED)
+    }
     yield from _peer_problems(agent, plan, spec, group, described)
 
 
@@ -89,8 +103,7 @@ def _leftover_vip(node: NodeName, group: GroupRow, vip: VipRow) -> Problem:
         return failed(
             ProblemCode.VIP_UNGUARDED,
             vip_subject(group.name, vip.address),
-            f"{leftover}, and the address never expires. Unless the group is in maintenance, start "
-            "the agent or run `hamgr agent --cleanup`",
+            f"{leftover}, and the address never expires",
         )
     return failed(
         ProblemCode.VIP_UNGUARDED,
@@ -119,8 +132,8 @@ def _placement_problems(
         yield failed(
             ProblemCode.GROUP_NOT_RUNNING,
             name,
-            f"{name} is no longer running on {holder}, and will not be started until "
-            f"`hamgr maintenance off --group {name}`",
+            f"{name} is no longer running on {holder}, and will not be started in maintenance",
+            f"run `hamgr maintenance off --group {name}`",
         )
     elif group.is_unmonitored:
         yield degraded(
@@ -130,7 +143,9 @@ def _placement_problems(
             "unreachable or has no lease",
         )
     elif not active:
-        yield failed(ProblemCode.GROUP_NOT_RUNNING, name, _explain_not_running(agent, group, local))
+        yield failed(
+            ProblemCode.GROUP_NOT_RUNNING, name, *_explain_not_running(agent, group, local)
+        )
     elif plan is not None and active[0] not in (holder, group.successor):
         yield failed(
             ProblemCode.GROUP_MISPLACED,
@@ -139,7 +154,11 @@ def _placement_problems(
         )
 
 
-def _explain_not_running(agent: AgentStatus, group: GroupRow, local: GroupView | None) -> str:
+def _explain_not_running(
+    agent: AgentStatus, group: GroupRow, local: GroupView | None
+) -> tuple[str, str]:
+    """Return the text and the remedy."""
+    remedy = f"run `hamgr explain {group.name}`, which shows what the group waits for"
     reasons = {
         node: report.reason
         for node, report in peers.reports(peers.leased_peers(agent), group.name).items()
@@ -156,9 +175,10 @@ def _explain_not_running(agent: AgentStatus, group: GroupRow, local: GroupView |
     for node in (group.holder, group.successor or "") if group.holder else reasons:
         reason = reasons.get(node)
         if reason is not None and reason.code is Code.WAITS:
-            parts.append(f"{node} is {reason}{_fencing_remedy(group, reason.cause)}")
+            parts.append(f"{node} is {reason}")
+            remedy = _fencing_remedy(group, reason.cause) or remedy
             break
-    return "; ".join(parts)
+    return "; ".join(parts), remedy
 
 
 def _fencing_remedy(group: GroupRow, cause: Reason | None) -> str:
@@ -168,18 +188,18 @@ def _fencing_remedy(group: GroupRow, cause: Reason | None) -> str:
     node = cause.fields.get("node")
     if not node or node in (group.moving or ()):
         return ""
-    return f". If {node} is powered off, run `hamgr fence --confirm {node}`"
+    return f"if {node} is powered off, run `hamgr fence --confirm {node}`"
 
 
 def _kernel_problems(node: NodeName, group: GroupRow, vip: VipRow) -> Iterator[Problem]:
     """Report a mismatch between the local kernel's VIPs and whether the group is active here."""
-    if group.phase == "inactive" and vip.present and not group.in_maintenance:
+    if group.phase == Phase.INACTIVE and vip.present and not group.in_maintenance:
         yield failed(
             ProblemCode.VIP_MISPLACED,
             vip_subject(group.name, vip.address),
             f"{vip.address} is on {node}, where {group.name} is inactive",
         )
-    if group.phase != "active":
+    if group.phase != Phase.ACTIVE:
         return
     if not vip.present:
         yield failed(
@@ -187,12 +207,11 @@ def _kernel_problems(node: NodeName, group: GroupRow, vip: VipRow) -> Iterator[P
             vip_subject(group.name, vip.address),
             f"{vip.address} is missing on {node}, where {group.name} is active",
         )
-    elif vip.lifetime_s is not None and group.maintenance == "on":
+    elif vip.lifetime_s is not None and group.maintenance == Maintenance.ON:
         yield degraded(
             ProblemCode.VIP_NOT_PINNED,
             vip_subject(group.name, vip.address),
-            f"{vip.address} still has a limited lifetime although {group.name} is in maintenance; "
-            "see the journal for the cause",
+            f"{vip.address} still has a limited lifetime although {group.name} is in maintenance",
         )
 
 
@@ -231,8 +250,7 @@ def _probe_problems(node: NodeName, group: GroupRow, vip: VipRow) -> Iterator[Pr
             yield degraded(
                 ProblemCode.VIP_UNKNOWN_HOST,
                 vip_subject(group.name, vip.address),
-                f"the unknown host {reply.mac} answers for {address} while {group.name} is "
-                f"{state}; find out which machine has this MAC address",
+                f"the unknown host {reply.mac} answers for {address} while {group.name} is {state}",
             )
         elif reply.node not in active and not (group.is_unmonitored and reply.node == group.holder):
             yield failed(
@@ -259,8 +277,9 @@ def _failover_problems(
             ProblemCode.NO_SUCCESSOR,
             group.name,
             f"{group.name} has no successor and cannot fail over immediately",
+            f"run `hamgr explain {group.name}`, which shows why each node is excluded",
         )
-    if group.phase != "active":
+    if group.phase != Phase.ACTIVE:
         return
     if {DEADMAN, DEADMAN_CHILD}.isdisjoint(group.guarded_by or ()):
         yield degraded(
@@ -272,7 +291,7 @@ def _peer_kernel_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Pro
     """Report VIPs that are missing on another node on which the group is active."""
     for node, agent in (inputs.peers or {}).items():
         view = inputs.group_view(group.name, node)
-        for vip in agent.addresses if view is not None and view.phase == "active" else ():
+        for vip in agent.addresses if view is not None and view.phase == Phase.ACTIVE else ():
             if vip.group == group.name and not vip.present:
                 yield failed(
                     ProblemCode.VIP_MISSING,
@@ -301,7 +320,7 @@ def _can_displace(cluster: ClusterSpec, plan: Plan | None, spec: GroupSpec) -> b
 def _local_eligibility_problems(
     node: NodeName, plan: Plan | None, spec: GroupSpec, group: GroupRow, local: GroupView
 ) -> Iterator[Problem]:
-    drained = plan is not None and node in plan.standby and local.phase == "inactive"
+    drained = plan is not None and node in plan.standby and local.phase == Phase.INACTIVE
     if local.eligible or node not in spec.nodes or drained or _is_locally_spare(node, group, local):
         return
     yield _ineligible(node, group, local.ineligible_reason)
@@ -373,13 +392,14 @@ def _is_locally_spare(node: NodeName, group: GroupRow, local: GroupView) -> bool
     healthy.
     """
     reason = local.ineligible_reason
-    if local.eligible or local.phase != "inactive" or reason is None:
+    if local.eligible or local.phase != Phase.INACTIVE or reason is None:
         return False
     if not _is_spare(node, group, reason):
         return False
     if reason.code in _ATTRIBUTE_RULES:
         return True
-    started = [service.name for service in local.services if service.state == "started"]
+    started = [service.name for service in local.services if service.state == InstanceState.STARTED]
     return reason.fields.get("service") in started and all(
-        service.state in ("started", "stopped") and not service.reason for service in local.services
+        service.state in (InstanceState.STARTED, InstanceState.STOPPED) and not service.reason
+        for service in local.services
     )

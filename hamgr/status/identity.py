@@ -6,7 +6,11 @@ from hamgr.model.reasons import Code
 from hamgr.model.snapshot import Snapshot
 from hamgr.model.spec import ClusterSpec
 from hamgr.status.inputs import ClusterRecords, StatusInputs
-from hamgr.status.model import Problem, ProblemCode, degraded
+from hamgr.status.model import (
+    Problem,
+    ProblemCode,
+    degraded,
+)
 
 
 def identity_problems(inputs: StatusInputs) -> Iterator[Problem]:
@@ -54,7 +58,8 @@ def _unconfirmed_boots(records: ClusterRecords, spec: ClusterSpec) -> Iterator[P
                     ProblemCode.BOOT_UNCONFIRMED,
                     f"{name}/{grant.node}",
                     f"{name} waits for {grant.node} to be fenced, because the machine that now "
-                    f"runs as {grant.node} may be a copy. If it has only rebooted, or the original "
+                    f"runs as {grant.node} may be a copy",
+                    "if it has only rebooted, or the original "
                     f"is off, run `hamgr fence --confirm {grant.node}`",
                 )
 

@@ -7,7 +7,11 @@ from msgspec import Struct
 
 from hamgr.model.records import MemberRecord, Plan
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.types import GroupName, NodeName, ServiceName
+from hamgr.model.types import (
+    GroupName,
+    NodeName,
+    ServiceName,
+)
 
 SCHEMA = 2
 """The version of the file format. Raise it when a field is renamed or removed."""

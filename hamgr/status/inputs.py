@@ -9,13 +9,16 @@ from msgspec.structs import replace
 
 from hamgr.control import AgentStatus
 from hamgr.model.heartbeat import REASON_MAX
+from hamgr.model.probes import Expectations, ProbeStatus
 from hamgr.model.reasons import truncate
 from hamgr.model.records import ConfigRecord, Leader, MemberRecord, Plan, Request, Root
 from hamgr.model.snapshot import GroupView, PeerView
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName, NodeName
 from hamgr.ports import FenceTestRecord, KernelAddress, RejectedRecord
-from hamgr.status.model import ProbeResult
+from hamgr.status.model import (
+    ProbeResult,
+)
 
 
 class ClusterRecords(Struct, frozen=True, kw_only=True):
@@ -42,7 +45,7 @@ class LocalState(Struct, frozen=True, kw_only=True):
     node: NodeName
     addresses: Sequence[KernelAddress] = ()
     probes: Mapping[str, ProbeResult] = field(default_factory=dict)
-    """ARP/ND probe results by address with prefix length."""
+    """ARP/ND probe results by address with prefix length, if no agent runs."""
 
 
 class FenceTestHistory(Struct, frozen=True, kw_only=True):
@@ -75,6 +78,11 @@ class StatusInputs(Struct, frozen=True, kw_only=True):
     peers: Mapping[NodeName, AgentStatus] | None = None
     """The status of each other agent that answered, without the data that all nodes share. None if
     the other agents were not asked."""
+    expected: Expectations = Expectations()
+    probes: Mapping[tuple[GroupName, str], dict[NodeName, ProbeStatus]] = field(
+        default_factory=dict
+    )
+    """The agents' results, by the group and the name of the probe."""
 
     @property
     def agents(self) -> dict[NodeName, AgentStatus]:
@@ -89,10 +97,8 @@ class StatusInputs(Struct, frozen=True, kw_only=True):
         return next((view for view in views if view.name == name), None)
 
     @classmethod
-    def from_agent(
-        cls, status: AgentStatus, probes: Mapping[str, ProbeResult] | None = None
-    ) -> Self:
-        """Return the inputs contained in an agent's status, plus optional probe results."""
+    def from_agent(cls, status: AgentStatus) -> Self:
+        """Return the inputs contained in an agent's status."""
         snapshot = status.snapshot
         if snapshot is None:
             return cls(spec=status.spec, agent=status)
@@ -108,6 +114,8 @@ class StatusInputs(Struct, frozen=True, kw_only=True):
             },
             agent=replace(status, snapshot=replace(snapshot, peers=full)),
             peers=peers,
+            expected=status.expected or Expectations(),
+            probes=_probes_by_target({status.node: status, **(peers or {})}),
             records=ClusterRecords(
                 root=Root(cluster_id=snapshot.cluster_id),
                 leader=snapshot.leader,
@@ -115,13 +123,23 @@ class StatusInputs(Struct, frozen=True, kw_only=True):
                 members=snapshot.members,
                 requests=snapshot.requests,
             ),
-            local=LocalState(node=status.node, addresses=status.addresses, probes=probes or {}),
+            local=LocalState(node=status.node, addresses=status.addresses),
             fence_tests=FenceTestHistory(
                 last=status.fence_tests,
                 interval_s=status.fence_test_interval_s,
                 now=status.wall_clock,
             ),
         )
+
+
+def _probes_by_target(
+    agents: Mapping[NodeName, AgentStatus],
+) -> dict[tuple[GroupName, str], dict[NodeName, ProbeStatus]]:
+    results: dict[tuple[GroupName, str], dict[NodeName, ProbeStatus]] = {}
+    for node, agent in agents.items():
+        for result in agent.probes:
+            results.setdefault((result.group, result.name), {})[node] = result
+    return results
 
 
 def _decode_peers(status: AgentStatus) -> dict[NodeName, AgentStatus] | None:

@@ -10,7 +10,18 @@ from enum import StrEnum, auto
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from hamgr.model.types import DeviceName, Epoch, GroupName, NodeName
+from hamgr.control import OutageCause
+from hamgr.model.probes import ProbeReply as ProbeReply
+from hamgr.model.probes import ProbeStatus
+from hamgr.model.types import (
+    DeviceName,
+    Epoch,
+    GroupName,
+    InstanceState,
+    Maintenance,
+    NodeName,
+    Phase,
+)
 from hamgr.ports import BackendStatus, CheckStatus, DetailValue, FenceTestRecord
 from hamgr.status.codes import DESCRIPTIONS, OUTAGES
 from hamgr.status.codes import ProblemCode as ProblemCode
@@ -37,12 +48,29 @@ class RequirementState(StrEnum):
     """The evidence is missing or too old."""
 
 
-class ProbeReply(Struct, frozen=True, kw_only=True):
-    """A host that replied to an ARP/ND probe."""
+class NodeState(StrEnum):
+    """The state of a node. The first five are those of a running agent's lease."""
 
-    mac: str
-    node: NodeName = ""
-    """Empty if the MAC address belongs to no known node."""
+    ONLINE = "online"
+    JOINING = "joining"
+    ZK_LEASE = "zk-lease"
+    SETTLING = "settling"
+    EXPIRED = "expired"
+    UNREACHABLE = "unreachable"
+    DOWN = "down"
+    LEFT = "left"
+    NEVER_SEEN = "never seen"
+
+
+class ServiceRole(StrEnum):
+    """The purpose of a service's instance."""
+
+    ACTIVE = "active"
+    PASSIVE = "passive"
+    PRIMARY = "primary"
+    REPLICA = "replica"
+    CLONE = "clone"
+    REMOVED = "removed"
 
 
 class ProbeResult(Struct, frozen=True, kw_only=True):
@@ -75,11 +103,8 @@ class ServiceRow(Struct, frozen=True, kw_only=True):
 
     name: str
     node: NodeName
-    role: str | None = None
-    """active, passive, primary, replica, clone or removed."""
-    state: str
-    """stopped, starting, started, promoting, promoted, demoting, stopping, probing, failed, blocked
-    or unknown."""
+    role: ServiceRole | None = None
+    state: InstanceState
     failures: int | None = None
     """The failures within `restart_window`."""
     failed_monitors: int | None = None
@@ -109,12 +134,11 @@ class GroupRow(Struct, frozen=True, kw_only=True):
     alive."""
     moving: tuple[NodeName, ...] | None = None
     """The nodes on which the group is starting or stopping."""
-    phase: str | None = None
-    """The phase on the local node: inactive, starting, active, stopping or failed."""
+    phase: Phase | None = None
+    """The phase on the local node."""
     active_for_s: float | None = None
     """Seconds since the group became active on the local node; None if it is not active there."""
-    maintenance: str | None = None
-    """off, entering, on or ending."""
+    maintenance: Maintenance | None = None
     handover: bool | None = None
     guarded_by: tuple[str, ...] | None = None
     """The safeguards in effect on the active node. Other nodes learn only about the deadman."""
@@ -128,23 +152,21 @@ class GroupRow(Struct, frozen=True, kw_only=True):
     @property
     def in_maintenance(self) -> bool:
         """Whether the group is known to be entering, in or leaving maintenance."""
-        return self.maintenance not in (None, "off")
+        return self.maintenance not in (None, Maintenance.OFF)
 
     @property
     def is_unmonitored(self) -> bool:
         """Whether the group is in maintenance and assigned to a node, but no node reports it as
         active.
         """
-        return self.maintenance == "on" and bool(self.holder) and not self.active
+        return self.maintenance == Maintenance.ON and bool(self.holder) and not self.active
 
 
 class NodeRow(Struct, frozen=True, kw_only=True):
     """The status of one configured node."""
 
     name: NodeName
-    state: str
-    """Alive: online, joining, zk-lease, settling, expired. Not alive: unreachable, down, left,
-    never seen."""
+    state: NodeState
     alive: bool
     voter: bool
     witness: bool
@@ -168,6 +190,8 @@ class NodeRow(Struct, frozen=True, kw_only=True):
     note: str = ""
     checks: tuple[CheckStatus, ...] | None = None
     """The health checks that the node is sampling."""
+    probes: tuple[ProbeStatus, ...] | None = None
+    """The results of the probes that the node sends."""
 
 
 class Requirement(Struct, frozen=True, kw_only=True):
@@ -202,6 +226,18 @@ class Requirement(Struct, frozen=True, kw_only=True):
 
 Problem = Requirement
 """A requirement that is violated or unknown."""
+
+
+class LastFailover(Struct, frozen=True, kw_only=True):
+    """The latest move of a group that any running agent has observed."""
+
+    group: GroupName
+    origin: NodeName
+    target: NodeName
+    cause: OutageCause
+    ago_s: float
+    down_s: float
+    """The time for which the group was active on no node."""
 
 
 class JournalEntry(Struct, frozen=True, kw_only=True):
@@ -249,6 +285,7 @@ class ClusterStatus(Struct, frozen=True, kw_only=True):
     """Information that does not affect `health`."""
     counters: dict[str, dict[str, int]] = field(default_factory=dict)
     """The local agent's statistics."""
+    last_failover: LastFailover | None = None
     met: tuple[Requirement, ...] = ()
     """The requirements for which there is recent evidence."""
     problems: tuple[Problem, ...] = ()

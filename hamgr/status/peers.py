@@ -4,7 +4,14 @@ from hamgr.control import AgentStatus
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.snapshot import PeerView
 from hamgr.model.timing import Timing
-from hamgr.model.types import LEASED_STATES, Duration, GroupName, LeaseState, MemberState, NodeName
+from hamgr.model.types import (
+    LEASED_STATES,
+    Duration,
+    GroupName,
+    LeaseState,
+    MemberState,
+    NodeName,
+)
 
 _LEASED = tuple(state.value for state in LeaseState if state in LEASED_STATES)
 

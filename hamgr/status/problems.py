@@ -5,7 +5,6 @@ groups and VIPs are in `group_problems`.
 """
 
 from collections.abc import Iterator, Sequence
-from datetime import datetime
 
 from hamgr.control import AgentStatus
 from hamgr.model.reasons import Code
@@ -13,33 +12,37 @@ from hamgr.model.records import Plan
 from hamgr.model.snapshot import Snapshot
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.timing import Timing
-from hamgr.model.types import MILLISECOND, NodeName, majority
-from hamgr.options.secrets import expiry_notice
-from hamgr.ports import Protection
+from hamgr.model.types import (
+    MILLISECOND,
+    NodeName,
+    majority,
+)
 from hamgr.status import peers
+from hamgr.status.agents import agent_findings, agent_notes
 from hamgr.status.checks import check_notes, check_problems
-from hamgr.status.datagrams import drop_notes, heartbeat_port_problems, report_port_problems
+from hamgr.status.codes import DESCRIPTIONS
+from hamgr.status.datagrams import drop_notes, heartbeat_port_problems
 from hamgr.status.formatting import format_duration
 from hamgr.status.group_problems import group_notes, group_problems
 from hamgr.status.identity import identity_notes, identity_problems
 from hamgr.status.inputs import StatusInputs
-from hamgr.status.model import GroupRow, NodeRow, Problem, ProblemCode, degraded, failed, unknown
+from hamgr.status.model import (
+    GroupRow,
+    NodeRow,
+    NodeState,
+    Problem,
+    ProblemCode,
+    degraded,
+    failed,
+    unknown,
+)
 from hamgr.status.rejected_records import rejected_record_problems
-
-_PROTECTIONS = {
-    Protection.DEADMAN: (ProblemCode.DEADMAN_MISSING, "the deadman cannot guard {node}"),
-    Protection.KILL: (
-        ProblemCode.KILL_UNAVAILABLE,
-        "{node} cannot kill services that exceed stop_within, so they could run on two nodes",
-    ),
-    Protection.WATCHDOG: (ProblemCode.WATCHDOG_MISSING, "the watchdog cannot guard {node}"),
-}
 
 
 def find_problems(
     inputs: StatusInputs, nodes: Sequence[NodeRow], groups: Sequence[GroupRow]
 ) -> Iterator[Problem]:
-    """Yield every problem of the cluster that the collected data reveals.
+    """Yield what the collected data proves or violates, apart from the probes.
 
     Problems with collecting the data, such as an unavailable agent, come first.
     """
@@ -55,21 +58,14 @@ def find_problems(
     if agent is None or not peers.is_isolated(agent):
         yield from _node_problems(agent, nodes)
     yield from check_problems(inputs)
-    yield from _peer_agent_problems(inputs, nodes)
-    yield from _stopped_server_problems(inputs)
+    yield from agent_findings(inputs, nodes)
     yield from identity_problems(inputs)
     if agent is not None and snapshot is not None:
         yield from _orphan_problems(agent, snapshot)
         yield from _ring_problems(agent)
-        yield from _disk_problems(agent)
-        yield from _zookeeper_problems(agent, snapshot)
         yield from _config_problems(agent, snapshot.plan)
         yield from heartbeat_port_problems(agent)
-        for each in inputs.agents.values():
-            yield from report_port_problems(each)
         yield from _key_problems(agent)
-        yield from _certificate_problems(agent)
-        yield from _protection_problems(agent)
     records = inputs.records
     has_current_records = snapshot is None or snapshot.zookeeper
     if records is not None and has_current_records and not (records.leader and records.leader.node):
@@ -90,12 +86,14 @@ def find_notes(
     if agent is not None and agent.snapshot is not None:
         for group in groups:
             yield from group_notes(inputs, group)
+        yield from agent_notes(inputs)
         yield from check_notes(inputs)
         yield from drop_notes(agent)
         for name, each in inputs.agents.items():
             yield from (f"anomaly on {name}: {anomaly.text}" for anomaly in each.web.anomalies)
         yield from identity_notes(agent.snapshot)
-    yield from _overdue_fence_tests(inputs, nodes, required=False)
+    for text in _overdue_fence_tests(inputs, nodes, required=False):
+        yield f"{text}; {DESCRIPTIONS[ProblemCode.FENCE_TEST_DUE].remedy}"
 
 
 def _source_problems(inputs: StatusInputs) -> Iterator[Problem]:
@@ -120,48 +118,7 @@ def _isolation_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Prob
             ProblemCode.ISOLATED,
             agent.node,
             f"{agent.node} is isolated: it receives no heartbeats from any other node{zookeeper}. "
-            "The state of the other nodes and their groups is unknown here; run `hamgr status` on "
-            "another node",
-        )
-
-
-def _peer_agent_problems(inputs: StatusInputs, nodes: Sequence[NodeRow]) -> Iterator[Problem]:
-    """Report the problems that only the other agents themselves know."""
-    local = inputs.agent
-    if local is None or local.snapshot is None or inputs.peers is None:
-        return
-    if local.snapshot.stopping:
-        yield degraded(
-            ProblemCode.NODE_NOT_READY, local.node, f"the agent on {local.node} is stopping"
-        )
-    for node in nodes:
-        peer = inputs.peers.get(node.name)
-        if peer is not None:
-            yield from _own_problems(peer, local.snapshot.zookeeper)
-        elif node.alive and node.name != local.node:
-            yield degraded(
-                ProblemCode.NODE_STATUS_MISSING,
-                node.name,
-                f"{node.name} did not send its status, so the state of its services is unknown; "
-                f"run `hamgr status` on {node.name}",
-            )
-
-
-def _own_problems(peer: AgentStatus, is_zookeeper_up: bool) -> Iterator[Problem]:
-    node, process, snapshot = peer.node, peer.process, peer.snapshot
-    if snapshot is None or snapshot.stopping or process.reason:
-        text = f"the agent on {node} is {process.phase}: {process.reason}".removesuffix(": ")
-        yield degraded(ProblemCode.NODE_NOT_READY, node, text)
-    if process.config_refused:
-        yield degraded(
-            ProblemCode.CONFIG_REJECTED,
-            node,
-            f"{node} rejected the applied configuration: {process.config_refused}",
-        )
-    if is_zookeeper_up and snapshot is not None and not snapshot.zookeeper:
-        cause = peer.zookeeper_error or snapshot.zookeeper_reason
-        yield degraded(
-            ProblemCode.ZOOKEEPER_UNAVAILABLE, node, f"{node} cannot use ZooKeeper: {cause}"
+            "The state of the other nodes and their groups is unknown here",
         )
 
 
@@ -169,7 +126,8 @@ def _quorum_problems(snapshot: Snapshot, nodes: Sequence[NodeRow]) -> Iterator[P
     reachable = sum(node.alive for node in nodes if node.name in snapshot.voters)
     if reachable < majority(snapshot.voters):
         remedy = (
-            ". If all other nodes are lost, `hamgr recover start` runs the groups on this node "
+            "check its network first. If all other nodes are lost, `hamgr recover start` runs the "
+            "groups on this node "
             "(docs/how-to/recover-last-node.md)"
             if reachable <= 1 and not snapshot.zookeeper
             else ""
@@ -178,15 +136,16 @@ def _quorum_problems(snapshot: Snapshot, nodes: Sequence[NodeRow]) -> Iterator[P
             ProblemCode.NO_QUORUM,
             "",
             f"{snapshot.node} reaches only {reachable} of {len(snapshot.voters)} voters. It may be "
-            "partitioned, in which case groups may be running elsewhere; check its network first"
-            f"{remedy}",
+            "partitioned, in which case groups may be running elsewhere",
+            remedy,
         )
 
 
 def _node_problems(agent: AgentStatus | None, nodes: Sequence[NodeRow]) -> Iterator[Problem]:
+    has_spare_voter = sum(node.voter and node.alive for node in nodes) > 2
     relays = peers.indirectly_reachable(agent) if agent is not None else {}
     for node in nodes:
-        if node.state == "left" and not node.alive:
+        if node.state == NodeState.LEFT and not node.alive:
             yield degraded(
                 ProblemCode.NODE_OFFLINE,
                 node.name,
@@ -197,9 +156,10 @@ def _node_problems(agent: AgentStatus | None, nodes: Sequence[NodeRow]) -> Itera
                 ProblemCode.LINK_DOWN,
                 node.name,
                 f"{node.name} is unreachable from {agent.node} but reachable from "
-                f"{relays[node.name]}; check the network between {agent.node} and {node.name}",
+                f"{relays[node.name]}",
+                f"check the network between {agent.node} and {node.name}",
             )
-        elif node.state == "never seen":
+        elif node.state == NodeState.NEVER_SEEN:
             yield degraded(
                 ProblemCode.NODE_OFFLINE, node.name, f"{node.name} has never joined the cluster"
             )
@@ -212,11 +172,18 @@ def _node_problems(agent: AgentStatus | None, nodes: Sequence[NodeRow]) -> Itera
                 f"{node.name} is running, but is suspected by {', '.join(node.suspected_by)}; "
                 "further suspicions may end its lease",
             )
-        if node.state == "joining" and node.alive:
+        if node.state == NodeState.JOINING and node.alive:
             yield degraded(
                 ProblemCode.NODE_NOT_READY, node.name, f"{node.name} has not joined the cluster yet"
             )
-        if node.state == "expired":
+        elif (
+            node.state in (NodeState.ZK_LEASE, NodeState.SETTLING)
+            and node.voter
+            and has_spare_voter
+        ):
+            text = f"{node.name} is not online yet ({node.state})"
+            yield degraded(ProblemCode.NODE_NOT_READY, node.name, text)
+        if node.state == NodeState.EXPIRED:
             yield degraded(
                 ProblemCode.LEASE_EXPIRED, node.name, f"the lease of {node.name} has expired"
             )
@@ -267,37 +234,8 @@ def _ring_problems(agent: AgentStatus) -> Iterator[Problem]:
             ProblemCode.RING_DOWN,
             str(ring),
             f"no heartbeats arrive from {', '.join(nodes)} on ring {ring}, although another ring "
-            f"works; check {links}, switches and firewalls",
-        )
-
-
-def _protection_problems(agent: AgentStatus) -> Iterator[Problem]:
-    for protection, cause in agent.failed_protections.items():
-        code, impact = _PROTECTIONS[protection]
-        yield degraded(code, agent.node, f"{impact.format(node=agent.node)}: {cause}")
-    for peer in peers.reachable_peers(agent):
-        if peer.protection_failed:
-            yield degraded(
-                ProblemCode.PEER_UNPROTECTED,
-                peer.node,
-                f"a configured protection cannot work on {peer.node}; `hamgr status` on "
-                f"{peer.node} shows the cause",
-            )
-
-
-def _disk_problems(agent: AgentStatus) -> Iterator[Problem]:
-    causes = {agent.node: agent.disk_error} if agent.disk_error else {}
-    causes |= {
-        peer.node: f"`hamgr status` on {peer.node} shows the error"
-        for peer in peers.reachable_peers(agent)
-        if peer.disk_failed
-    }
-    for node, cause in causes.items():
-        yield degraded(
-            ProblemCode.STATE_DISK_FAILED,
-            node,
-            f"{node} cannot write to its state directory ({cause}); until the disk is repaired, "
-            "the node cannot rejoin, enter maintenance or apply a configuration",
+            "works",
+            f"check {links}, switches and firewalls",
         )
 
 
@@ -309,42 +247,8 @@ def _recovery_problems(snapshot: Snapshot) -> Iterator[Problem]:
         yield degraded(
             ProblemCode.RECOVERY,
             "",
-            f"{snapshot.plan.recovery.describe()}; no group can fail over. When ZooKeeper and the "
-            "other nodes are back, run `hamgr recover finish` on this node",
+            f"{snapshot.plan.recovery.describe()}; no group can fail over",
         )
-
-
-def _zookeeper_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Problem]:
-    for name, error in agent.unresolved_servers.items():
-        yield degraded(
-            ProblemCode.NAME_UNRESOLVED,
-            agent.node,
-            f"{agent.node} cannot resolve the ZooKeeper server {name} ({error}), and uses its last "
-            "known address, if any; check the name and /etc/resolv.conf",
-        )
-    reason = snapshot.zookeeper_reason
-    if snapshot.zookeeper or (reason is not None and reason.code is Code.ZK_RECOVERY):
-        return
-    code = reason.code if reason is not None else Code.ZK_DISCONNECTED
-    data_unusable = code not in (Code.ZK_DISCONNECTED, Code.ZK_NOT_READ)
-    if agent.zookeeper_error:
-        cause = f"this node cannot use ZooKeeper ({agent.zookeeper_error})"
-    elif data_unusable:
-        cause = f"the data in ZooKeeper is unusable ({reason})"
-    elif code is Code.ZK_NOT_READ:
-        cause = "this node has not read the data in ZooKeeper yet"
-    else:
-        cause = "this node cannot reach ZooKeeper"
-    if len(snapshot.voters) > 2:
-        impact = "groups keep running and can fail over once, but the plan cannot change"
-    else:
-        impact = "groups keep running, but a cluster with two voters cannot fail over"
-    remedy = ". Unless a lagging server is catching up, run `hamgr rebuild` on one node"
-    yield degraded(
-        ProblemCode.ZOOKEEPER_UNAVAILABLE,
-        agent.node,
-        f"{cause}; {impact}{remedy if data_unusable else ''}",
-    )
 
 
 def _config_problems(agent: AgentStatus, plan: Plan | None) -> Iterator[Problem]:
@@ -355,13 +259,6 @@ def _config_problems(agent: AgentStatus, plan: Plan | None) -> Iterator[Problem]
                 "",
                 f"{peer.node} uses a different configuration than {agent.node}",
             )
-    if agent.process.config_refused:
-        yield degraded(
-            ProblemCode.CONFIG_REJECTED,
-            agent.node,
-            f"{agent.node} rejected the applied configuration and keeps its previous one: "
-            f"{agent.process.config_refused}",
-        )
     # Outside a change of voters, a plan that differs from the configuration means that
     # `hamgr config apply` was interrupted.
     if plan is None or plan.voters.outgoing or plan.voters.pending or plan.recovery:
@@ -377,8 +274,7 @@ def _incomplete_change(subject: str, configured: str, in_effect: str) -> Problem
     return degraded(
         ProblemCode.CONFIG_INCOMPLETE,
         "",
-        f"the configured {subject} ({configured}) differ from those in effect ({in_effect}); run "
-        "`hamgr config apply` to complete the change",
+        f"the configured {subject} ({configured}) differ from those in effect ({in_effect})",
     )
 
 
@@ -390,29 +286,6 @@ def _timing(timing: Timing) -> str:
         "lease_ttl": timing.lease_ttl,
     }
     return ", ".join(f"{name} {value / MILLISECOND:g} ms" for name, value in settings.items())
-
-
-def _stopped_server_problems(inputs: StatusInputs) -> Iterator[Problem]:
-    for node, agent in inputs.agents.items():
-        if agent.is_zookeeper_stopped:
-            yield degraded(
-                ProblemCode.ZOOKEEPER_SERVER_STOPPED,
-                node,
-                f"the ZooKeeper server on {node} is not running, so another failure can cost the "
-                "ensemble its quorum; run `systemctl start hamgr-zookeeper` there",
-            )
-
-
-def _certificate_problems(agent: AgentStatus) -> Iterator[Problem]:
-    for path, end in agent.certificates.items():
-        now = datetime.fromisoformat(agent.wall_clock)
-        if when := expiry_notice(datetime.fromisoformat(end), now):
-            yield degraded(
-                ProblemCode.CERTIFICATE_EXPIRING,
-                agent.node,
-                f"the certificate {path} on {agent.node} {when}, which ends its access to "
-                "ZooKeeper; run `hamgr certificate renew` on each node in turn",
-            )
 
 
 def _key_problems(agent: AgentStatus) -> Iterator[Problem]:
@@ -427,8 +300,8 @@ def _key_problems(agent: AgentStatus) -> Iterator[Problem]:
                 ProblemCode.KEY_MISSING,
                 key,
                 f"key {key} is missing on {', '.join(missing)}, so heartbeats from "
-                f"{', '.join(signers)} are dropped there; run `hamgr key add` on "
-                f"{', '.join(missing)}",
+                f"{', '.join(signers)} are dropped there",
+                f"run `hamgr key add` on {', '.join(missing)}",
             )
 
 
@@ -443,20 +316,19 @@ def _overdue_fence_tests(
     spec, interval_s = inputs.spec, inputs.fence_tests.interval_s
     if spec is None or not interval_s:
         return
-    remedy = "run `hamgr fence NODE --test` on another node"
     selected = [node for node in nodes if required == bool(_fenced_groups(spec, [node.name]))]
     if untested := [node.name for node in selected if node.fence_tested is False]:
         groups = _fenced_groups(spec, untested)
         impact = f", but failover of {', '.join(groups)} depends on it" if groups else ""
         yield (
             f"fencing of {', '.join(untested)} has never been tested with the current "
-            f"devices{impact}; {remedy}"
+            f"devices{impact}"
         )
     for node in selected:
         if node.fence_test_age_s is not None and node.fence_test_age_s > interval_s:
             yield (
                 f"fencing of {node.name} was last tested {format_duration(node.fence_test_age_s)} "
-                f"ago, which exceeds test_interval ({format_duration(interval_s)}); {remedy}"
+                f"ago, which exceeds test_interval ({format_duration(interval_s)})"
             )
 
 

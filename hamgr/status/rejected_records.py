@@ -5,7 +5,11 @@ from collections.abc import Iterator, Mapping
 from hamgr.model.records import LEADER, MEMBERS, PLAN, ROOT
 from hamgr.model.types import Rejection
 from hamgr.ports import RejectedRecord
-from hamgr.status.model import Problem, ProblemCode, degraded
+from hamgr.status.model import (
+    Problem,
+    ProblemCode,
+    degraded,
+)
 
 _REBUILD = "run `hamgr rebuild` on one node"
 _INTRUDER = "check which clients can write to ZooKeeper"
@@ -20,16 +24,20 @@ _REMEDIES = {
 def rejected_record_problems(rejected: Mapping[str, RejectedRecord]) -> Iterator[Problem]:
     """Yield one problem for each record."""
     for path, record in rejected.items():
-        yield degraded(ProblemCode.RECORD_REJECTED, path, describe_rejection(path, record))
+        yield degraded(ProblemCode.RECORD_REJECTED, path, *_text_and_remedy(path, record))
 
 
 def describe_rejection(path: str, record: RejectedRecord) -> str:
     """Return a message that names a record, the reason for its rejection, and the remedy."""
+    return "; ".join(_text_and_remedy(path, record))
+
+
+def _text_and_remedy(path: str, record: RejectedRecord) -> tuple[str, str]:
     subject = f"the ZooKeeper record {path or 'root'!r}"
     if record.repaired:
         return (
-            f"{subject} was repaired or removed within the last minute, because {record.reason}; "
-            f"{_INTRUDER}"
+            f"{subject} was repaired or removed within the last minute, because {record.reason}",
+            _INTRUDER,
         )
     if record.kind in _REMEDIES:
         remedy = _REMEDIES[record.kind]
@@ -39,4 +47,4 @@ def describe_rejection(path: str, record: RejectedRecord) -> str:
         remedy = f"{_INTRUDER}; the node's agent repairs it, or else {_REBUILD}"
     else:
         remedy = f"{_INTRUDER}; running agents repair it, or else {_REBUILD}"
-    return f"{subject} is ignored, because {record.reason}; {remedy}"
+    return f"{subject} is ignored, because {record.reason}", remedy

@@ -5,13 +5,29 @@ from collections.abc import Iterator
 from hamgr.control import AgentStatus
 from hamgr.model.snapshot import GroupView, ServiceView
 from hamgr.model.spec import GroupSpec, ServiceSpec
-from hamgr.model.types import SECOND, NodeName
-from hamgr.ports import ServiceDetails
+from hamgr.model.types import (
+    CRASHES_MAX,
+    SECOND,
+    InstanceState,
+    NodeName,
+    Phase,
+)
+from hamgr.ports import BackendState, ServiceDetails
 from hamgr.status.formatting import plural
 from hamgr.status.inputs import StatusInputs
-from hamgr.status.model import GroupRow, Problem, ProblemCode, ServiceRow, degraded
+from hamgr.status.model import (
+    GroupRow,
+    Problem,
+    ProblemCode,
+    Requirement,
+    ServiceRole,
+    ServiceRow,
+    degraded,
+    failed,
+    met,
+)
 
-RUNNING_STATES = ("started", "promoted")
+RUNNING_STATES = (InstanceState.STARTED, InstanceState.PROMOTED)
 _NO_DETAILS = ServiceDetails()
 
 
@@ -31,7 +47,7 @@ def service_rows(inputs: StatusInputs, group: GroupSpec) -> tuple[ServiceRow, ..
             if view is not None and service is not None:
                 rows.append(_row(inputs.agents[node], group, specs.get(name), view, service))
             elif name in specs:
-                rows.append(ServiceRow(name=name, node=node, state="unknown"))
+                rows.append(ServiceRow(name=name, node=node, state=InstanceState.UNKNOWN))
     return tuple(rows)
 
 
@@ -43,7 +59,7 @@ def _row(
     service: ServiceView,
 ) -> ServiceRow:
     details = agent.service_details.get(group.name, {}).get(service.name, _NO_DETAILS)
-    if service.state == "stopped":
+    if service.state == InstanceState.STOPPED:
         details = _NO_DETAILS
     age = service.last_error_ago
     return ServiceRow(
@@ -61,34 +77,98 @@ def _row(
     )
 
 
-def _role(group: GroupSpec, spec: ServiceSpec | None, view: GroupView, service: ServiceView) -> str:
+def _role(
+    group: GroupSpec, spec: ServiceSpec | None, view: GroupView, service: ServiceView
+) -> ServiceRole:
     if spec is None:
-        return "removed"
+        return ServiceRole.REMOVED
     if group.clone:
-        return "clone"
+        return ServiceRole.CLONE
     if spec.promotable:
-        return "primary" if service.state in ("promoted", "demoting") else "replica"
-    return "passive" if view.phase == "inactive" else "active"
+        return (
+            ServiceRole.PRIMARY
+            if service.state in (InstanceState.PROMOTED, InstanceState.DEMOTING)
+            else ServiceRole.REPLICA
+        )
+    return ServiceRole.PASSIVE if view.phase == Phase.INACTIVE else ServiceRole.ACTIVE
 
 
-def service_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
-    """Yield the problems of a group's services on all nodes whose status is known."""
+def service_findings(
+    inputs: StatusInputs, spec: GroupSpec, group: GroupRow
+) -> Iterator[Requirement]:
+    """Yield the findings about a group's services on all nodes whose status is known."""
     for node, agent in inputs.agents.items():
         view = inputs.group_view(group.name, node)
         for service in view.services if view is not None else ():
             assert view is not None
-            if text := _failure(node, group, view, service):
-                yield degraded(
-                    ProblemCode.SERVICE_PROBLEM, f"{group.name}/{service.name}/{node}", text
-                )
             details = agent.service_details.get(group.name, {}).get(service.name, _NO_DETAILS)
-            if details.problem and service.state != "stopped":
-                code = ProblemCode.SERVICE_PROBLEM
+            subject = f"{group.name}/{service.name}/{node}"
+            name = f"service {service.name} of {group.name} on {node}"
+            if text := _failure(node, group, view, service):
+                remedy = f"run `hamgr clear {group.name}` to retry"
+                is_blocked = service.state == InstanceState.BLOCKED
                 yield degraded(
-                    ProblemCode.NOT_REPLICATING if details.not_replicating else code,
-                    f"{group.name}/{service.name}/{node}",
-                    f"service {service.name} of {group.name} on {node}: {details.problem}",
+                    ProblemCode.SERVICE_PROBLEM, subject, text, remedy if is_blocked else ""
                 )
+            elif _is_in_role(spec, view, service):
+                yield met(ProblemCode.SERVICE_PROBLEM, subject)
+            elif node in (group.active or ()) and not group.in_maintenance:
+                yield degraded(ProblemCode.SERVICE_PROBLEM, subject, f"{name} is {service.state}")
+            if node in spec.nodes:
+                yield from _driver_problems(subject, name, service, details)
+    for name, balancer in inputs.expected.balancers:
+        if name == group.name:
+            yield from _pool_findings(group, balancer)
+
+
+def _is_in_role(group: GroupSpec, view: GroupView, service: ServiceView) -> bool:
+    if not any(each.promotable for each in group.services if each.name == service.name):
+        return service.state in RUNNING_STATES
+    if view.phase == Phase.ACTIVE and not group.clone:
+        return service.state == InstanceState.PROMOTED
+    # Without a start action, nothing runs before the promotion.
+    has_start = any("start" in each.actions for each in group.services if each.name == service.name)
+    return service.state in RUNNING_STATES or (
+        service.state == InstanceState.STOPPED and not has_start
+    )
+
+
+def _driver_problems(
+    subject: str, name: str, service: ServiceView, details: ServiceDetails
+) -> Iterator[Problem]:
+    if details.installation_error:
+        text = f"{name} cannot be started: {details.installation_error}"
+        yield degraded(ProblemCode.SERVICE_NOT_INSTALLED, subject, text)
+    if service.state == InstanceState.STOPPED:
+        return
+    if max(service.crashes, details.crashes) > CRASHES_MAX:
+        text = f"{name} keeps crashing: {service.last_error}".removesuffix(": ")
+        yield degraded(ProblemCode.SERVICE_CRASHING, subject, text)
+    if details.archive_error:
+        yield degraded(ProblemCode.ARCHIVE_FAILING, subject, f"{name}: {details.archive_error}")
+    if details.problem:
+        code = (
+            ProblemCode.NOT_REPLICATING if details.not_replicating else ProblemCode.SERVICE_PROBLEM
+        )
+        yield degraded(code, subject, f"{name}: {details.problem}")
+
+
+def _pool_findings(group: GroupRow, balancer: str) -> Iterator[Requirement]:
+    subject = f"{group.name}/{balancer}"
+    rows = [row for row in group.services if row.name == balancer and row.state in RUNNING_STATES]
+    known = [row for row in rows if row.backends]
+    empty = [
+        row.node
+        for row in known
+        if not any(backend.state == BackendState.UP for backend in row.backends)
+    ]
+    if empty:
+        text = f"the balancer {subject} has no working backend on {', '.join(empty)}"
+        yield (failed if len(empty) == len(rows) else degraded)(
+            ProblemCode.NO_BACKEND, subject, text
+        )
+    elif rows and known == rows:
+        yield met(ProblemCode.NO_BACKEND, subject)
 
 
 def _failure(node: NodeName, group: GroupRow, view: GroupView, service: ServiceView) -> str:
@@ -98,13 +178,13 @@ def _failure(node: NodeName, group: GroupRow, view: GroupView, service: ServiceV
         return f"{subject} failed its last {monitors} on {node}: {service.last_error}"
     if service.is_unverified and service.state in RUNNING_STATES and not service.reason:
         return f"{subject} has passed no monitor on {node} since it failed: {service.last_error}"
-    if view.phase == "inactive" and not group.clone:
+    if view.phase == Phase.INACTIVE and not group.clone:
         return ""  # A broken replica makes its node ineligible, which is reported.
     if service.state in RUNNING_STATES:
         # A running service is reported only until its ignored failures expire.
         has_problem = bool(service.failures and service.reason)
     else:
-        has_problem = bool(service.failures or service.reason) or view.phase == "active"
+        has_problem = bool(service.failures or service.reason) or view.phase == Phase.ACTIVE
     if not has_problem:
         return ""
     text = f"{subject} is {service.state} on {node}"
@@ -112,6 +192,4 @@ def _failure(node: NodeName, group: GroupRow, view: GroupView, service: ServiceV
         text += f" after {plural(service.failures, 'failure')}"
     if service.reason:
         text += f": {service.reason}"
-    if service.state == "blocked":
-        text += f"; run `hamgr clear {group.name}` to retry"
     return text

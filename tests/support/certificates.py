@@ -10,12 +10,12 @@ from hamgr.lab import secured
 from hamgr.provision.files import PRIVATE, PUBLIC, File, write_file
 
 CA = secured.CA
-WEEK = timedelta(days=7)
+LIFETIME = timedelta(days=21)
 
 
 def make_ca(folder: Path, name: str = CA) -> None:
     """Create a CA whose certificate is valid for a week."""
-    _save(folder, name, certificates.authority(certificates.new_key(), WEEK))
+    _save(folder, name, certificates.authority(certificates.new_key(), LIFETIME))
 
 
 def sign(
@@ -24,7 +24,7 @@ def sign(
     addresses: Sequence[str] = (),
     *,
     by: str = CA,
-    lifetime: timedelta = WEEK,
+    lifetime: timedelta = LIFETIME,
 ) -> None:
     """Create a certificate that is signed by the CA `by` in `folder`."""
     issuer = KeyPair((folder / f"{by}.key").read_text(), (folder / f"{by}.pem").read_text())

@@ -29,6 +29,7 @@ class Topic(IntEnum):
     DRILL = 1
     REPORT = 2
     OPERATION = 3
+    COMPLAINT = 4
 
 
 class _Peer:

@@ -247,6 +247,20 @@ class Addresses:
             for vip in group.network.vips
         }
 
+    def interfaces(self) -> dict[tuple[GroupName, str], str]:
+        """Return the local interface of each VIP that has one, by group and address."""
+        bindings = self._model.bindings
+        return {
+            (name, vip.address): bindings[vip].nic.name
+            for name, group in self._groups.items()
+            for vip in group.network.vips
+            if vip in bindings
+        }
+
+    def set_unreachable(self, group: GroupName, reason: str) -> None:
+        """Make this node ineligible for a group or, with "", eligible again (rule 12.30)."""
+        self._reconciler.conditions.set_unreachable(group, reason)
+
     def macs(self) -> tuple[str, ...]:
         """Return the sorted MAC addresses with which this node answers for VIPs."""
         return self._macs

@@ -21,12 +21,14 @@ class ConditionReporter:
     def __init__(self, post: Post) -> None:
         self._post = post
         self._current: dict[GroupName, str] = {}
+        self._unreachable: dict[GroupName, str] = {}
         self._reported: dict[GroupName, str] = {}
         self._timers: dict[GroupName, asyncio.TimerHandle] = {}
 
     def update(self, group: GroupName, problem: str, *, is_tolerable: bool = False) -> None:
         """Set a group's problem, or "". A tolerable problem is reported only if it lasts."""
         self._current[group] = problem
+        problem = problem or self._unreachable.get(group, "")
         reported = self._reported.get(group, "")
         if problem and (reported or not is_tolerable):
             self._report(group)
@@ -37,9 +39,16 @@ class ConditionReporter:
                 GRACE_S if problem else RECOVERY_DELAY_S, self._report, group
             )
 
+    def set_unreachable(self, group: GroupName, reason: str) -> None:
+        """Set why peers cannot reach the group's VIPs here, or "". A local problem comes first."""
+        if group in self._current and reason != self._unreachable.get(group, ""):
+            self._unreachable[group] = reason
+            self.update(group, self._current[group])
+
     def forget(self, group: GroupName) -> None:
         """Withdraw the problem of a group that is no longer configured."""
         self._current[group] = ""
+        self._unreachable.pop(group, None)
         self._report(group)
         del self._current[group]
 
@@ -50,7 +59,8 @@ class ConditionReporter:
 
     def _report(self, group: GroupName) -> None:
         self._cancel(group)
-        problem, previous = self._current[group], self._reported.pop(group, "")
+        problem = self._current[group] or self._unreachable.get(group, "")
+        previous = self._reported.pop(group, "")
         if problem:
             self._reported[group] = problem
         if problem != previous:

@@ -136,7 +136,7 @@ function showStatus({ status, actions_enabled: actions }) {
   byId("summary").textContent = `seen from ${status.node} · ${status.voters_reachable} of ` +
     `${status.voters} voters · ZooKeeper ${status.zookeeper}`;
   patch(byId("problems"), [
-    ...status.problems.map((problem) => h("li", { class: problem.severity }, problem.text)),
+    ...status.problems.map((problem) => h("li", { class: problem.severity }, `${problem.text}; ${problem.remedy}`)),
     ...status.notes.map((note) => h("li", { class: "unknown" }, note)),
   ]);
   patch(byId("nodes"), status.nodes.map((node) => nodeCard(node, status, actions)));

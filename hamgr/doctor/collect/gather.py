@@ -28,6 +28,8 @@ from hamgr.doctor.collect import (
 from hamgr.doctor.facts import ConfigFile, Facts, KeyFile, LocalNode, Missing, WallClocks
 from hamgr.model.codec import fingerprint
 from hamgr.options.secrets import SecretFileError
+from hamgr.status.build import build_status
+from hamgr.status.inputs import StatusInputs
 
 STATE_DIR = "/var/lib/hamgr"
 T = TypeVar("T")
@@ -47,6 +49,9 @@ def collect_facts(path: Path, agent: AgentStatus | Missing) -> Facts:
         config=file,
         here=here,
         agent=agent,
+        status=agent
+        if isinstance(agent, Missing)
+        else build_status(StatusInputs.from_agent(agent)),
         key=_with(here, lambda there: _key(there.config.cluster.key_file)),
         network=_with(here, network.network),
         ensemble=_with(here, lambda there: zookeeper.ensemble(there.config)),

@@ -1,17 +1,16 @@
 """Concurrent queries to the ZooKeeper servers with four-letter commands, over TLS if enabled."""
 
-import socket
 import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
+from hamgr.adapters.zookeeper_commands import FORBIDDEN, NOT_SERVING, ClosedError, parsed, query
 from hamgr.config.schema import Config, ZooKeeperSettings
 from hamgr.doctor.facts import Ensemble, Server
 from hamgr.model.types import SECOND
-from hamgr.options.secrets import SecretFileError, client_context, expiry_notice
+from hamgr.options.secrets import SecretFileError, client_context
 from hamgr.options.values import Server as Address
 from hamgr.provision.files import ZOO_CFG
 from hamgr.provision.zookeeper import is_managed, weak_settings
@@ -19,14 +18,6 @@ from hamgr.provision.zookeeper import is_managed, weak_settings
 COMMANDS = ("srvr", "mntr", "conf")
 WITHIN_S = 8.0
 """A server that has just started on a busy machine needs seconds for its first TLS handshake."""
-ANSWER_MAX = 1 << 20
-FORBIDDEN = b"is not executed because it is not in the whitelist"
-NOT_SERVING = b"not currently serving requests"
-"""Part of the answer that a server outside a quorum gives to every command except ruok."""
-
-
-class _ClosedError(OSError):
-    """The server completed the TLS handshake and then closed the connection without an answer."""
 
 
 def ensemble(config: Config) -> Ensemble:
@@ -71,25 +62,13 @@ def _tls(access: ZooKeeperSettings) -> ssl.SSLContext | None:
         raise OSError(str(error)) from error
 
 
-def parsed(answer: str) -> dict[str, str]:
-    """Parse an answer into keys and values. mntr separates them by tab, conf by =, srvr by :."""
-    found = {}
-    for line in answer.splitlines():
-        for separator in ("\t", "=", ": "):
-            key, matched, value = line.partition(separator)
-            if matched:
-                found[key.strip()] = value.strip()
-                break
-    return found
-
-
 def _server(tls: ssl.SSLContext | None, within_s: float, address: Address) -> Server:
     answers, forbidden, serves, took = {}, [], True, 0.0
     expires = ""
     try:
         for command in COMMANDS:
             began = time.monotonic()
-            answer, expires = _query(tls, address, command, within_s)
+            answer, expires = query(tls, address, command, within_s)
             took = took or (time.monotonic() - began) * 1000
             if FORBIDDEN in answer:
                 forbidden.append(command)
@@ -97,7 +76,7 @@ def _server(tls: ssl.SSLContext | None, within_s: float, address: Address) -> Se
                 serves = False
             elif answer:
                 answers[command] = parsed(answer.decode(errors="replace"))
-    except _ClosedError:
+    except ClosedError:
         return Server(
             name=str(address),
             refusal="closed the connection without answering; it probably rejects this "
@@ -119,38 +98,3 @@ def _server(tls: ssl.SSLContext | None, within_s: float, address: Address) -> Se
         serves=serves,
         expires=expires,
     )
-
-
-def _query(
-    tls: ssl.SSLContext | None, address: Address, command: str, within_s: float
-) -> tuple[bytes, str]:
-    """Send a four-letter command. Return the answer and the notice for an expiring certificate.
-
-    The answer is empty after a timeout. Raises OSError if the connection fails, ssl.SSLError if a
-    certificate is rejected, and _ClosedError if the server has probably rejected this node's.
-    """
-    with socket.create_connection((address.host, address.port), timeout=within_s) as sock:
-        if tls is None:
-            return _exchange(sock, command, within_s), ""
-        with tls.wrap_socket(sock, server_hostname=address.host) as encrypted:
-            not_after = str((encrypted.getpeercert() or {})["notAfter"])
-            end = datetime.fromtimestamp(ssl.cert_time_to_seconds(not_after), UTC)
-            return _exchange(encrypted, command, within_s), expiry_notice(end, datetime.now(UTC))
-
-
-def _exchange(sock: socket.socket, command: str, within_s: float) -> bytes:
-    answer, until = b"", time.monotonic() + 2 * within_s
-    try:
-        sock.sendall(command.encode())
-        while len(answer) < ANSWER_MAX and time.monotonic() < until and (chunk := sock.recv(65536)):
-            answer += chunk
-    except TimeoutError:
-        return answer  # The server accepted the connection but sent nothing more.
-    except OSError as error:
-        if not isinstance(sock, ssl.SSLSocket) or answer:
-            return answer
-        # With TLS 1.3, a rejected client certificate is reported only at the first read.
-        if isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError):
-            raise
-        raise _ClosedError from error
-    return answer

@@ -41,6 +41,7 @@ from hamgr.drivers.settings import (
     BackendUse,
     Diagnosis,
     Monitor,
+    Offer,
     ServiceConfig,
     ServiceKey,
 )
@@ -86,6 +87,11 @@ class BalancerDriver(UnitDriver[SettingsT]):
     def algorithms(cls, settings: SettingsT) -> Sequence[Algorithm]:
         """Return the algorithms that are possible with the other settings."""
         return [each for each in Algorithm if each is not Algorithm.LEAST_RESPONSE_TIME]
+
+    @classmethod
+    def offer(cls, settings: SettingsT) -> Offer:
+        """Require a working backend."""
+        return Offer(is_balancer=True)
 
     @classmethod
     def backend_use(cls, settings: SettingsT) -> BackendUse | None:
@@ -272,6 +278,14 @@ class ProxyDriver(BalancerDriver[ProxyT]):
     def identity(cls, settings: ProxyT) -> Hashable | None:
         """Identify a proxy by its listener."""
         return settings.listen or None
+
+    @classmethod
+    def offer(cls, settings: ProxyT) -> Offer:
+        """Return the listener of a generated configuration."""
+        address, port = parse_endpoint(settings.listen) if settings.listen else ("::", 0)
+        return Offer(
+            port=port, address=address, certificates=(settings.cert_file,), is_balancer=True
+        )
 
     @classmethod
     def profile(cls, settings: ProxyT) -> Profile | None:

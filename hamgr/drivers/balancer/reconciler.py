@@ -33,7 +33,7 @@ from hamgr.drivers.balancer.provider import (
 from hamgr.drivers.balancer.settings import HealthCheck, ProxySettings, Role
 from hamgr.drivers.balancer.weights import Weights
 from hamgr.model.types import SECOND, ObservedState
-from hamgr.ports import BackendStatus, ServiceDetails
+from hamgr.ports import BackendState, BackendStatus, ServiceDetails
 
 log = logging.getLogger(__name__)
 
@@ -273,7 +273,7 @@ class Reconciler:
         return BackendStatus(
             name=backend.name,
             address=backend.endpoint,
-            state=state,
+            state=BackendState(state),
             weight=traffic.weight,
             connections=traffic.connections,
             requests=traffic.requests,
@@ -297,7 +297,7 @@ class Reconciler:
             log.error("%s: %s", self.provider.setup.name, problem)
         self._problem, details = problem, self.report.details
         states = {row.name: row.state for row in details.backends}
-        if down := [name for name, state in states.items() if state == Health.DOWN]:
+        if down := [name for name, state in states.items() if state == BackendState.DOWN]:
             problems.append(f"the health check fails for {', '.join(down)}")
         elif states and not {Health.UP, Health.STARTING}.intersection(states.values()):
             problems.append("no backend is available")

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from hamgr.drivers.mongodb.settings import MANAGED_OPTIONS, MongodbSettings
 from hamgr.drivers.self_electing import settings as shared
 from hamgr.drivers.self_electing.driver import SelfElectingDriver
-from hamgr.drivers.settings import ServiceConfig
+from hamgr.drivers.settings import Offer, ServiceConfig
 from hamgr.drivers.units.definition import UNLIMITED, Profile
 from hamgr.model.types import SECOND
 from hamgr.options.issues import Issues
@@ -20,6 +20,12 @@ class MongodbDriver(SelfElectingDriver[MongodbSettings]):
     handler = "hamgr.drivers.mongodb.worker:MongodbHandler"
     library = "pymongo"
     vendor_unit = "mongod.service"
+
+    @classmethod
+    def offer(cls, settings: MongodbSettings) -> Offer:
+        """Return the server's port and the user's certificates."""
+        files = (settings.tls.ca_file, settings.tls.pem_file) if settings.tls else ()
+        return Offer(port=settings.port, certificates=files, is_database=True)
 
     @classmethod
     def profile(cls, settings: MongodbSettings) -> Profile:

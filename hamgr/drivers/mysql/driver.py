@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from hamgr.drivers.mysql.settings import MANAGED_OPTIONS, MysqlSettings
 from hamgr.drivers.self_electing import settings as shared
 from hamgr.drivers.self_electing.driver import SelfElectingDriver
-from hamgr.drivers.settings import ServiceConfig
+from hamgr.drivers.settings import Offer, ServiceConfig
 from hamgr.drivers.units.definition import Profile
 from hamgr.options.issues import Issues
 
@@ -19,6 +19,12 @@ class MysqlDriver(SelfElectingDriver[MysqlSettings]):
     handler = "hamgr.drivers.mysql.worker:MysqlHandler"
     library = "pymysql"
     vendor_unit = "mysql.service"
+
+    @classmethod
+    def offer(cls, settings: MysqlSettings) -> Offer:
+        """Return the server's port and the user's certificates."""
+        files = (settings.tls.ca_file, settings.tls.cert_file) if settings.tls else ()
+        return Offer(port=settings.port, certificates=files, is_database=True)
 
     @classmethod
     def profile(cls, settings: MysqlSettings) -> Profile:

@@ -269,14 +269,18 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
     async def _probe(self, effect: RunService, unit: WatchedUnit) -> ActionResult:
         processes = await self._systemd.processes(unit.name)
         status = await self._refresh(unit)
-        if status.load != "loaded" and (effect.group, effect.service) in self.services:
-            self._installation.add((effect.group, effect.service))
+        if (key := (effect.group, effect.service)) in self.services:
+            self._installation.add(key, is_found=status.load == "loaded")
         if processes and status.is_idle:
             return ActionResult(True, ObservedState.FAILED, _describe_leftovers(status, processes))
         state = states.service_state(status.active)
         return ActionResult(True, state, "" if state is ObservedState.STARTED else status.summary)
 
     # ---- Unit state
+
+    def installation_errors(self) -> Mapping[ServiceKey, str]:
+        """Return the services that have been removed from this node."""
+        return self._installation.removed
 
     async def _installation_error(self, key: ServiceKey) -> str:
         """Return why systemd cannot start a unit that is not running, or ""."""

@@ -84,7 +84,7 @@ def _conditions(observation: Observation) -> Iterator[tuple[str, Condition]]:
             is_critical = problem.severity is Health.FAILED
             yield (
                 problem.code.value,
-                Condition("critical" if is_critical else "warning", problem.text),
+                Condition("critical" if is_critical else "warning", problem.message),
             )
     for name, agent in observation.agents.items():
         for anomaly in agent.web.anomalies:

@@ -39,7 +39,7 @@ def serving(context=None):
 
 
 def passes(timeout=LONG, **keys) -> bool:
-    sample = asyncio.run(ProbeHandler(print).handle(probe_of(Check(timeout=timeout, **keys), "n1")))
+    sample = asyncio.run(ProbeHandler(print).sample(probe_of(Check(timeout=timeout, **keys), "n1")))
     assert sample.latency_s is not None
     return not sample.error
 
@@ -65,7 +65,7 @@ def test_http_status_and_body(path, keys, expected):
 def test_the_servers_text_in_an_error_is_short_and_printable():
     with serving() as server:
         probe = probe_of(Check(timeout=LONG, http=f"http://{server}/500?long"), "n1")
-        error = asyncio.run(ProbeHandler(print).handle(probe)).error
+        error = asyncio.run(ProbeHandler(print).sample(probe)).error
     assert "500" in error and len(error) < 300 and error.isprintable()
 
 

@@ -15,6 +15,8 @@ def test_reference_page_is_up_to_date() -> None:
     assert is_current, "docs/reference/cli.md is stale; run `python docs/generate_cli.py`"
 
 
-def test_every_problem_code_is_documented() -> None:
-    page = (DOCS / "reference" / "status.md").read_text()
-    assert [code for code in ProblemCode if f"`{code}`" not in page] == []
+def test_every_problem_code_has_a_troubleshooting_entry() -> None:
+    generator = runpy.run_path(str(DOCS / "generate_troubleshooting.py"))
+    page = generator["PAGE"].read_text()
+    assert page == generator["generate"](), "the page is stale; run `make docs`"
+    assert [code for code in ProblemCode if f"## `{code}`" not in page] == []

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from hamgr.monitoring.collector import status_inputs
 from hamgr.monitoring.roles import local_role
 from hamgr.status.build import build_status
+from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ServiceRow
 from tests.unit.status.cluster import on_holder
 
@@ -27,7 +27,7 @@ def test_active_group_has_no_role_while_a_required_local_service_is_down(
     agent = on_holder()
     view = replace(agent.snapshot.groups[0], maintenance=maintenance)
     agent = replace(agent, snapshot=replace(agent.snapshot, groups=(view,)))
-    status = build_status(status_inputs(agent))
+    status = build_status(StatusInputs.from_agent(agent))
     services = (ServiceRow(name="db", node=node, role="active", state=state),)
     status = replace(status, groups=(replace(status.groups[0], services=services, clone=clone),))
     assert (local_role(agent, status, "crm", agent.timeline.now).role != "none") == serves

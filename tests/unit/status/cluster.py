@@ -2,19 +2,22 @@
 
 from typing import Any
 
+from msgspec import json
 from msgspec.structs import replace
 
 from hamgr.control import AgentStatus, ProcessStatus
 from hamgr.model.heartbeat import GroupReport
+from hamgr.model.probes import Expectations, ProbeStatus
 from hamgr.model.records import Grant, GroupPlan, Leader, MemberRecord, Plan, Root, Voters
 from hamgr.model.snapshot import GroupView, PeerView, Snapshot
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.timing import Timing
-from hamgr.model.types import MILLISECOND, SECOND, Maintenance, MemberState
+from hamgr.model.types import MILLISECOND, SECOND, LeaseState, Maintenance, MemberState, Phase
 from hamgr.ports import KernelAddress
 from hamgr.status.build import build_status
 from hamgr.status.inputs import ClusterRecords, StatusInputs
 from hamgr.status.model import ClusterStatus, ProbeReply, ProbeResult, ProblemCode
+from hamgr.status.peers import leased_peers, reachable_peers
 
 SPEC = ClusterSpec(
     name="crm",
@@ -70,7 +73,9 @@ def peer(node: str, **changes: Any) -> PeerView:
 
 def group(**changes: Any) -> GroupView:
     is_up = changes.get("phase") == "active"
-    return replace(GroupView(name="crm", role="successor", phase="inactive", up=is_up), **changes)
+    return replace(
+        GroupView(name="crm", role="successor", phase=Phase.INACTIVE, up=is_up), **changes
+    )
 
 
 def snapshot(**changes: Any) -> Snapshot:
@@ -80,7 +85,7 @@ def snapshot(**changes: Any) -> Snapshot:
         node="n2",
         incarnation=2,
         generation=1,
-        lease="online",
+        lease=LeaseState.ONLINE,
         lease_left=250 * MILLISECOND,
         zookeeper=True,
         zookeeper_reason=None,
@@ -117,6 +122,7 @@ def status(view: Snapshot | None = None, **changes: Any) -> AgentStatus:
         rings=RINGS,
         snapshot=view or snapshot(),
         addresses=VIPS,
+        expected=Expectations(),
         keys={node.name: (KEY,) for node in SPEC.nodes},
     )
     return replace(healthy, **changes)
@@ -173,7 +179,25 @@ AGENT_ERROR = "the agent is not running"
 
 
 def from_agent(agent: AgentStatus, probes: dict[str, ProbeResult] = N1_REPLIES) -> ClusterStatus:
-    return build_status(StatusInputs.from_agent(agent, probes))
+    """Build the status with these local ARP/ND results, and with peers that report no problem."""
+    view = agent.snapshot or snapshot()
+    epochs = [each.epoch for each in view.groups if each.up]
+    epochs += [report.epoch for each in leased_peers(agent) for report in each.reports if report.up]
+    results = tuple(
+        ProbeStatus(
+            name=f"arp {address.partition('/')[0]}",
+            group="crm",
+            epoch=max(epochs, default=0),
+            replies=probe.replies,
+        )
+        for address, probe in probes.items()
+    )
+    statuses = {
+        each.node: json.encode(status(snapshot(groups=()), node=each.node)).decode()
+        for each in reachable_peers(agent)
+    }
+    agent = replace(agent, probes=results, peer_statuses=agent.peer_statuses or statuses)
+    return build_status(StatusInputs.from_agent(agent))
 
 
 def records(**changes: Any) -> ClusterRecords:
@@ -201,8 +225,8 @@ def without_agent(**changes: Any) -> ClusterStatus:
 
 
 def texts(result: ClusterStatus, code: ProblemCode) -> list[str]:
-    """Return the texts of the problems that have the given code."""
-    return [problem.text for problem in result.problems if problem.code is code]
+    """Return the texts and remedies of the problems that have the given code."""
+    return [problem.message for problem in result.problems if problem.code is code]
 
 
 def codes(result: ClusterStatus) -> list[ProblemCode]:

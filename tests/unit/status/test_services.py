@@ -50,7 +50,6 @@ def test_problems_that_only_a_peer_knows_are_not_healthy():
     assert codes(status(checks=(unknown,))) == [ProblemCode.CHECK_FAILING]
     assert codes(status(slow)) == [ProblemCode.SERVICE_PROBLEM]
     assert codes(status(addresses=cluster.VIPS)) == [ProblemCode.VIP_MISSING] * 2
-    assert codes(status(is_zookeeper_stopped=True)) == [ProblemCode.ZOOKEEPER_SERVER_STOPPED]
     assert codes(status(silent="n3")) == [ProblemCode.NODE_STATUS_MISSING]
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.client import addresses
+from hamgr.adapters.net import neighbours
 
 
 def test_interface_that_disappears_during_the_scan_is_skipped(
@@ -17,5 +17,5 @@ def test_interface_that_disappears_during_the_scan_is_skipped(
             (tmp_path / name / "address").mkdir()  # A directory makes the read fail.
         else:
             (tmp_path / name / "address").write_text(mac)
-    monkeypatch.setattr(addresses, "INTERFACES", tmp_path)
-    assert addresses.known_macs("n1", {}) == {"02:00:00:00:00:01": "n1"}
+    monkeypatch.setattr(neighbours, "INTERFACES", tmp_path)
+    assert neighbours.known_macs("n1", {}) == {"02:00:00:00:00:01": "n1"}

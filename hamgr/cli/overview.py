@@ -1,0 +1,123 @@
+"""The default output of `hamgr status`: what a person needs first in an incident."""
+
+from collections.abc import Iterator
+
+from rich.text import Text
+
+from hamgr.cli.layout import printable, styled_table, wrap
+from hamgr.control import OutageCause
+from hamgr.model.types import InstanceState
+from hamgr.ports import BackendState
+from hamgr.status.formatting import format_duration, plural
+from hamgr.status.model import (
+    ClusterStatus,
+    GroupRow,
+    Health,
+    NodeRow,
+    NodeState,
+    RequirementState,
+    ServiceRole,
+)
+
+COLOURS = {
+    Health.HEALTHY: "green",
+    Health.DEGRADED: "yellow",
+    Health.FAILED: "red",
+    Health.UNKNOWN: "magenta",
+}
+PROBLEMS_MAX = 5
+"""The number of problems that are shown without --verbose."""
+_CAUSES = {
+    OutageCause.NODE_FAILURE: "node failure",
+    OutageCause.LEASE_EXPIRED: "lease expired",
+    OutageCause.LOCAL_FAILURE: "failed service, check or link",
+    OutageCause.PLANNED: "planned",
+    OutageCause.UNKNOWN: "cause unknown",
+}
+
+
+def verdict(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
+    """Return the health, the problems with their remedies, and the last failover."""
+
+    def line(text: str, style: str = "") -> Text:
+        return Text(printable(wrap(text, width, "    ")), style)
+
+    lines = [line(f"{status.health}: {_headline(status)}", f"bold {COLOURS[status.health]}")]
+    shown = status.problems if verbose else status.problems[:PROBLEMS_MAX]
+    for problem in shown:
+        since = problem.violated_for_s
+        label = f"{problem.code}, for {format_duration(since)}" if since else problem.code
+        lines.append(line(f"  {problem.text} [{label}]", COLOURS[problem.severity]))
+        lines.append(line(f"    remedy: {problem.remedy}"))
+    if hidden := len(status.problems) - len(shown):
+        lines.append(line(f"  and {hidden} more; run `hamgr status --verbose`"))
+    if last := status.last_failover:
+        lines.append(
+            line(
+                f"last failover: {last.group} from {last.origin} to {last.target}, "
+                f"{format_duration(last.ago_s)} ago ({_CAUSES[last.cause]}), "
+                f"down for {format_duration(last.down_s)}"
+            )
+        )
+    elif status.voters_reachable is not None:
+        lines.append(line("last failover: none that the running agents remember"))
+    return Text("\n").join(lines)
+
+
+def tables(status: ClusterStatus, width: int | None) -> Iterator[Text]:
+    """Yield one row for each group, and one for each node."""
+    if status.groups:
+        header = ("GROUP", "ACTIVE ON", "SUCCESSOR", "VIPS", "SERVICES")
+        yield styled_table(header, map(_group_row, status.groups), width)
+    if status.nodes:
+        yield styled_table(("NODE", "STATE", "NOTE"), map(_node_row, status.nodes), width)
+
+
+def _headline(status: ClusterStatus) -> str:
+    cluster, problems = f"cluster {status.cluster or '(unknown)'}", status.problems
+    if down := dict.fromkeys(each.subject.partition("/")[0] for each in problems if each.is_outage):
+        text = f"{cluster} does not serve the users of {', '.join(down)}"
+    elif any(each.state is RequirementState.VIOLATED for each in problems):
+        text = f"{cluster} has {plural(len(problems), 'problem')}"
+    elif problems:
+        text = f"{cluster} could not be verified"
+    else:
+        text = f"{cluster} meets all requirements"
+    standby = [node.name for node in status.nodes if node.standby]
+    return text + (f"; in standby: {', '.join(standby)}" if standby else "")
+
+
+def _group_row(group: GroupRow) -> list[str]:
+    active = "?" if group.active is None else ", ".join(group.active) or "none"
+    vips = [vip.address.partition("/")[0] for vip in group.vips]
+    names = dict.fromkeys(row.name for row in group.services)
+    return [
+        group.name,
+        active + (" (maintenance)" if group.in_maintenance else ""),
+        group.successor or "-",
+        f"{vips[0]} and {len(vips) - 1} more" if len(vips) > 2 else ", ".join(vips) or "-",
+        ", ".join(_service(group, name) for name in names) or "-",
+    ]
+
+
+def _service(group: GroupRow, name: str) -> str:
+    rows = [row for row in group.services if row.name == name]
+    if pools := [row.backends for row in rows if row.backends]:
+        working = min(sum(each.state == BackendState.UP for each in pool) for pool in pools)
+        return f"{name} ({working} of {plural(len(pools[0]), 'backend')} up)"
+    if replicas := [row for row in rows if row.role == ServiceRole.REPLICA]:
+        nodes = [
+            row.node for row in replicas if row.state == InstanceState.STARTED and not row.problem
+        ]
+        return f"{name} (working replicas: {', '.join(nodes) or 'none'})"
+    return name
+
+
+def _node_row(node: NodeRow) -> list[str | Text]:
+    return [node.name, node_state(node), node.note]
+
+
+def node_state(node: NodeRow) -> Text:
+    """Return the state of a node in its colour."""
+    colour = "green" if node.state == NodeState.ONLINE else "yellow" if node.alive else "red"
+    return Text(node.state, colour)

@@ -1,0 +1,128 @@
+"""Derives the probes, and the other requirements of a healthy cluster, from the configuration."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from ipaddress import ip_address
+
+from hamgr.checks.settings import ProbePlan
+from hamgr.config.schema import Config, Service, Vip
+from hamgr.drivers import registry
+from hamgr.drivers.settings import Offer
+from hamgr.model.probes import ZOOKEEPER_INTERVAL_S, Expectations, ProbeKind, Target
+from hamgr.model.spec import MANDATORY
+from hamgr.model.types import SECOND, GroupName, NodeName
+from hamgr.options.issues import Issues, closest_match
+from hamgr.options.secrets import SecretFileError, resolve_path
+
+MOVE_AFTER_MIN = 5 * SECOND
+
+
+def probe_plan(config: Config) -> ProbePlan:
+    """Return what the agents probe, and what `hamgr status` requires."""
+    targets, off, access = list(_targets(config)), config.probes.disable, config.zookeeper
+    disabled = [each.name for each in targets if each.name in off or each.kind in off]
+    offers = {
+        (name, service.name): _offer(service)
+        for name, group in config.group.items()
+        for service in group.service
+    }
+    alerts = config.alerts.urls_file or config.alerts.command
+    return ProbePlan(
+        expected=Expectations(
+            targets=tuple(each for each in targets if each.name not in disabled),
+            disabled=tuple(disabled),
+            databases=tuple(key for key, offer in offers.items() if offer.is_database),
+            balancers=tuple(key for key, offer in offers.items() if offer.is_balancer),
+            needs_web=bool(
+                alerts or config.consul.url or config.datadog.address or config.web.probe_listen
+            ),
+        ),
+        nodes={name: group.nodes for name, group in config.group.items()},
+        voters=tuple(name for name, node in config.node.items() if node.voter),
+        rings={name: tuple(map(str, node.addresses)) for name, node in config.node.items()},
+        checks=config.check,
+        zookeeper_tls=(_path(access.ca_file), _path(access.cert_file), _path(access.key_file)),
+        move_after_s=config.probes.move_after / SECOND,
+    )
+
+
+def service_certificates(config: Config, node: NodeName) -> tuple[str, ...]:
+    """Return the certificate files with which a node serves clients."""
+    files = [config.web.cert_file]
+    for group in config.group.values():
+        for service in group.service if node in group.nodes else ():
+            files += _offer(service).certificates
+    return tuple(dict.fromkeys(filter(None, files)))
+
+
+def check_probes(config: Config, issues: Issues) -> None:
+    """Check the [probes] table. The names of probes are known only if the rest is valid."""
+    if 0 < config.probes.move_after < MOVE_AFTER_MIN:
+        issues.error(("probes", "move_after"), 'is too short; write at least "5s", or "0s"')
+    if issues.errors or not config.probes.disable:
+        return
+    names = [*ProbeKind, *(target.name for target in _targets(config))]
+    for name in config.probes.disable:
+        if name not in names:
+            match = closest_match(name, names)
+            hint = f'did you mean "{match}"?' if match else "`hamgr status --verbose` lists them"
+            issues.error(("probes", "disable"), f'no probe is named "{name}"; {hint}')
+
+
+def _path(file: str | None) -> str | None:
+    """Resolve the name of a systemd credential, because workers lack the agent's environment."""
+    with suppress(SecretFileError):
+        return file and str(resolve_path(file))
+    return file
+
+
+def _offer(service: Service) -> Offer:
+    return registry.resolve(service.effective_driver).offer(service.settings)
+
+
+def _targets(config: Config) -> Iterator[Target]:
+    for name, group in config.group.items():
+        offers = list(_offers_at_vips(config, name)) if group.vips else []
+        for vip in group.vips:
+            host = vip.label.partition("/")[0]
+            yield Target(kind=ProbeKind.ARP, group=name, host=host)
+            yield Target(kind=ProbeKind.PING, group=name, host=host)
+            ports = {each.port: each.is_balancer for each in offers if _listens_on(each, vip)}
+            for port, is_proxy in ports.items():
+                yield Target(
+                    kind=ProbeKind.PORT, group=name, host=host, port=port, must_accept=is_proxy
+                )
+        if check := config.check.get(group.end_to_end_check):
+            yield Target(
+                kind=ProbeKind.CHECK,
+                group=name,
+                host=group.end_to_end_check,
+                interval_s=check.interval / SECOND,
+                timeout_s=check.timeout / SECOND,
+                fall=check.fall,
+            )
+    for server in config.cluster.zookeeper:
+        yield Target(
+            kind=ProbeKind.ZOOKEEPER,
+            host=server.host,
+            port=server.port,
+            interval_s=ZOOKEEPER_INTERVAL_S,
+        )
+
+
+def _offers_at_vips(config: Config, name: GroupName) -> Iterator[Offer]:
+    """Yield the offers of a group, and of the groups without VIPs that share its node."""
+
+    def follows(first: GroupName, second: GroupName) -> bool:
+        constraints = config.group[first].colocate_with
+        return any(each.group == second and each.score >= MANDATORY for each in constraints)
+
+    for other, group in config.group.items():
+        if other == name or (not group.vips and (follows(name, other) or follows(other, name))):
+            yield from map(_offer, group.service)
+
+
+def _listens_on(offer: Offer, vip: Vip) -> bool:
+    address = ip_address(offer.address)
+    is_wildcard = address.is_unspecified and address.version >= vip.address.version
+    return bool(offer.port) and (is_wildcard or address == vip.address.ip)

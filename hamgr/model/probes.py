@@ -1,0 +1,97 @@
+"""The probes by which agents verify the cluster as a client would, and their results."""
+
+from enum import StrEnum, auto
+
+from msgspec import Struct
+
+from hamgr.model.types import Epoch, GroupName, NodeName, ServiceName
+
+INTERVAL_S = 2.0
+"""The time between two probes of a VIP or a port."""
+ZOOKEEPER_INTERVAL_S = 5.0
+"""The time between two probes of a ZooKeeper server, each of which costs it a TLS handshake."""
+GRACE_S = 6.0
+"""How long after the next sample was due a result still counts as evidence."""
+
+
+class ProbeKind(StrEnum):
+    """How a target is probed."""
+
+    ARP = auto()
+    """An ARP request or a neighbor solicitation."""
+    PING = auto()
+    PORT = auto()
+    CHECK = auto()
+    """The `end_to_end_check` of a group."""
+    ZOOKEEPER = auto()
+
+
+class Target(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Something that must answer."""
+
+    kind: ProbeKind
+    group: GroupName = ""
+    host: str
+    """An IP address, the name of a ZooKeeper server, or the name of a check."""
+    port: int = 0
+    must_accept: bool = False
+    """The server must accept the connection. Otherwise its kernel's answer is sufficient."""
+    interval_s: float = INTERVAL_S
+    timeout_s: float = 0.0
+    """The longest duration of a sample, if it can exceed GRACE_S."""
+    fall: int = 2
+    """The number of consecutive failed samples that prove a failure."""
+
+    @property
+    def endpoint(self) -> str:
+        """The host, with the port if there is one."""
+        if not self.port:
+            return self.host
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    @property
+    def name(self) -> str:
+        """The name in `probes.disable`, such as "port 10.0.0.100:5432"."""
+        return f"{self.kind} {self.endpoint}"
+
+
+class ProbeReply(Struct, frozen=True, kw_only=True):
+    """A host that replied to an ARP/ND probe."""
+
+    mac: str
+    node: NodeName = ""
+    """Empty if the MAC address belongs to no known node."""
+
+
+class ProbeStatus(Struct, frozen=True, kw_only=True):
+    """The results of one probe on one node, since the target's group last moved."""
+
+    name: str
+    group: GroupName = ""
+    epoch: Epoch = 0
+    """The epoch under which the group was active; 0 for a clone, or if it was not active."""
+    age_s: float = 0.0
+    """The time since the latest sample ended."""
+    passed_ago_s: float | None = None
+    """The time since the latest successful sample ended; None if there was none."""
+    failures: int = 0
+    """The number of consecutive failed samples."""
+    failing_for_s: float | None = None
+    """The time since the first of these samples began."""
+    error: str = ""
+    """Why the latest sample failed or was skipped."""
+    is_skipped: bool = False
+    """This node cannot send the probe, for example because it is on another network."""
+    replies: tuple[ProbeReply, ...] = ()
+
+
+class Expectations(Struct, frozen=True, kw_only=True):
+    """What the configuration requires beyond the nodes, groups and services of `ClusterSpec`."""
+
+    targets: tuple[Target, ...] = ()
+    disabled: tuple[str, ...] = ()
+    """The names of the probes that are turned off. They are not among the targets."""
+    databases: tuple[tuple[GroupName, ServiceName], ...] = ()
+    balancers: tuple[tuple[GroupName, ServiceName], ...] = ()
+    needs_web: bool = False
+    """`hamgr web` must run on each node except witnesses."""

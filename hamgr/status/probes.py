@@ -1,0 +1,167 @@
+"""Judges the results of the agents' probes. All nodes' results count, so all nodes agree."""
+
+from collections.abc import Iterator, Sequence
+from ipaddress import ip_address, ip_interface
+
+from msgspec.structs import replace
+
+from hamgr.model.probes import GRACE_S, ProbeKind, ProbeReply, ProbeStatus, Target
+from hamgr.model.types import Epoch, NodeName
+from hamgr.status import peers
+from hamgr.status.codes import DESCRIPTIONS
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import (
+    GroupRow,
+    ProbeResult,
+    ProblemCode,
+    Requirement,
+    RequirementState,
+    degraded,
+    failed,
+    met,
+    unverified,
+)
+
+CODES = {
+    ProbeKind.ARP: ProblemCode.VIP_UNREACHABLE,
+    ProbeKind.PING: ProblemCode.VIP_UNREACHABLE,
+    ProbeKind.PORT: ProblemCode.PORT_UNREACHABLE,
+    ProbeKind.CHECK: ProblemCode.END_TO_END_FAILING,
+    ProbeKind.ZOOKEEPER: ProblemCode.ZOOKEEPER_SERVER_STOPPED,
+}
+_FAILURES = {
+    ProbeKind.ARP: "{endpoint} does not answer ARP/ND requests from {nodes}",
+    ProbeKind.PING: "{endpoint} does not answer pings from {nodes}",
+    ProbeKind.PORT: "{endpoint} does not accept connections from {nodes}: {error}",
+    ProbeKind.CHECK: "the end-to-end check {endpoint} fails on {nodes}: {error}",
+    ProbeKind.ZOOKEEPER: "the ZooKeeper server {endpoint} fails the probe from {nodes}: {error}",
+}
+Results = dict[NodeName, ProbeStatus]
+
+
+def subject_of(target: Target) -> str:
+    """Return the subject of the requirement that a target answers."""
+    return f"{target.group}/{target.endpoint}".removeprefix("/")
+
+
+def probe_findings(inputs: StatusInputs, groups: Sequence[GroupRow]) -> Iterator[Requirement]:
+    """Yield what the probes prove about ZooKeeper and the active groups."""
+    active = {group.name: group for group in groups if group.active}
+    findings = [
+        (target, finding)
+        for target in inputs.expected.targets
+        if not target.group or target.group in active
+        for finding in _judge(inputs, target, active.get(target.group))
+    ]
+    outcomes = {(target.kind, target.host, each.state) for target, each in findings}
+    for target, finding in findings:
+        # Firewalls often drop pings, so a ping counts only if no other probe decides the matter.
+        is_decided = (ProbeKind.PORT, target.host, RequirementState.MET) in outcomes
+        is_decided |= (ProbeKind.ARP, target.host, RequirementState.VIOLATED) in outcomes
+        if target.kind is not ProbeKind.PING or not is_decided or not finding.text:
+            yield finding
+
+
+def answering_hosts(inputs: StatusInputs, group: GroupRow, address: str) -> ProbeResult:
+    """Return the hosts, other than the local node, that answered any agent's ARP/ND probe."""
+    assert inputs.agent is not None
+    target = Target(kind=ProbeKind.ARP, group=group.name, host=address.partition("/")[0])
+    results = {} if group.moving else _recent(inputs, target, group)
+    if all(each.is_skipped for each in results.values()):
+        reason = next((each.error for each in results.values()), "there is no recent result")
+        return ProbeResult(sent=False, reason=reason)
+    macs = {mac: node for node, agent in inputs.agents.items() for mac in agent.macs}
+    macs |= {
+        each.mac: each.node for result in results.values() for each in result.replies if each.node
+    }
+    holder = group.active[0] if group.active else group.holder or ""
+    virtual = {vip.virtual_mac for vip in inputs.agent.addresses if vip.group == group.name}
+    replies: dict[ProbeReply, None] = {}
+    for observer, result in results.items():
+        for mac in (reply.mac for reply in result.replies):
+            node = macs.get(mac, "")
+            if mac in virtual:
+                node = holder if observer != holder else ""
+            if node != inputs.agent.node:
+                replies[ProbeReply(mac=mac, node=node)] = None
+    return ProbeResult(sent=True, replies=tuple(replies))
+
+
+def _epoch(inputs: StatusInputs, group: GroupRow | None) -> Epoch:
+    """Return the epoch under which a group is active, which the plan may not show yet."""
+    if group is None or group.clone or not group.active or inputs.agent is None:
+        return 0
+    reports = peers.reports(peers.leased_peers(inputs.agent), group.name).values()
+    local = inputs.group_view(group.name)
+    return max([local.epoch if local else 0, *(report.epoch for report in reports)])
+
+
+def _recent(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Results:
+    epoch = _epoch(inputs, group)
+    return {
+        node: result
+        for node, result in inputs.probes.get((target.group, target.name), {}).items()
+        if result.epoch == epoch and result.age_s <= target.interval_s + target.timeout_s + GRACE_S
+    }
+
+
+def _judge(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Iterator[Requirement]:
+    code, subject = CODES[target.kind], subject_of(target)
+    spec = inputs.spec.group(target.group) if inputs.spec else None
+    members = spec.nodes if spec else ()
+    results = _recent(inputs, target, group)
+    holders = group.active or () if group and not group.clone else ()
+    others = {node: each for node, each in results.items() if node not in holders}
+    if len(members) != 1 or not all(each.is_skipped for each in others.values()):
+        results = others
+    failing = {node: each for node, each in results.items() if each.failures >= target.fall}
+    ages = [
+        each.passed_ago_s
+        for node, each in results.items()
+        if node not in failing and each.passed_ago_s is not None
+        if each.passed_ago_s <= target.interval_s + GRACE_S
+    ]
+    opt_out = f'if a firewall forbids the probe, add "{target.name}" to `disable` in [probes]'
+    if ages and (not failing or any(not each.error for each in results.values())):
+        yield met(code, subject, min(ages))
+        for node in sorted(failing.keys() & members):
+            text = f"{_describe(target, {node: failing[node]})}, unlike another node"
+            yield degraded(ProblemCode.PATH_FAILING, f"{target.group}/{node}", text)
+    elif failing and not _is_observer_cut_off(inputs, target, failing):
+        remedy = "" if target.kind is ProbeKind.CHECK else f"{DESCRIPTIONS[code].remedy}; {opt_out}"
+        yield replace(
+            (failed if group else degraded)(code, subject, _describe(target, failing), remedy),
+            age_s=min(each.age_s for each in failing.values()),
+            violated_for_s=min(each.failing_for_s or 0.0 for each in failing.values()),
+        )
+    elif target.kind is ProbeKind.PING and results and all(r.is_skipped for r in results.values()):
+        return  # A node needs no address in the subnet of a VIP.
+    else:
+        causes = "".join(f"; {node}: {each.error}" for node, each in results.items() if each.error)
+        text = f'no {"other " if holders else ""}node has recently passed the probe "{target.name}"'
+        remedy = f"check that the other nodes are running and not overloaded; {opt_out}"
+        yield unverified(code, subject, text + causes, remedy)
+
+
+def _describe(target: Target, failing: Results) -> str:
+    nodes, error = ", ".join(sorted(failing)), failing[min(failing)].error
+    return _FAILURES[target.kind].format(endpoint=target.endpoint, nodes=nodes, error=error)
+
+
+def _is_observer_cut_off(inputs: StatusInputs, target: Target, failing: Results) -> bool:
+    """Return whether the only observer has lost the ring in the VIP's subnet.
+
+    Its own link is then the likely cause, so its result proves nothing about the VIP.
+    """
+    agent = inputs.agent
+    if agent is None or len(failing) > 1:
+        return False
+    lost = {each.node: peers.failed_rings(agent, each) for each in peers.reachable_peers(agent)}
+    links = [rings for node, rings in lost.items() if node in failing or agent.node in failing]
+    return bool(links) and any(
+        ip_address(own.partition("%")[0]) in ip_interface(vip.address).network
+        for ring, own in enumerate(agent.rings.get(agent.node, ()), 1)
+        if all(ring in rings for rings in links)
+        for vip in agent.addresses
+        if vip.address.startswith(f"{target.host}/")
+    )
