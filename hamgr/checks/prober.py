@@ -7,7 +7,7 @@ import asyncio
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -34,8 +34,8 @@ _VIP_KINDS = (ProbeKind.ARP, ProbeKind.PING)
 class Network(Protocol):
     """The part of the address adapter that the prober uses."""
 
-    def interfaces(self) -> Mapping[tuple[GroupName, str], str]:
-        """Return the local interface of each VIP that has one, by group and address."""
+    def interfaces(self, addresses: Container[str]) -> Mapping[tuple[GroupName, str], str]:
+        """Return the local interface of each of these VIPs that has one, by group and address."""
 
     def set_unreachable(self, group: GroupName, reason: str) -> None:
         """Make this node ineligible for a group or, with "", eligible again."""
@@ -185,7 +185,7 @@ class Prober:
 
     async def _sweep(self, job: Job) -> list[Answer]:
         """Probe the VIPs and ports, and the observers that complain about a VIP."""
-        interfaces = self._network.interfaces()
+        interfaces = self._network.interfaces({each.target.host.partition("%")[0] for each in job})
 
         def interface(target: Target) -> str:
             return interfaces.get((target.group, target.host.partition("%")[0]), "")

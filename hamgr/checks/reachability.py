@@ -1,4 +1,4 @@
-"""Decides whether a group must leave a node on which peers cannot reach its VIP (rule 12.30).
+"""Decides whether a group must leave a node on which peers cannot reach its VIP (rule 12.21).
 
 Observers exchange complaints only while a VIP does not answer them. This module uses no clock or
 I/O. Times are seconds on the local monotonic clock.

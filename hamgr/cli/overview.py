@@ -15,6 +15,7 @@ from hamgr.status.model import (
     Health,
     NodeRow,
     NodeState,
+    ProblemCode,
     RequirementState,
     ServiceRole,
 )
@@ -25,8 +26,8 @@ COLOURS = {
     Health.FAILED: "red",
     Health.UNKNOWN: "magenta",
 }
-PROBLEMS_MAX = 5
-"""The number of problems that are shown without --verbose."""
+PROBLEM_LINES_MAX = 11
+"""The lines that problems may fill on a terminal, unless --verbose is given."""
 _CAUSES = {
     OutageCause.NODE_FAILURE: "node failure",
     OutageCause.LEASE_EXPIRED: "lease expired",
@@ -43,14 +44,19 @@ def verdict(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
         return Text(printable(wrap(text, width, "    ")), style)
 
     lines = [line(f"{status.health}: {_headline(status)}", f"bold {COLOURS[status.health]}")]
-    shown = status.problems if verbose else status.problems[:PROBLEMS_MAX]
-    for problem in shown:
+    used = 0
+    for index, problem in enumerate(status.problems):
         since = problem.violated_for_s
         label = f"{problem.code}, for {format_duration(since)}" if since else problem.code
-        lines.append(line(f"  {problem.text} [{label}]", COLOURS[problem.severity]))
-        lines.append(line(f"    remedy: {problem.remedy}"))
-    if hidden := len(status.problems) - len(shown):
-        lines.append(line(f"  and {hidden} more; run `hamgr status --verbose`"))
+        entry = [
+            line(f"  {problem.text} [{label}]", COLOURS[problem.severity]),
+            line(f"    remedy: {problem.remedy}"),
+        ]
+        used += sum(len(each.plain.splitlines()) for each in entry)
+        if index and width and not verbose and used > PROBLEM_LINES_MAX:
+            lines.append(line(f"  and {len(status.problems) - index} more; use --verbose"))
+            break
+        lines += entry
     if last := status.last_failover:
         lines.append(
             line(
@@ -75,7 +81,11 @@ def tables(status: ClusterStatus, width: int | None) -> Iterator[Text]:
 
 def _headline(status: ClusterStatus) -> str:
     cluster, problems = f"cluster {status.cluster or '(unknown)'}", status.problems
-    if down := dict.fromkeys(each.subject.partition("/")[0] for each in problems if each.is_outage):
+    if any(each.code is ProblemCode.NO_QUORUM for each in problems):
+        text = f"{status.node} has lost contact with the majority of {cluster}"
+    elif down := dict.fromkeys(
+        each.subject.partition("/")[0] for each in problems if each.is_outage
+    ):
         text = f"{cluster} does not serve the users of {', '.join(down)}"
     elif any(each.state is RequirementState.VIOLATED for each in problems):
         text = f"{cluster} has {plural(len(problems), 'problem')}"

@@ -15,6 +15,8 @@ from hamgr.options.issues import Issues, closest_match
 from hamgr.options.secrets import SecretFileError, resolve_path
 
 MOVE_AFTER_MIN = 5 * SECOND
+VIPS_MAX = 64
+"""The groups share this number of probed VIPs, which bounds the broadcasts and the status."""
 
 
 def probe_plan(config: Config) -> ProbePlan:
@@ -31,6 +33,8 @@ def probe_plan(config: Config) -> ProbePlan:
         expected=Expectations(
             targets=tuple(each for each in targets if each.name not in disabled),
             disabled=tuple(disabled),
+            unprobed_vips=sum(len(group.vips) for group in config.group.values())
+            - sum(each.kind is ProbeKind.ARP for each in targets),
             databases=tuple(key for key, offer in offers.items() if offer.is_database),
             balancers=tuple(key for key, offer in offers.items() if offer.is_balancer),
             needs_web=bool(
@@ -83,7 +87,7 @@ def _offer(service: Service) -> Offer:
 def _targets(config: Config) -> Iterator[Target]:
     for name, group in config.group.items():
         offers = list(_offers_at_vips(config, name)) if group.vips else []
-        for vip in group.vips:
+        for vip in _probed_vips(config, name):
             host = vip.label.partition("/")[0]
             yield Target(kind=ProbeKind.ARP, group=name, host=host)
             yield Target(kind=ProbeKind.PING, group=name, host=host)
@@ -108,6 +112,16 @@ def _targets(config: Config) -> Iterator[Target]:
             port=server.port,
             interval_s=ZOOKEEPER_INTERVAL_S,
         )
+
+
+def _probed_vips(config: Config, name: GroupName) -> list[Vip]:
+    """Return a group's VIPs or, if there are too many, some that cover the most subnets."""
+    vips, counts = config.group[name].vips, [len(each.vips) for each in config.group.values()]
+    if sum(counts) <= VIPS_MAX:
+        return list(vips)
+    one_per_subnet = {vip.address.network: vip for vip in vips}
+    share = max(2, VIPS_MAX // sum(map(bool, counts)))
+    return list(dict.fromkeys((*one_per_subnet.values(), *vips)))[:share]
 
 
 def _offers_at_vips(config: Config, name: GroupName) -> Iterator[Offer]:

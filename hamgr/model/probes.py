@@ -91,6 +91,8 @@ class Expectations(Struct, frozen=True, kw_only=True):
     targets: tuple[Target, ...] = ()
     disabled: tuple[str, ...] = ()
     """The names of the probes that are turned off. They are not among the targets."""
+    unprobed_vips: int = 0
+    """The number of VIPs beyond the limit of the probes."""
     databases: tuple[tuple[GroupName, ServiceName], ...] = ()
     balancers: tuple[tuple[GroupName, ServiceName], ...] = ()
     needs_web: bool = False

@@ -69,6 +69,8 @@ def agent_notes(inputs: StatusInputs) -> Iterator[str]:
     """Yield what the agents do not verify."""
     if inputs.expected.disabled:
         yield f"not verified, because [probes] disables it: {', '.join(inputs.expected.disabled)}"
+    if count := inputs.expected.unprobed_vips:
+        yield f"not verified from another node, because there are too many: {count} of the VIPs"
     files = (
         each for agent in inputs.agents.values() for each in agent.service_certificates.items()
     )

@@ -97,10 +97,11 @@ def _epoch(inputs: StatusInputs, group: GroupRow | None) -> Epoch:
 
 
 def _recent(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Results:
-    epoch = _epoch(inputs, group)
+    results = inputs.probes.get((target.group, target.name), {})
+    epoch = _epoch(inputs, group) if results else 0
     return {
         node: result
-        for node, result in inputs.probes.get((target.group, target.name), {}).items()
+        for node, result in results.items()
         if result.epoch == epoch and result.age_s <= target.interval_s + target.timeout_s + GRACE_S
     }
 
@@ -139,7 +140,7 @@ def _judge(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Iter
     else:
         causes = "".join(f"; {node}: {each.error}" for node, each in results.items() if each.error)
         text = f'no {"other " if holders else ""}node has recently passed the probe "{target.name}"'
-        remedy = f"check that the other nodes are running and not overloaded; {opt_out}"
+        remedy = f"check that the other nodes run and are not overloaded; {opt_out}"
         yield unverified(code, subject, text + causes, remedy)
 
 

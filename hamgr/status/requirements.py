@@ -30,7 +30,7 @@ Key = tuple[ProblemCode, str]
 def evaluate(
     inputs: StatusInputs, nodes: Sequence[NodeRow], groups: Sequence[GroupRow]
 ) -> list[Requirement]:
-    """Return one entry for each code and subject: outages first, and those that are met last."""
+    """Return one entry for each code and subject: the worst first, and those that are met last."""
     found: dict[Key, Requirement] = {}
     for finding in (*find_problems(inputs, nodes, groups), *probe_findings(inputs, groups)):
         key = finding.code, finding.subject
@@ -87,8 +87,8 @@ def _required_of_services(
                 yield ProblemCode.NO_READY_REPLICA, subject
 
 
-def _urgency(each: Requirement) -> tuple[int, bool, bool]:
-    return SEVERITIES.index(each.severity), each.is_outage, each.state is RequirementState.VIOLATED
+def _urgency(each: Requirement) -> tuple[int, bool]:
+    return SEVERITIES.index(each.severity), each.state is RequirementState.VIOLATED
 
 
 def _combine(first: Requirement, second: Requirement) -> Requirement:

@@ -5,7 +5,7 @@ This module tracks which groups the node holds. `reconciler` makes the kernel ag
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 
 from hamgr.adapters.net.group import VipGroup, VipState
 from hamgr.adapters.net.guard import VipGuard, describe_conflict
@@ -247,18 +247,18 @@ class Addresses:
             for vip in group.network.vips
         }
 
-    def interfaces(self) -> dict[tuple[GroupName, str], str]:
-        """Return the local interface of each VIP that has one, by group and address."""
+    def interfaces(self, addresses: Container[str]) -> dict[tuple[GroupName, str], str]:
+        """Return the local interface of each of these VIPs that has one, by group and address."""
         bindings = self._model.bindings
         return {
             (name, vip.address): bindings[vip].nic.name
             for name, group in self._groups.items()
             for vip in group.network.vips
-            if vip in bindings
+            if vip.address in addresses and vip in bindings
         }
 
     def set_unreachable(self, group: GroupName, reason: str) -> None:
-        """Make this node ineligible for a group or, with "", eligible again (rule 12.30)."""
+        """Make this node ineligible for a group or, with "", eligible again (rule 12.21)."""
         self._reconciler.conditions.set_unreachable(group, reason)
 
     def macs(self) -> tuple[str, ...]:

@@ -12,7 +12,7 @@ from hamgr.adapters.process.worker import Worker, WorkerError
 from hamgr.drivers.base import ActionResult, DriverContext
 from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Status
 from hamgr.drivers.replicated.unit_worker import UnitWorker
-from hamgr.drivers.settings import ACTIONS, Monitor, ServiceConfig, ServiceKey, SettingsT
+from hamgr.drivers.settings import ACTIONS, Monitor, Offer, ServiceConfig, ServiceKey, SettingsT
 from hamgr.drivers.units.definition import Unit
 from hamgr.drivers.units.driver import UnitDriver, worker_stop_time_s
 from hamgr.drivers.units.processes import members
@@ -59,6 +59,12 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
     @abstractmethod
     def worker_settings(cls, settings: SettingsT) -> dict[str, Any]:
         """Return the settings in a form that msgspec can encode."""
+
+    @classmethod
+    def offer(cls, settings: SettingsT) -> Offer:
+        """Return the server's port."""
+        profile = cls.profile(settings)
+        return Offer(port=profile.port if profile else 0, is_database=True)
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)

@@ -32,7 +32,7 @@ def test_startup_and_graceful_shutdown(machine: Machine) -> None:
 def test_status_works_with_and_without_the_agent(machine: Machine) -> None:
     machine.start(NOTIFY_SOCKET="")
     machine.until_active()
-    shown = machine.hamgr("status", "--run-dir", str(machine.run_dir))
+    shown = machine.hamgr("status", "-v", "--wait", "60", "--run-dir", str(machine.run_dir))
     assert shown.returncode == 0, shown.stdout
     assert "deadline, deadman, lifetime" in shown.stdout, "without systemd it outlives the agent"
     assert "10.0.0.100" in shown.stdout and "n1" in shown.stdout

@@ -89,7 +89,7 @@ def test_device_is_open_while_a_group_is_active_and_closed_at_shutdown(
         "held": True,
         "error": "",
     }
-    shown = machine.hamgr("status", "--run-dir", str(machine.run_dir)).stdout
+    shown = machine.hamgr("status", "--verbose", "--run-dir", str(machine.run_dir)).stdout
     assert "lifetime, watchdog" in shown and "stand-in" in shown
     assert machine.stop() == 0
     assert dog.until_closed() == "magic"

@@ -180,8 +180,9 @@ def test_postgresql_on_three_nodes(cluster: Cluster) -> None:
         third,
         f"{third} cannot be the successor for app: {Code.SCORE(service='db', score=-1000000)}",
         "status",
+        "--verbose",
     )
-    assert output.rstrip().endswith("healthy"), "an asynchronous replica is not a problem"
+    assert output.startswith("healthy"), "an asynchronous replica is not a problem"
     cluster.sql(third, "create table kept as select 42 as answer")
     began = time.monotonic()
     lab.crash(holder)
@@ -231,7 +232,7 @@ def test_disconnected_replica_is_not_promoted_while_zookeeper_is_down(
     wait_attribute(lab, third, SCORE, "100", third)
     cluster.sql(third, "insert into kept values (43)")
     lab.crash(holder)
-    output = wait_for_output(lab, successor, f"{holder} is", "status")
+    output = wait_for_output(lab, successor, f"{holder} is", "status", "--verbose")
     sys.stdout.write(output)
     lab.zookeeper_up(successor, third)
     wait(
@@ -290,7 +291,7 @@ def check_rejoin(cluster: Cluster, old: str, holder: str, successor: str) -> Non
     locked = f"{cluster.base}/disk/tmp/PGSQL.lock"
     for arguments in (["status"], ["explain", "app"], ["why-not", "app", old]):
         wait_for_output(lab, old, "My data may be inconsistent", *arguments)
-    assert locked in cli_output(lab, old, "status")
+    assert locked in cli_output(lab, old, "status", "--verbose")
     for node in (holder, successor):
         assert attribute(lab, old, STATUS, node) == "DISCONNECT"
         assert attribute(lab, old, "app-db-status", node) != "PRI", "a reboot must clear it"
@@ -308,7 +309,7 @@ def check_switchover(cluster: Cluster) -> None:
     result = lab.hamgr(holder, "switchover", "app", "--yes")
     assert result.returncode == 0, result.stdout + result.stderr
     assert cluster.sql(third, "select sum(answer), pg_is_in_recovery() from kept") == "85|f"
-    wait_for_output(lab, holder, "PGSQL.lock", "status")
+    wait_for_output(lab, holder, "PGSQL.lock", "status", "--verbose")
     wait_attribute(lab, third, SCORE, "100", successor)
     (cluster.base / holder / "tmp" / "PGSQL.lock").unlink()
     assert lab.hamgr(holder, "clear", "app", "--yes").returncode == 0

@@ -42,7 +42,10 @@ def wait_active(lab: Lab, *nodes: str) -> None:
 
 
 def problems(lab: Lab, node: str) -> dict[str, str]:
-    return {problem["code"]: problem["text"] for problem in cluster_status(lab, node)["problems"]}
+    return {
+        problem["code"]: f"{problem['text']}; {problem['remedy']}"
+        for problem in cluster_status(lab, node)["problems"]
+    }
 
 
 def wait_yielded(lab: Lab, *nodes: str) -> None:

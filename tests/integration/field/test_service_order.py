@@ -146,7 +146,9 @@ def test_status_shows_another_nodes_error_in_full(lab: Lab, holder: str) -> None
     (lab.nodes[holder].local_dir / "broken").touch()
     wait_until(lambda: LONG_ERROR in row(lab, "backend", holder)["last_error"], "the error")
     assert row(lab, "backend", holder)["role"] == "active"
-    assert LONG_ERROR in " ".join(lab.hamgr(other(lab, holder), "status").stdout.split())
+    assert LONG_ERROR in " ".join(
+        lab.hamgr(other(lab, holder), "status", "--verbose").stdout.split()
+    )
 
 
 def test_isolated_holder_reports_isolation_and_keeps_its_routes(lab: Lab, holder: str) -> None:

@@ -132,7 +132,7 @@ def test_protection_that_cannot_work_degrades_every_node(cluster, unit, setting,
     try:
         node.run("systemctl daemon-reload; systemctl restart hamgr")
         wait_for(lambda: problem_codes(node) == {code}, code)
-        wait_for(lambda: problem_codes(holder) == {"peer_unprotected"}, "the peer's report")
+        wait_for(lambda: problem_codes(holder) == {code}, "the peer's report")
         assert status(holder)["health"] == "degraded"
     finally:
         node.run(f"rm {drop_in}; systemctl daemon-reload; systemctl restart hamgr")

@@ -175,7 +175,7 @@ def test_agent_starts_without_zookeeper_and_reports_it(lab: Lab, harness: Harnes
     finally:
         lab.zookeeper_up()
     lab.wait_settled()
-    assert cli_status(lab, node)["health"] == "healthy"
+    wait(lambda: cli_status(lab, node)["health"] == "healthy")
     assert_uninterrupted(harness, holder)
 
 

@@ -91,7 +91,7 @@ def fault(lab: Lab, *args: str) -> str:
 
 def test_exec_returns_output_and_exit_status(lab: Lab) -> None:
     name = lab.spec.name
-    shown = json.loads(lab_output(name, "exec", "n2", "--", "hamgr", "status", "--json"))
+    shown = json.loads(lab_output(name, "exec", "n2", "--", "hamgr", "status", "--json", "--wait"))
     assert (shown["node"], shown["health"]) == ("n2", "healthy")
     assert hamgr_lab(name, "exec", CLIENT, "--", "sh", "-c", "exit 7").returncode == 7
     assert hamgr_lab(name, "exec", "n1", "--", "sh", "-c", "kill -9 $$").returncode == 128 + 9

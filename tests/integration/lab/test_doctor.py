@@ -36,18 +36,19 @@ def findings(report: dict[str, Any], severity: str) -> set[tuple[str, str]]:
 
 
 def test_doctor_reports_exactly_the_injected_faults(lab: Lab) -> None:
-    lab.wait_settled()
+    lab.hamgr(LOCAL, "status", "--wait", "60")
     for node in lab.nodes:
         code, report = doctor(lab, node)
         assert (code, findings(report, "fault"), findings(report, "unknown")) == (1, set(), set())
         assert ("fsync", "10.77.1.11:2281") in findings(report, "warning"), "the lab disables fsync"
-        assert {("rings", other) for other in lab.nodes if other != node} < findings(report, "ok")
+        assert ("requirements", "cluster") in findings(report, "ok")
     try:
         lab.lose(LOSS_PERCENT)
         lab.cut(CUT, ring=2)
         lab.zookeeper_down(SERVERLESS)
         expected = {
-            ("rings", f"{CUT}, ring 2"),
+            ("requirements", "ring_down/2"),
+            ("requirements", "zookeeper_server_stopped/10.77.1.12:2281"),
             ("servers", "10.77.1.12:2281"),
             ("loss", "n2, ring 1"),
             ("loss", "n2, ring 2"),
@@ -56,8 +57,7 @@ def test_doctor_reports_exactly_the_injected_faults(lab: Lab) -> None:
         wait(lambda: findings(doctor(lab)[1], "fault") - _election_findings(lab) == expected)
         assert doctor(lab)[0] == 2
         output = lab.hamgr(LOCAL, "doctor").stdout
-        assert f"FAULT  rings: {CUT}, ring 2: " in output
-        assert "10.77.2.11" in output
+        assert "FAULT  requirements: ring_down/2: " in output
     finally:
         lab.heal()
 
@@ -82,7 +82,7 @@ def test_doctor_runs_remaining_checks_without_agent(lab: Lab) -> None:
         assert findings(report, "fault") == set()
         assert {check for check, _ in findings(report, "unknown")} == {
             "configuration in use",
-            "agent running",
+            "requirements",
             "key in use",
             "key on all nodes",
             "voters",
@@ -98,7 +98,7 @@ def test_doctor_runs_remaining_checks_without_agent(lab: Lab) -> None:
         faults = {
             item for item in findings(report, "fault") if item[0] != "loss"
         }  # The loss statistics cover the last minute and include earlier tests.
-        assert code == 2 and faults == {("rings", CUT)}
+        assert code == 2 and ("requirements", f"node_offline/{CUT}") in faults
     finally:
         lab.start_agent(CUT)
         lab.wait_settled()
@@ -125,6 +125,6 @@ def _election_findings(lab: Lab) -> set[tuple[str, str]]:
     """Return the findings that a ZooKeeper election can cause briefly. Tests ignore them."""
     return (
         {("connected", node) for node in lab.nodes}
-        | {("leader", "ensemble")}
+        | {("leader", "ensemble"), ("requirements", "zookeeper_unavailable")}
         | {("servers", f"10.77.1.1{number}:2281") for number in (1, 3)}
     )

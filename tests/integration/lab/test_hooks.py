@@ -223,7 +223,9 @@ def test_hanging_demote_blocks_takeover_and_is_reported(
     assert status["phase"] == "stopping" and status["released"] < plan["holder"]["epoch"]
     reason = status["services"][0]["reason"]
     assert "2 s" in reason
-    assert f"demoting on {holder}: {reason}" in harness.lab.hamgr(holder, "status").stdout
+    assert (
+        f"demoting on {holder}: {reason}" in harness.lab.hamgr(holder, "status", "--verbose").stdout
+    )
     assert runs(harness, "promote", since) == []
     assert harness.client.served_by == ""
     first = runs(harness, "demote", since)[0]

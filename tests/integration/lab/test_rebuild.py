@@ -38,7 +38,9 @@ def status(lab: Lab, node: str = LOCAL) -> dict[str, Any]:
 
 
 def problems(lab: Lab, node: str) -> str:
-    return "\n".join(problem["text"] for problem in status(lab, node)["problems"])
+    return "\n".join(
+        f"{problem['text']}; {problem['remedy']}" for problem in status(lab, node)["problems"]
+    )
 
 
 def wait_rejected(lab: Lab, node: str, code: Code) -> None:

@@ -104,7 +104,7 @@ def test_wrong_password_is_reported_and_moves_nothing(harness: Harness) -> None:
             lambda: zookeeper_error(lab, node) != "", 15, "reports no ZooKeeper error", "agent"
         )
         result = lab.hamgr(node, "status")
-        assert "this node cannot use ZooKeeper (10.77.1.1" in result.stdout
+        assert f"{node} cannot use ZooKeeper (10.77.1.1" in result.stdout
         assert "rejects the login of user hamgr" in result.stdout
         lab.kill_agent(node)  # A clean shutdown would keep trying to reach ZooKeeper.
         result = lab.hamgr(node, "status", "--json")

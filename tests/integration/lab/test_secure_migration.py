@@ -63,7 +63,7 @@ def test_securing_zookeeper_does_not_interrupt_the_cluster(harness: Harness) -> 
     assert set(acls(lab)) == {CLOSED}
     for name in lab.spec.servers:
         restart_server(harness, name, without=f"\nclientPort={zookeeper.PORT}")
-    assert lab.hamgr(holder, "status").returncode == 0
+    assert lab.hamgr(holder, "status", "--wait", "60").returncode == 0
     assert access_control(lab) == {"ok"}
     assert_uninterrupted(harness, holder)
     target = other_node(harness, holder)

@@ -191,7 +191,7 @@ def test_switchover_stops_in_reverse_and_starts_in_order(harness: Harness) -> No
     assert instants == sorted(instants)
     assert harness.shared() == 0
     harness.lab.wait_settled()
-    wait(lambda: harness.lab.hamgr(holder, "status").returncode == 0)
+    wait(lambda: harness.lab.hamgr(holder, "status", "--verbose").returncode == 0)
     groups = json.loads(harness.lab.hamgr(holder, "status", "--json").stdout)["groups"]
     [balancer] = [group for group in groups if group["name"] == "lb"]
     assert sorted(balancer["active"]) == ["n1", "n2", "n3"]
@@ -314,7 +314,9 @@ def test_failed_stop_blocks_start_on_other_nodes(harness: Harness) -> None:
         lambda: len(finished_hook_runs(harness.lab, "disk", "stop", since, holder)) == 2,
         lambda: harness.lab.hook_runs()[-9:],
     )
-    assert f"injected failure of stop on {holder}" in cli_output(harness.lab, holder, "status")
+    assert f"injected failure of stop on {holder}" in cli_output(
+        harness.lab, holder, "status", "--verbose"
+    )
     output = cli_output(harness.lab, target, "explain", "app")
     assert (
         f"moving to {target}: {holder} is handing" in output and f"stays on {holder}" not in output
@@ -451,7 +453,7 @@ def test_hanging_unit_stop_blocks_start_on_other_nodes(
     assert f"app is moving to {target}: {holder} is handing the group over" in cli_output(
         harness.lab, target, "why-not", "app", target
     )
-    assert reason in cli_output(harness.lab, holder, "status")
+    assert reason in cli_output(harness.lab, holder, "status", "--verbose")
     assert {act.node for act in service_actions(harness.lab, since)} == {holder}
     assert harness.client.served_by == "" and has_state_file(harness.lab, holder, "cache")
     clear_service_faults(harness.lab)

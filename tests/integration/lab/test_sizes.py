@@ -33,6 +33,6 @@ def test_two_nodes_with_witness_fail_over_at_full_speed() -> None:
 
 def test_eighth_node_is_not_a_voter() -> None:
     with running_lab("eight", nodes=8) as lab:
-        status = json.loads(lab.hamgr("n8", "status", "--json").stdout)
+        status = json.loads(lab.hamgr("n8", "status", "--json", "--wait").stdout)
     assert (status["health"], status["voters"], status["voters_reachable"]) == ("healthy", 7, 7)
     assert [node["name"] for node in status["nodes"] if not node["voter"]] == ["n8"]

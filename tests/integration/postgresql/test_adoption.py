@@ -38,4 +38,4 @@ def test_database_of_another_node_is_adopted_after_a_switchover() -> None:
         assert cluster.primary() == "n3"
         cluster.wait_replicating()
         cluster.wait_writing(cluster.write())
-        assert cluster.status("n1")["health"] == "healthy"
+        assert cluster.hamgr("n1", "status", "--wait", "60").startswith("healthy")

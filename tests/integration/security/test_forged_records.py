@@ -27,7 +27,9 @@ def rejection_texts(lab: Lab, node: str) -> str:
     status = cluster_status(lab, node)
     assert status["health"] == "degraded"
     return "\n".join(
-        problem["text"] for problem in status["problems"] if problem["code"] == "record_rejected"
+        f"{problem['text']}; {problem['remedy']}"
+        for problem in status["problems"]
+        if problem["code"] == "record_rejected"
     )
 
 

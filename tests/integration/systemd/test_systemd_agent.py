@@ -79,7 +79,7 @@ def test_agent_becomes_ready_with_deadman_in_own_unit(node):
     started = json.loads(node.do("journalctl", "-o", "json", "-n", "1", "HAMGR_REASON=ACTIVE"))
     assert started["HAMGR_GROUP"] == "crm"
     assert started["HAMGR_EPOCH"].isdigit()
-    assert "deadline, deadman, lifetime" in node.do("/opt/hamgr/bin/hamgr", "status")
+    assert "deadline, deadman, lifetime" in node.do("/opt/hamgr/bin/hamgr", "status", "--verbose")
 
 
 def test_status_is_degraded_when_deadman_socket_is_missing(node):
@@ -89,7 +89,7 @@ def test_status_is_degraded_when_deadman_socket_is_missing(node):
     node.do("systemctl", "daemon-reload")
     node.do("systemctl", "start", "hamgr.service")
     wait_until_active(node)
-    status = node.do("/opt/hamgr/bin/hamgr", "status", check=False)
+    status = node.do("/opt/hamgr/bin/hamgr", "status", "--verbose", check=False)
     assert "deadman (child)" in status and "degraded" in status
     assert "hamgr-deadman.socket" in status
 
@@ -261,15 +261,15 @@ def test_status_shows_recent_journal_entries_of_killed_agent(node):
     node.do("systemctl", "kill", "--kill-whom=main", "--signal=KILL", "hamgr.service")
     eventually(lambda: show(node, "ActiveState") == "failed")
     eventually(lambda: "Failed with result" in log(node, "-u", "hamgr.service"))
-    text = node.do("/opt/hamgr/bin/hamgr", "status", check=False)
+    text = node.do("/opt/hamgr/bin/hamgr", "status", "--verbose", check=False)
     status = json.loads(node.do("/opt/hamgr/bin/hamgr", "status", "--json", check=False))
     entries = [(entry["level"], entry["by"], entry["text"]) for entry in status["recent_logs"]]
     assert entries[-1] == ("warning", "systemd", "hamgr.service: Failed with result 'signal'.")
     assert ("error", "hamgr", "a disk\nis on fire") in entries
     assert all(entry[2] != "not root" for entry in entries) and len(entries) <= 6
     assert all(entry["time"] in text for entry in status["recent_logs"])
-    health = text.index(f"{status['health']}:\n")
-    assert text.index("a disk") < text.index("Failed with result") < health
+    assert text.startswith(status["health"])
+    assert text.index("a disk") < text.index("Failed with result")
 
 
 def test_systemd_credential_is_readable_by_agent_and_root(booted):

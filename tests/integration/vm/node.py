@@ -151,7 +151,7 @@ class Node:
 
     def status(self) -> str:
         """Return the output of `hamgr status`. Ignore its exit status, as one node is degraded."""
-        return self.guest.try_run(self.hamgr("status", "--run-dir", "/run/hamgr"))[1]
+        return self.guest.try_run(self.hamgr("status", "--verbose", "--run-dir", "/run/hamgr"))[1]
 
     def close(self) -> None:
         self.guest.close()

@@ -27,8 +27,6 @@ crm    n1      n1      n2         7      10.0.0.100/24     not on n2  n1      de
                                          2001:db8::100/64  not on n2  n1
 
 crm: n2 is the successor
-
-healthy
 """
 DEGRADED = """\
 cluster crm   leader n2 (term 4)   zookeeper connected   voters 2/3 reachable   failure tolerance 0
@@ -45,10 +43,6 @@ deadline, deadman, lifetime
                                          2001:db8::100/64  on n2   no conflict
 
 crm (active here for 41.0 s): n1 was evicted
-
-degraded:
-  crm has no successor and cannot fail over immediately
-  n1 is down
 """
 FROM_ZOOKEEPER = """\
 cluster crm   leader n1 (term 3)   zookeeper connected
@@ -65,19 +59,10 @@ crm    n1      n1      n2         7      10.0.0.100/24  ?       -       -
 crm: n2 is the successor
 
 pending requests: switchover crm
-
-degraded:
-  the agent is not running
-  n2 is unreachable
-  n3 has never joined the cluster
 """
 NO_SOURCE = """\
 cluster crm
 source: neither the agent nor ZooKeeper is available
-
-unknown:
-  the agent is not running
-  cannot query ZooKeeper
 """
 RECORDS = cluster.records(
     members={"n1": member(), "n2": member()},
@@ -100,7 +85,9 @@ RECORDS = cluster.records(
     ids=["healthy", "degraded", "from-zookeeper", "no-source"],
 )
 def test_status_text(status: ClusterStatus, text: str) -> None:
-    assert render.text(status) == text
+    verdict, _, details = render.text(status, verbose=True).partition("\n\n")
+    assert details.startswith(text) and verdict.startswith(f"{status.health}: ")
+    assert all(each.text in verdict and each.remedy in verdict for each in status.problems)
 
 
 @pytest.mark.parametrize(
@@ -113,22 +100,24 @@ def test_status_text(status: ClusterStatus, text: str) -> None:
 )
 def test_group_summary_shows_the_mode(changes: dict[str, object], line: str) -> None:
     view = snapshot(plan=plan(reason="planned", **changes))
-    assert line in render.text(from_agent(cluster.status(view))).splitlines()
+    assert line in render.text(from_agent(cluster.status(view)), verbose=True).splitlines()
 
 
 def test_holder_shows_how_long_it_has_been_active_unless_in_maintenance() -> None:
-    assert "crm (active here for 41.0 s)" in render.text(from_agent(on_holder()))
-    assert "assumed active here" in render.text(from_agent(on_holder(Maintenance.ON)))
+    assert "crm (active here for 41.0 s)" in render.text(from_agent(on_holder()), verbose=True)
+    assert "assumed active here" in render.text(from_agent(on_holder(Maintenance.ON)), verbose=True)
 
 
 def test_two_voters_tolerate_a_failure_only_through_zookeeper() -> None:
     status = from_agent(cluster.status(snapshot(voters=("n1", "n2"))))
-    assert "failure tolerance 1 through ZooKeeper" in render.text(status)
-    assert "failure tolerance 0" in render.text(replace(status, zookeeper_connected=False))
+    assert "failure tolerance 1 through ZooKeeper" in render.text(status, verbose=True)
+    assert "failure tolerance 0" in render.text(
+        replace(status, zookeeper_connected=False), verbose=True
+    )
 
 
 def test_narrow_terminal_wraps_between_header_items_and_in_the_last_column() -> None:
-    text = render.text(from_agent(on_holder(), NO_REPLIES), 92)
+    text = render.text(from_agent(on_holder(), NO_REPLIES), 92, verbose=True)
     assert max(map(len, text.splitlines())) <= 92
     assert "reachable\n  failure tolerance 0\n" in text
     assert re.search(r"  deadline,\n {60,}deadman,\n {60,}lifetime\n", text)

@@ -24,13 +24,10 @@ from tests.unit.status import cluster
 from tests.unit.status.cluster import on_holder, peer, snapshot
 
 
-def outside_the_subnet(status: AgentStatus) -> AgentStatus:
-    """Move the node out of the VIPs' subnets, so that the command sends no probes."""
-    namespace = Path("/proc/self/ns/net").stat().st_ino
+def with_peers(status: AgentStatus) -> AgentStatus:
+    peers = (cluster.status(snapshot(groups=()), node=node) for node in ("n1", "n3"))
     return replace(
-        status,
-        process=replace(status.process, network_namespace=namespace),
-        addresses=tuple(replace(vip, interface="") for vip in status.addresses),
+        status, peer_statuses={each.node: msgspec.json.encode(each).decode() for each in peers}
     )
 
 
@@ -48,7 +45,7 @@ def encode(status: AgentStatus) -> bytes:
     ],
 )
 def test_exit_status(agent: Callable[[bytes], Path], status: AgentStatus, code: int) -> None:
-    run_dir = agent(encode(outside_the_subnet(status)))
+    run_dir = agent(encode(with_peers(status)))
     result = CliRunner().invoke(command, ["--run-dir", str(run_dir), "--json"])
     assert result.exit_code == code, result.output
     assert json.loads(result.output)["source"] == "agent"
@@ -79,16 +76,16 @@ def test_frozen_agent_times_out(tmp_path: Path) -> None:
 
 
 def test_piped_output_is_neither_wrapped_nor_coloured(agent: Callable[[bytes], Path]) -> None:
-    run_dir = agent(encode(outside_the_subnet(on_holder())))
+    run_dir = agent(encode(with_peers(on_holder())))
     environment = {"COLUMNS": "40", "TERM": "xterm", "FORCE_COLOR": "1"}
-    output = CliRunner().invoke(command, ["--run-dir", str(run_dir)], env=environment).output
+    output = CliRunner().invoke(command, ["-v", "--run-dir", str(run_dir)], env=environment).output
     assert "deadline, deadman, lifetime\n" in output and "\x1b" not in output
 
 
 def with_file(file: Path, applied: str) -> AgentStatus:
     """Write a configuration file, and return the status of an agent that uses its text."""
     file.write_text(applied)
-    status = outside_the_subnet(cluster.status())
+    status = with_peers(cluster.status())
     process = replace(status.process, config=str(file), config_text_hash=text_hash(applied))
     return replace(status, process=process)
 

@@ -31,9 +31,9 @@ ENTRIES = (
 )
 
 
-def test_entries_precede_the_health_with_one_line_each() -> None:
+def test_entries_follow_the_health_with_one_line_each() -> None:
     status = replace(cluster.without_agent(records=None), recent_logs=ENTRIES)
-    _, entries, health = render.text(status).split("\n\n")
+    health, entries = render.text(status).split("\n\n")
     assert entries.splitlines() == [
         "recent journal entries of the local agent:",
         "  2026-11-23T11:03:58.420+00:00  warning  hamgr    crm: n1: blocked\ufffd[2J",

@@ -72,7 +72,7 @@ def test_status_tolerates_a_session_record_without_macs(
     store(sessions__n1=session)
     file = tmp_path / "hamgr.toml"
     file.write_text(GOOD)
-    result = CliRunner().invoke(status, ["--run-dir", str(tmp_path), "--config", str(file)])
+    result = CliRunner().invoke(status, ["-v", "--run-dir", str(tmp_path), "--config", str(file)])
     assert result.exit_code == 2, result.output
     assert "ZooKeeper, because the agent is not running" in result.output
 
@@ -105,6 +105,7 @@ def test_escape_sequences_from_zookeeper_do_not_reach_the_terminal(
     file = tmp_path / "hamgr.toml"
     file.write_text(GOOD)
     args = ["--config", str(file), *(() if command is history else ("--run-dir", str(tmp_path)))]
+    args += ["--verbose"] if command is status else []
     result = CliRunner().invoke(command, [*([str(file)] if command is diff else []), *args])
     assert "owned" in result.output
     assert [char for char in result.output if not char.isprintable() and char != "\n"] == []

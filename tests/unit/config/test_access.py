@@ -289,7 +289,7 @@ def test_expired_or_expiring_certificate_is_a_warning(folder: Path) -> None:
     found, warned = check_files(folder)
     assert found == []
     assert [warning.key for warning in warned] == ["zookeeper.ca_file", "zookeeper.cert_file"]
-    assert all(": expires in 6 days, on 20" in warning.text for warning in warned)
+    assert all(": expires in 20 days, on 20" in warning.text for warning in warned)
     expired(folder, "late")
     found, warned = check_files(folder, cert_file="late.pem", key_file="late.key")
     assert found == []
@@ -305,7 +305,7 @@ def test_expiry_is_checked_for_each_certificate_in_a_file(folder: Path) -> None:
     (folder / "both.pem").write_text(both)
     found, (coming, going, _own) = check_files(folder, ca_file="both.pem")
     assert found == []
-    assert "both.pem: certificate 1 of 2 expires in 6 days, on 20" in coming.text
+    assert "both.pem: certificate 1 of 2 expires in 20 days, on 20" in coming.text
     assert "both.pem: certificate 2 of 2 expired on 20" in going.text
 
 

@@ -169,7 +169,9 @@ def watchdog(**changes: Any) -> WatchdogDevice:
 
 def facts(**changes: Any) -> Facts:
     """Return the healthy facts with some of them replaced."""
+    own = changes.get("agent", agent())
     good = Facts(
+        status=cluster.from_agent(own) if isinstance(own, AgentStatus) else own,
         config=ConfigFile(path="/etc/hamgr/hamgr.toml"),
         here=here(),
         agent=agent(),

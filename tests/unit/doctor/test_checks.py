@@ -3,7 +3,6 @@
 import inspect
 from typing import Any
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -32,7 +31,6 @@ from hamgr.doctor.network import UNROUTED_ADDRESS
 from hamgr.doctor.registry import CHECKS, examine, name_of, verdict
 from hamgr.model.records import Voters
 from hamgr.model.types import SECOND
-from hamgr.replication.summary import Summary, Traffic
 from tests.unit.doctor.healthy import (
     NET,
     RING2,
@@ -166,25 +164,11 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         "the agent's configuration differs from the",
     ),
     (
-        "agent running",
-        {"agent": replace(process(reason="cannot remove leftovers"), snapshot=None)},
-        FAULT,
-        "n2",
-        "cannot remove leftovers",
-    ),
-    (
-        "configuration in use",
-        {"agent": process(config_refused="there is no interface ring1")},
-        FAULT,
-        "n2",
-        "the agent rejected the applied configuration",
-    ),
-    (
-        "agent running",
+        "requirements",
         {"agent": view(peers=(peer("n1", config="fedc"), peer("n3")))},
         FAULT,
+        "config_mismatch",
         "n1",
-        "configuration",
     ),
     (
         "key file",
@@ -208,31 +192,6 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         f"has key {NEW}, but the agent uses key {KEY}",
     ),
     (
-        "database reports",
-        {
-            "agent": agent(
-                databases={"crm": {"db": Summary(traffic=Traffic(dropped={"format.n3": 9}))}}
-            )
-        },
-        FAULT,
-        agent().node,
-        "9 datagrams from n3",
-    ),
-    (
-        "key on all nodes",
-        {"agent": agent(counters={"dropped_last_minute": {"key.n3": 120}})},
-        FAULT,
-        "n3",
-        "120 of its heartbeats in the last minute were signed with a key that this node",
-    ),
-    (
-        "key on all nodes",
-        {"agent": keys((NEW, KEY), (NEW, KEY), (KEY,))},
-        FAULT,
-        "n3",
-        f"lacks key {NEW}, the signing key of n2, n1",
-    ),
-    (
         "key on all nodes",
         {"agent": keys((KEY, NEW), (KEY,), (KEY,))},
         NOTE,
@@ -246,34 +205,6 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         NOTE,
         "cluster",
         "4 voters: n1, n2, n3, n4",
-    ),
-    (
-        "rings",
-        {"agent": view(peers=(peer("n1"), peer("n3", last_seen_ago=9 * SECOND)))},
-        FAULT,
-        "n3",
-        "for 9.0 s on any ring",
-    ),
-    (
-        "rings",
-        {"agent": view(peers=(peer("n1"),))},
-        FAULT,
-        "n3",
-        "no heartbeat ever arrived on any",
-    ),
-    (
-        "rings",
-        {"agent": view(peers=(peer("n1", rings_ago=(31, 7 * SECOND)), peer("n3")))},
-        FAULT,
-        "n1, ring 2",
-        "for 7.0 s on this",
-    ),
-    (
-        "rings",
-        {"agent": view(peers=(peer("n1", rings_ago=(31,)), peer("n3")))},
-        FAULT,
-        "n1, ring 2",
-        "no heartbeat ever arrived on this",
     ),
     (
         "rings",
@@ -559,25 +490,6 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         NOTE,
         "a:1",
         "of 4001 to 10000",
-    ),
-    (
-        "connected",
-        {"agent": view(zookeeper=False, zookeeper_reason="not connected")},
-        FAULT,
-        "n2",
-        "ZooKeeper: not connected",
-    ),
-    (
-        "connected",
-        {
-            "agent": replace(
-                view(zookeeper=False, zookeeper_reason="not connected"),
-                zookeeper_error="a:1 does not let user hamgr in",
-            )
-        },
-        FAULT,
-        "n2",
-        "ZooKeeper: a:1 does not let user hamgr in",
     ),
     (
         "connected",
@@ -899,20 +811,6 @@ def test_harmless_variations_are_not_reported(changes: dict[str, Any]) -> None:
     ] == []
 
 
-def test_non_voters_in_a_large_cluster_need_not_reach_each_other() -> None:
-    nodes = tuple(
-        msgspec.structs.replace(cluster.SPEC.nodes[0], name=f"n{n}", voter=n > 3)
-        for n in range(1, 10)
-    )
-    large = replace(
-        agent(),
-        spec=replace(cluster.SPEC, nodes=nodes),
-        snapshot=snapshot(plan=None, peers=(peer("n1"),)),
-    )
-    reported = {item.where: item.severity for item in found({"agent": large}, "rings")}
-    assert (reported["n3"], reported["n4"]) == (NOTE, FAULT)
-
-
 @pytest.mark.parametrize(
     ("missing", "checks"),
     [
@@ -920,8 +818,7 @@ def test_non_voters_in_a_large_cluster_need_not_reach_each_other() -> None:
             "agent",
             {
                 "configuration in use",
-                "agent running",
-                "database reports",
+                "requirements",
                 "key in use",
                 "key on all nodes",
                 "voters",

@@ -259,5 +259,5 @@ def test_endless_answer_of_a_server_is_cut_short(
 
     with listening(drip) as port:
         began = time.monotonic()
-        zookeeper._query(None, Address(HOST, port), "srvr", zookeeper.WITHIN_S)
+        zookeeper.query(None, Address(HOST, port), "srvr", zookeeper.WITHIN_S)
         assert time.monotonic() - began < 2

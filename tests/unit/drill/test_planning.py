@@ -77,7 +77,7 @@ def observation(old="", new="", observer="n3", problems=()):
 
 @pytest.mark.parametrize("kind", DrillKind)
 def test_healthy_cluster_gets_a_prediction(kind):
-    reminder = degraded(ProblemCode.FENCE_TEST_DUE, "")
+    reminder = degraded(ProblemCode.FENCE_TEST_DUE, "", "")
     plan = plan_drill(kind, REQUEST, observation(problems=(reminder,)))
     stays = kind in (DrillKind.ZOOKEEPER, DrillKind.KILL_SERVICE)
     assert [group.after for group in plan.prediction.groups] == ["n1" if stays else "n2", "n2"]
@@ -88,7 +88,7 @@ def test_healthy_cluster_gets_a_prediction(kind):
 @pytest.mark.parametrize(
     ("kind", "asked", "changes"),
     [
-        ("zookeeper", REQUEST, {"problems": (degraded(ProblemCode.NODE_OFFLINE, ""),)}),
+        ("zookeeper", REQUEST, {"problems": (degraded(ProblemCode.NODE_OFFLINE, "", ""),)}),
         ("isolate", REQUEST, {"observer": "n1"}),
         ("isolate", REQUEST, {"old": '"reboot"', "new": '"off"'}),
         ("fence", REQUEST._replace(node="n2"), {}),

@@ -192,9 +192,15 @@ def from_agent(agent: AgentStatus, probes: dict[str, ProbeResult] = N1_REPLIES) 
         )
         for address, probe in probes.items()
     )
+    silent = {
+        each.node
+        for each in view.peers
+        if each.last_seen_ago and each not in reachable_peers(agent)
+    }
     statuses = {
-        each.node: json.encode(status(snapshot(groups=()), node=each.node)).decode()
-        for each in reachable_peers(agent)
+        each.name: json.encode(status(snapshot(groups=()), node=each.name)).decode()
+        for each in agent.spec.nodes
+        if each.name != agent.node and each.name not in silent
     }
     agent = replace(agent, probes=results, peer_statuses=agent.peer_statuses or statuses)
     return build_status(StatusInputs.from_agent(agent))
@@ -225,8 +231,8 @@ def without_agent(**changes: Any) -> ClusterStatus:
 
 
 def texts(result: ClusterStatus, code: ProblemCode) -> list[str]:
-    """Return the texts and remedies of the problems that have the given code."""
-    return [problem.message for problem in result.problems if problem.code is code]
+    """Return the texts of the problems that have the given code."""
+    return [problem.text for problem in result.problems if problem.code is code]
 
 
 def codes(result: ClusterStatus) -> list[ProblemCode]:

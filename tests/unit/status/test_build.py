@@ -1,6 +1,7 @@
 """The fields of the cluster status, from each combination of inputs."""
 
 from typing import Any
+from unittest.mock import ANY
 
 import msgspec
 import pytest
@@ -31,7 +32,8 @@ def test_json_schema() -> None:
         "version": "0.2.0",
         "keys": ["5f0c1a2b"],
         "note": "",
-        "checks": None,
+        "checks": [],
+        "probes": [],
         "fence_devices": [],
         "fence_tested": None,
         "fence_test": None,
@@ -65,6 +67,21 @@ def test_json_schema() -> None:
         "failure_tolerance": 1,
         "requests": [],
         "recent_logs": [],
+        "last_failover": None,
+        "met": [
+            {
+                "code": "node_status_missing",
+                "subject": name,
+                "state": "met",
+                "severity": "healthy",
+                "text": "",
+                "remedy": "",
+                "age_s": 0,
+                "violated_for_s": None,
+                "is_outage": False,
+            }
+            for name in ("n1", "n2", "n3")
+        ],
         "problems": [],
         "health": "healthy",
         "notes": [],
@@ -77,7 +94,7 @@ def test_json_schema() -> None:
                 "last_seen_ms": None,
                 "incarnation": 2,
                 "note": "this node",
-                "checks": [],
+                "probes": [ANY, ANY],
             },
             node | {"name": "n3", "witness": True, "note": "witness"},
         ],

@@ -46,7 +46,7 @@ def status_with(remote: PeerView, view: GroupView) -> ClusterStatus:
 def test_clone_is_healthy_without_holder_or_successor() -> None:
     status = status_with(n1(), local())
     assert (status.health, status.problems) == ("healthy", ())
-    lines = [" ".join(line.split()) for line in render.text(status).splitlines()]
+    lines = [" ".join(line.split()) for line in render.text(status, verbose=True).splitlines()]
     assert "lb (clone) n1, n2 - - - - - -" in lines
     assert "lb: runs on every eligible node" in lines
     [_, lb] = status.groups
@@ -104,4 +104,4 @@ def test_missing_clone_instance_is_reported(
 def test_location_of_a_clone_is_unknown_without_an_agent() -> None:
     status = cluster.without_agent(spec=SPEC)
     assert (status.groups[1].active, codes(status)) == (None, [ProblemCode.AGENT_UNAVAILABLE])
-    assert "lb     (clone)  ?" in render.text(status)
+    assert "lb     (clone)  ?" in render.text(status, verbose=True)

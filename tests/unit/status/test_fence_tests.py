@@ -82,13 +82,13 @@ def test_each_node_shows_its_last_successful_test(source: Source) -> None:
     ],
 )
 def test_fence_test_column(source: Source, tests: LastTests, cell: str) -> None:
-    header, n1, _, n3 = render.text(source(tests)).split("\n\n")[1].splitlines()
+    header, n1, _, n3 = render.text(source(tests), verbose=True).split("\n\n")[2].splitlines()
     column = slice(header.index("FENCE TEST"), header.index("NOTE"))
     assert (n1[column].strip(), n3[column].strip()) == (cell, "-")
 
 
 def test_column_is_omitted_without_devices() -> None:
-    assert "FENCE TEST" not in render.text(cluster.from_agent(cluster.status()))
+    assert "FENCE TEST" not in render.text(cluster.from_agent(cluster.status()), verbose=True)
 
 
 @both_sources
@@ -129,4 +129,5 @@ def test_no_reminder(source: Source, tests: LastTests, interval_s: float) -> Non
 def test_reminder_starts_when_the_age_exceeds_the_interval() -> None:
     tests: LastTests = {"n1": TEST, "n2": TEST}
     assert overdue(from_agent(tests, interval_s=3.0 * DAY_S)) == []
-    assert len(overdue(from_agent(tests, interval_s=3.0 * DAY_S - 1))) == 2
+    [text] = overdue(from_agent(tests, interval_s=3.0 * DAY_S - 1))
+    assert "n1" in text and "n2" in text

@@ -19,7 +19,9 @@ def test_node_without_a_signing_key_is_reported() -> None:
     [text] = texts(status, ProblemCode.KEY_MISSING)
     assert f"key {NEW} is missing on n3" in text and "from n1, n2" in text
     assert status.health == "degraded"
-    assert f"{NEW} +{OLD}  " in render.text(status) and f"  {OLD}  " in render.text(status)
+    assert f"{NEW} +{OLD}  " in render.text(status, verbose=True) and f"  {OLD}  " in render.text(
+        status, verbose=True
+    )
     assert {row.name: row.keys for row in status.nodes} == keys
 
 

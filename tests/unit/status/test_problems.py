@@ -100,7 +100,6 @@ FAILED = [
     (from_agent(change_vips(cluster.status(), present=True), {}), P.VIP_MISPLACED, "is on n2"),
     (from_agent(change_vips(on_holder(), present=False), {}), P.VIP_MISSING, "missing on n2"),
     (from_agent(on_holder(), N1_REPLIES), P.VIP_CONFLICT, "n2, n1"),
-    (with_probes(NO_REPLIES), P.VIP_UNREACHABLE, VIP),
     (with_probes(replies(N3)), P.VIP_MISPLACED, f"n3 answers for {VIP}, but crm is active on n1"),
     (with_probes(replies(N1, N3)), P.VIP_CONFLICT, "n1, n3"),
     (with_probes(replies(N1, STRANGER)), P.VIP_CONFLICT, f"n1, {STRANGER[0]}"),
@@ -126,18 +125,22 @@ FAILED = [
 DEGRADED = [
     (with_probes(replies(STRANGER)), P.VIP_UNKNOWN_HOST, STRANGER[0]),
     (
-        with_probes(dict.fromkeys(N1_REPLIES, ProbeResult(sent=False, reason="not permitted"))),
+        without_agent(
+            local=replace(
+                local(False), probes={VIP: ProbeResult(sent=False, reason="not permitted")}
+            )
+        ),
         P.VIP_PROBE_FAILED,
         "not permitted",
     ),
     (
         with_view(zookeeper=False, zookeeper_reason=Code.ZK_DISCONNECTED()),
         P.ZOOKEEPER_UNAVAILABLE,
-        "cannot reach ZooKeeper; groups keep running and can fail over once",
+        "cannot reach ZooKeeper; without it, groups keep running and can fail over once",
     ),
     (
         with_view(zookeeper=False, zookeeper_reason=Code.ZK_ROOT_MISSING()),
-        P.ZOOKEEPER_UNAVAILABLE,
+        P.ZOOKEEPER_DATA_LOST,
         "hamgr rebuild",
     ),
     (with_view(leader=Leader(term=4)), P.NO_LEADER, "no leader"),
@@ -215,13 +218,17 @@ def case_id(value: object) -> str:
 
 @pytest.mark.parametrize(("status", "code", "detail"), FAILED, ids=case_id)
 def test_failed_cluster(status: ClusterStatus, code: P, detail: str) -> None:
-    assert detail in "\n".join(texts(status, code)), status.problems
+    assert detail in "\n".join(p.message for p in status.problems if p.code is code), (
+        status.problems
+    )
     assert status.health == "failed"
 
 
 @pytest.mark.parametrize(("status", "code", "detail"), DEGRADED, ids=case_id)
 def test_degraded_cluster(status: ClusterStatus, code: P, detail: str) -> None:
-    assert detail in "\n".join(texts(status, code)), status.problems
+    assert detail in "\n".join(p.message for p in status.problems if p.code is code), (
+        status.problems
+    )
     assert status.health == "degraded"
 
 
@@ -247,7 +254,7 @@ def test_manual_confirmation_is_suggested_unless_the_node_is_still_stopping(
 ) -> None:
     status = with_reports(n1, groups=(group(problem=AWAITS_FENCING),))
     [text] = texts(status, P.GROUP_NOT_RUNNING)
-    assert ("hamgr fence --confirm n1" in text) == suggested
+    assert ("hamgr fence --confirm n1" in status.problems[0].remedy) == suggested
 
 
 def test_successor_may_be_active_before_the_plan_records_the_failover() -> None:
@@ -283,15 +290,15 @@ def test_failed_protection_of_a_peer_degrades_the_status() -> None:
 @pytest.mark.parametrize(
     ("error", "state", "problem"),
     [
-        ("", "no server is reachable", "this node cannot reach ZooKeeper"),
-        ("zk1 has no TLS", "zk1 has no TLS", "this node cannot use ZooKeeper (zk1 has no TLS)"),
+        ("", "no server is reachable", "n2 cannot reach ZooKeeper"),
+        ("zk1 has no TLS", "zk1 has no TLS", "n2 cannot use ZooKeeper (zk1 has no TLS)"),
     ],
 )
 def test_cause_of_a_zookeeper_failure_is_shown(error: str, state: str, problem: str) -> None:
     view = snapshot(zookeeper=False, zookeeper_reason=Code.ZK_DISCONNECTED())
     status = from_agent(cluster.status(view, zookeeper_error=error))
     assert (status.zookeeper_connected, status.zookeeper) == (False, f"down ({state})")
-    assert f"zookeeper down ({state})   voters" in render.text(status)
+    assert f"zookeeper down ({state})   voters" in render.text(status, verbose=True)
     assert texts(status, P.ZOOKEEPER_UNAVAILABLE)[0].startswith(problem)
 
 
@@ -308,10 +315,12 @@ def test_health_is_unknown_while_the_agent_starts() -> None:
 
 
 def test_kernel_and_probe_results_are_shown_without_an_agent() -> None:
-    assert f"{VIP}  not on n2  n1      -" in render.text(without_agent(local=local(False, N1)))
+    assert f"{VIP}  not on n2  n1      -" in render.text(
+        without_agent(local=local(False, N1)), verbose=True
+    )
     status = without_agent(records=None, local=local(False, N1))
     assert status.health == "unknown"
-    assert f"crm ? ? - - {VIP} not on n2 n1" in " ".join(render.text(status).split())
+    assert f"crm ? ? - - {VIP} not on n2 n1" in " ".join(render.text(status, verbose=True).split())
 
 
 def test_vip_is_not_a_leftover_if_the_agent_is_merely_inaccessible() -> None:

@@ -1,0 +1,280 @@
+"""`healthy` needs recent evidence for everything that the CRM example configures."""
+
+from datetime import datetime
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from hamgr.agent.status import encode_for_peers
+from hamgr.checks.prober import jobs
+from hamgr.checks.reachability import Placement
+from hamgr.cli import render
+from hamgr.client import status as client
+from hamgr.config.load import cluster_spec, parse
+from hamgr.config.probes import probe_plan
+from hamgr.control import Outage, OutageCause, Timeline, WebState
+from hamgr.model.heartbeat import GroupReport
+from hamgr.model.probes import ProbeStatus
+from hamgr.model.snapshot import ServiceView
+from hamgr.model.types import SECOND
+from hamgr.ports import BackendStatus, KernelAddress, ServiceDetails
+from hamgr.replication.model import State
+from hamgr.replication.summary import MemberSummary, Summary
+from hamgr.status.build import build_status
+from hamgr.status.inputs import StatusInputs
+from tests.unit.status import cluster
+
+SAMPLE = (Path(__file__).parents[3] / "etc/examples/crm.toml").read_text()
+CONFIG = parse(SAMPLE + '[alerts]\ncommand = "/bin/true"\n').config
+SPEC, PLAN = cluster_spec(CONFIG), probe_plan(CONFIG)
+NODES = ("n1", "n2", "n3")
+NOW = "2030-01-01T00:00:00+00:00"
+PORT = "port 10.0.0.100:5432"
+PROBES = [
+    "arp 10.0.0.100",
+    "ping 10.0.0.100",
+    PORT,
+    "arp 10.0.0.101",
+    "ping 10.0.0.101",
+    "port 10.0.0.101:80",
+    "check users",
+    *(f"zookeeper 10.0.0.1{number}:2181" for number in (1, 2, 3)),
+]
+
+
+def views(node):
+    for spec in SPEC.groups:
+        holds = node == "n1" and not spec.clone
+        state = "promoted" if holds else "started"
+        yield cluster.group(
+            name=spec.name,
+            phase="active" if holds else "inactive",
+            up=holds or spec.clone,
+            epoch=7 * holds,
+            services=tuple(ServiceView(name=each.name, state=state) for each in spec.services),
+        )
+
+
+def flushed(age_s, problem=""):
+    at = int(datetime.fromisoformat(NOW).timestamp() - age_s)
+    return ServiceDetails(values={"last_flush": at}, problem=problem)
+
+
+def pool(state):
+    return ServiceDetails(backends=(BackendStatus(name="n1", address="a:1", state=state),))
+
+
+def database(replicas):
+    states = zip(NODES, (State.PRIMARY, replicas, replicas), strict=True)
+    members = (MemberSummary(node=node, state=state, in_sync_set=True) for node, state in states)
+    return {"crm": {"db": Summary(members=tuple(members))}}
+
+
+def agent(node):
+    """Return a node's status in a healthy cluster whose groups are on n1."""
+    peers = tuple(
+        cluster.peer(
+            peer,
+            reports=tuple(
+                GroupReport(v.name, v.epoch, 0, True, bool(v.epoch), up=v.up) for v in views(peer)
+            ),
+        )
+        for peer in NODES
+        if peer != node
+    )
+    plan = replace(cluster.plan(), groups=dict.fromkeys(("crm", "web"), cluster.GROUP))
+    placed = dict.fromkeys(plan.groups, Placement("n1", 7, NODES[1:]))
+    return cluster.status(
+        cluster.snapshot(node=node, peers=peers, plan=plan, groups=tuple(views(node))),
+        node=node,
+        spec=SPEC,
+        expected=PLAN.expected,
+        wall_clock=NOW,
+        layers=dict.fromkeys(placed, ("deadman",)),
+        addresses=tuple(
+            KernelAddress(group=name, address=vip.label, interface="eth0", present=node == "n1")
+            for name in placed
+            for vip in CONFIG.group[name].vips
+        ),
+        probes=tuple(
+            ProbeStatus(name=target.name, group=target.group, epoch=epoch, passed_ago_s=1.0)
+            for job in jobs(node, PLAN, placed, NODES)
+            for target, epoch, _ in job
+        ),
+        web=WebState(is_running=True),
+        databases=database(State.STREAMING),
+        service_details={"crm": {"db": flushed(1)}, "lb": {"tryton": pool("up")}},
+    )
+
+
+def collected(*changes, on="n2"):
+    agents = {node: agent(node) for node in NODES}
+    for change in changes:
+        agents = {node: change(each) for node, each in agents.items()}
+    peers = {node: encode_for_peers(each).decode() for node, each in agents.items() if node != on}
+    return replace(agents[on], peer_statuses=peers)
+
+
+def status(*changes, on="n2"):
+    return build_status(StatusInputs.from_agent(collected(*changes, on=on)))
+
+
+def fields(node, **values):
+    return lambda each: replace(each, **values) if each.node == node else each
+
+
+def probe(probe_name, nodes=NODES, **values):
+    def change(each):
+        probes = (replace(p, **values) if p.name == probe_name else p for p in each.probes)
+        return replace(each, probes=tuple(probes)) if each.node in nodes else each
+
+    return change
+
+
+def failing(name, nodes=NODES, failures=3):
+    return probe(name, nodes, failures=failures, error="no answer")
+
+
+def details(nodes, group, service, value):
+    def change(each):
+        changed = each.service_details | {group: {service: value}}
+        return replace(each, service_details=changed) if each.node in nodes else each
+
+    return change
+
+
+def instance(node, group, **values):
+    """Change the services of a group on a node or, without values, omit them."""
+
+    def change(each):
+        groups = tuple(
+            replace(view, services=tuple(replace(s, **values) for s in view.services if values))
+            if (each.node, view.name) == (node, group)
+            else view
+            for view in each.snapshot.groups
+        )
+        return replace(each, snapshot=replace(each.snapshot, groups=groups))
+
+    return change
+
+
+def losses(age_s):
+    """Yield each way to remove one piece of evidence, or to make it this old."""
+    for name in (name for name in PROBES if not name.startswith("ping")):
+        yield probe(name, name="removed")
+        yield probe(name, passed_ago_s=age_s + 3 * name.startswith("zookeeper"))
+        yield probe(name, passed_ago_s=None)
+        yield probe(name, epoch=6)
+    for node in NODES:
+        yield fields(node, web=WebState())
+        yield details([node], "lb", "tryton", ServiceDetails())
+        for group in ("crm", "tryton", "lb"):
+            yield instance(node, group)
+            yield from (instance(node, group, state=state) for state in ("unknown", "stopped"))
+    yield fields("n1", databases={})
+    yield fields("n1", databases=database(None))
+    yield details(["n1"], "crm", "db", ServiceDetails())
+    yield details(["n1"], "crm", "db", flushed(age_s))
+
+
+def test_probes_follow_from_the_configuration():
+    assert [target.name for target in PLAN.expected.targets] == PROBES
+
+
+@pytest.mark.parametrize("node", NODES)
+def test_each_piece_of_evidence_is_needed(node):
+    assert status(on=node).problems == ()
+    assert [n for n, loss in enumerate(losses(8.1)) if not status(loss, on=node).problems] == []
+    whole = collected(on=node)
+    for peers in (None, *({name: text} for name, text in whole.peer_statuses.items())):
+        assert build_status(StatusInputs.from_agent(replace(whole, peer_statuses=peers))).problems
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.data(), st.floats(8.1, 1e6))
+def test_any_loss_of_evidence_ends_healthy_on_all_nodes_alike(data, age_s):
+    changes = data.draw(st.lists(st.sampled_from(list(losses(age_s))), min_size=1, max_size=4))
+    results = [status(*changes, on=node) for node in NODES]
+    assert {each.health for each in results} == {"degraded"}
+    assert len({frozenset(problem.key for problem in each.problems) for each in results}) == 1
+    assert all(problem.remedy for problem in results[0].problems)
+
+
+@pytest.mark.parametrize(
+    ("change", "key", "is_outage"),
+    [
+        (failing("arp 10.0.0.100", NODES[1:]), "vip_unreachable/crm/10.0.0.100", True),
+        (failing(PORT), "port_unreachable/crm/10.0.0.100:5432", True),
+        (failing(PORT, ["n3"]), "path_failing/crm/n3", False),
+        (failing("check users"), "end_to_end_failing/web/users", True),
+        (failing(PROBES[-1]), "zookeeper_server_stopped/10.0.0.13:2181", False),
+        (details(NODES, "lb", "tryton", pool("down")), "no_backend/lb/tryton", True),
+        (details(["n3"], "lb", "tryton", pool("out")), "no_backend/lb/tryton", False),
+        (details(["n1"], "crm", "db", flushed(7, "hung")), "not_committing/crm/db", True),
+        (
+            details(["n3"], "crm", "db", ServiceDetails(archive_error="x")),
+            "archive_failing/crm/db/n3",
+            False,
+        ),
+        (instance("n3", "tryton", crashes=3), "service_crashing/tryton/server/n3", False),
+        (fields("n3", certificates={"/a": NOW}), "certificate_expiring/n3", False),
+        (fields("n3", service_certificates={"/a": NOW}), "certificate_expiring/n3", False),
+        (fields("n3", web=WebState(is_running=True, is_failing=True)), "alerts_failing/n3", False),
+    ],
+)
+def test_violation_is_the_first_problem_on_every_node(change, key, is_outage):
+    for node in NODES:
+        first = status(change, on=node).problems[0]
+        assert (first.key, first.state, first.is_outage) == (key, "violated", is_outage)
+
+
+def test_one_lost_probe_is_no_problem():
+    assert not status(failing(PORT, failures=1)).problems
+
+
+def test_ping_counts_only_if_no_port_answers():
+    assert not status(failing("ping 10.0.0.100")).problems
+    assert "vip_unreachable" in cluster.codes(status(failing("ping 10.0.0.100"), failing(PORT)))
+
+
+def test_failure_on_the_only_observer_proves_nothing_if_that_has_lost_the_ring():
+    def cut(each):
+        peers = tuple(replace(peer, rings_ago=(None, 1)) for peer in each.snapshot.peers)
+        return replace(each, snapshot=replace(each.snapshot, peers=peers))
+
+    alone = failing(PORT), probe(PORT, ["n3"], name="removed")
+    assert (status(*alone).health, status(*alone, cut).health) == ("failed", "degraded")
+
+
+def test_disabled_probe_is_named_instead_of_required():
+    expected = probe_plan(parse(f'{SAMPLE}[probes]\ndisable = ["{PORT}"]').config).expected
+    result = status(failing(PORT), fields("n2", expected=expected))
+    assert not result.problems and PORT in render.text(result)
+    assert parse(f'{SAMPLE}[probes]\ndisable = ["port 10.0.0.100:1"]').errors
+
+
+def test_incident_fits_one_screen_and_begins_with_the_verdict():
+    move = Outage(
+        group="crm",
+        cause=OutageCause.NODE_FAILURE,
+        origin="n3",
+        target="n1",
+        epoch=7,
+        began=0,
+        ended=SECOND,
+    )
+    timeline = fields("n1", timeline=Timeline(now=61 * SECOND, outages=(move,)))
+    result = status(timeline, *map(failing, PROBES))
+    lines = render.text(result, 100).splitlines()
+    assert len(lines) <= 24 and max(map(len, lines)) <= 100
+    assert lines[0].startswith("failed") and result.problems[0].code in lines[1]
+    assert (result.last_failover.origin, result.last_failover.ago_s) == ("n3", 60)
+
+
+def test_wait_ignores_evidence_from_before_its_start(monkeypatch):
+    replies = iter([collected(), collected(failing(PORT))])
+    monkeypatch.setattr(client.agent, "status", lambda *_, **__: next(replies))
+    assert client.wait_until_healthy(Path(), Path(), client.RETRY_S).health == "failed"
