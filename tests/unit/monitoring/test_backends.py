@@ -37,7 +37,9 @@ def status(requests: int, errors: int) -> ClusterStatus:
 
 
 def test_status_has_a_row_for_each_backend():
-    rows = [line.split() for line in text(status(10, 4)).splitlines() if "lb/web" in line]
+    rows = [
+        line.split() for line in text(status(10, 4), verbose=True).splitlines() if "lb/web" in line
+    ]
     assert rows == [
         ["lb/web", "n1", "n3", "up", "37", "-", "12.5", "4", "250", "ms"],
         ["lb/web", "n2", "n3", "draining", *"-----"],
