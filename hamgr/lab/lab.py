@@ -240,12 +240,12 @@ class Lab:
             raise LabError(f"ring {ring} does not exist; the lab has {self.spec.rings} rings")
         return self._change_faults(lambda faults: faults.cut.append((self._node(name).name, ring)))
 
-    def isolate(self, name: str) -> Instant:
-        """Drop all traffic of a node, including ZooKeeper's. Its links keep carrier."""
+    def isolate(self, *names: str) -> Instant:
+        """Drop all traffic of some nodes, including ZooKeeper's. Their links keep carrier."""
 
         def drop_both_directions(faults: Faults) -> None:
-            faults.outbound_dropped.append(self._node(name).name)
-            faults.inbound_dropped.append(name)
+            faults.outbound_dropped += [self._node(name).name for name in names]
+            faults.inbound_dropped += names
 
         return self._change_faults(drop_both_directions)
 

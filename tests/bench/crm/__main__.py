@@ -3,11 +3,14 @@
 Example: `make crm-bench ROWS=primary-cut,switchover RUNS=3`
 """
 
+import itertools
 import json
+import math
 import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
+from functools import partial
 from pathlib import Path
 
 import click
@@ -51,25 +54,22 @@ def main(
 ) -> None:
     """Run the benchmark and print the results. Exit with status 1 if a run fails."""
     rows = tuple(row for row in rows if not (without_tryton and row == "tryton"))
-    compared = dict.fromkeys(filter(None, (ROWS[row].compared_with for row in rows)))
-    plans: dict[str, tuple[Callable[[], AbstractContextManager[System]], Iterable[str], int]] = {
-        Hamgr.name: (lambda: running_hamgr(not without_tryton), rows, runs),
-        Patroni.name: (
-            running_patroni,
-            () if patroni_runs == 0 else compared,
-            patroni_runs or runs,
-        ),
+    plans = _plans(rows, runs, patroni_runs)
+    starters: dict[str, Callable[..., AbstractContextManager[System]]] = {
+        Hamgr.name: partial(running_hamgr, not without_tryton),
+        Patroni.name: running_patroni,
     }
     results: Results = {name: {} for name in plans}
     failures = 0
     try:
         with benchmark_lock(_OTHERS_END_WITHIN_S, _log):
-            for name, (running, selected, count) in plans.items():
+            for loop_disks, (name, plan) in itertools.product((False, True), plans.items()):
+                selected = {r: n for r, n in plan.items() if n and ROWS[r].loop_disks == loop_disks}
                 try:
                     if selected:
                         _log(f"starting {name}")
-                        with running() as system:
-                            _measure(system, selected, count, scale, results[name])
+                        with starters[name](loop_disks=loop_disks) as system:
+                            _measure(system, selected, scale, results[name])
                 except (AssertionError, LabError, OSError) as error:
                     failures += 1
                     _log(f"{name} failed: {error}")
@@ -80,14 +80,27 @@ def main(
     sys.exit(bool(failures))
 
 
+def _plans(rows: Iterable[str], runs: int, patroni_runs: int | None) -> dict[str, dict[str, int]]:
+    """Return the number of runs by system and row, including the rows that targets refer to."""
+    plans: dict[str, dict[str, int]] = {Hamgr.name: {}, Patroni.name: {}}
+    for selected in rows:
+        needed = (ROWS[selected].relative_to, (Hamgr.name, selected), (Patroni.name, selected))
+        for system, name in filter(None, needed):
+            if system == Hamgr.name:
+                plans[system][name] = runs or ROWS[name].runs
+            elif ROWS[name].patroni_runs and patroni_runs != 0:
+                plans[system][name] = patroni_runs or runs or ROWS[name].patroni_runs
+    return plans
+
+
 def _measure(
-    system: System, rows: Iterable[str], runs: int, scale: int, values: dict[str, list[float]]
+    system: System, runs: dict[str, int], scale: int, values: dict[str, list[float]]
 ) -> None:
     _log(f"loading pgbench's tables at scale {scale}")
     system.load(scale)
-    for name in rows:
+    for name, count in runs.items():
         row = ROWS[name]
-        for number in range(runs or row.runs):
+        for number in range(count):
             system.restore()
             system.wait_writing()
             system.wait_replayed()
@@ -107,16 +120,18 @@ def _table(results: Results) -> Iterable[str]:
     yield "| --- | --- | --- | --- | --- | --- |"
     for name, values in results[Hamgr.name].items():
         row = ROWS[name]
-        value, limit, patroni = row.summarize(values), row.limit, ""
-        if others := results[Patroni.name].get(row.compared_with):
-            limit *= row.summarize(others)
-            patroni = f"{row.summarize(others):.2f} {row.unit}"
-        has_target = bool(others) or not row.compared_with
-        target = f"{limit:.2f} {row.unit} | {'yes' if value <= limit else 'NO'}"
-        yield (
-            f"| {row.title} | {len(values)} | {value:.2f} {row.unit} | {patroni} | "
-            f"{target if has_target else ' | '} |"
-        )
+        base = results[row.relative_to[0]].get(row.relative_to[1]) if row.relative_to else [1.0]
+        cells = [row.title, str(len(values))]
+        for each in (values, results[Patroni.name].get(name)):
+            cells.append(_format(row.summarize(each), row.unit) if each else "")
+        if base and math.isfinite(limit := row.limit * row.summarize(base)):
+            is_met = row.summarize(values) <= limit and math.isfinite(max(values))
+            cells += [_format(limit, row.unit), "yes" if is_met else "NO"]
+        yield f"| {' | '.join(cells)} |"
+
+
+def _format(value: float, unit: str) -> str:
+    return f"{value:.2f} {unit}" if math.isfinite(value) else "failed"
 
 
 def _log(text: str) -> None:

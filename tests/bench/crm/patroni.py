@@ -143,10 +143,10 @@ class Patroni(System):
 
 
 @contextmanager
-def running_patroni() -> Iterator[Patroni]:
-    """Run a Patroni cluster that has the writer's table."""
+def running_patroni(**options: Any) -> Iterator[Patroni]:
+    """Run a Patroni cluster that has the writer's table. See `prepared_cluster`."""
     install()
-    with prepared_cluster("benchp", nodes=6, non_members=3, systemd=False) as cluster:
+    with prepared_cluster("benchp", nodes=6, non_members=3, systemd=False, **options) as cluster:
         lab = cluster.lab
         cluster.data = f"{DATA_ROOT}/patroni"
         # The lab's short ticks would limit sessions to half of Patroni's minimum `ttl`.

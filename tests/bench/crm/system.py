@@ -1,16 +1,18 @@
 """What the two compared systems have in common: the data, the writers and the measurement."""
 
 import itertools
+import math
 import time
 from abc import ABC, abstractmethod
 from contextlib import suppress
 
-from hamgr.lab.spec import LabError
+from hamgr.lab.spec import VIP, LabError, address
 from hamgr.model.types import SECOND, Instant
 from tests.integration.postgresql import writer as client
 from tests.integration.postgresql.cluster import AS_POSTGRES, Cluster
 from tests.integration.postgresql.writer import Commit
 
+CUT_OFF_S = 120
 WRITES_PER_SECOND = 50
 ACCOUNTS_PER_SCALE = 100_000
 """The rows of pgbench_accounts for each unit of pgbench's scale factor."""
@@ -44,6 +46,10 @@ class System(ABC):
     def write_targets(self) -> tuple[str, ...]:
         """Return the nodes to which clients connect, or ("",) for the VIP."""
 
+    def primary_address(self) -> str:
+        """Return the address at which a client reaches the current primary."""
+        return address(self.primary(), 1) if any(self.write_targets()) else VIP
+
     def load(self, scale: int) -> None:
         """Create pgbench's tables, and start the writers, which update them."""
         cluster, primary = self.cluster, self.primary()
@@ -75,8 +81,12 @@ class System(ABC):
         self.cluster.wait(is_replayed, "the replicas to replay")
 
     def outage_s(self, since: Instant) -> float:
-        """Wait for a write, and return the longest time without one after `since`."""
-        self.wait_writing()
+        """Return the longest time without a write after `since`, or infinity at `CUT_OFF_S`."""
+        now = time.monotonic_ns()
+        while not any(writer.has_written_since(now) for writer in self.cluster.writers):
+            if time.monotonic_ns() - since > CUT_OFF_S * SECOND:
+                return math.inf
+            time.sleep(0.1)
         times = sorted(commit.acknowledged for commit in self.cluster.commits())
         return max(end - start for start, end in itertools.pairwise(times) if end > since) / SECOND
 

@@ -18,6 +18,7 @@ import os
 import shutil
 import signal
 import subprocess
+import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -30,6 +31,7 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT, SYSTEMD
 from hamgr.lab.spec import CLIENT, VIP, address
 from hamgr.model.types import MILLISECOND
+from tests.integration.install.disks import Disk
 from tests.integration.lab.harness import running_lab
 from tests.integration.postgresql import writer as client
 from tests.integration.postgresql.writer import Commit, Writer
@@ -82,6 +84,7 @@ class Cluster:
         """The data directory, as each node sees it."""
         self.programs = programs(version)
         self.writers: list[Writer] = []
+        self.disks: dict[str, Disk] = {}
         self._stack, self._numbers = stack, itertools.count(1)
 
     def path(self, node: str, path: str = "") -> Path:
@@ -300,9 +303,22 @@ class Cluster:
 
     def mount_disks(self, path: str, options: str) -> None:
         """Mount a tmpfs at a private path of each node, and restart systemd so that it sees it."""
+        self._mount(path, lambda _: ("-t", "tmpfs", "-o", options, "tmpfs"))
+
+    def mount_loop_disks(self, size_mb: int) -> None:
+        """Put each node's data on an entry of `disks`, which can hang or slow down."""
+        root = Path(self._stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
+        for name in self.nodes:
+            self.disks[name] = disk = Disk(root / name)
+            self._stack.callback(disk.remove)
+            disk.create(size_mb)
+            shutil.chown(disk.path, "postgres", "postgres")
+        self._mount(DATA_ROOT, lambda name: ("--bind", str(self.disks[name].path)))
+
+    def _mount(self, path: str, source: Callable[[str], Sequence[str]]) -> None:
         for name in self.nodes:
             node, disk = self.lab.nodes[name], self.path(name, path)
-            subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", disk], check=True)
+            subprocess.run(["mount", *source(name), disk], check=True)
             self._stack.callback(subprocess.check_call, ["umount", "--lazy", str(disk)])
             node.cgroup.below(SYSTEMD).remove()
             node.start_machine()
@@ -326,6 +342,7 @@ def prepared_cluster(
     *,
     version: int = DEBIAN_VERSION,
     disk_mb: int = 0,
+    loop_disks: bool = False,
     interval_ms: int = 200,
     initdb: Sequence[str] = (),
     systemd: bool = True,
@@ -352,7 +369,9 @@ def prepared_cluster(
         )
         cluster = Cluster(lab, version, stack)
         stack.callback(save_logs, cluster)
-        if disk_mb:
+        if loop_disks:
+            cluster.mount_loop_disks(disk_mb or 8000)
+        elif disk_mb:
             cluster.mount_disks(DATA_ROOT, f"size={disk_mb}m,mode=755,uid=postgres,gid=postgres")
         for node in cluster.nodes:
             shutil.chown(cluster.path(node, "/run/postgresql"), "postgres", "postgres")
