@@ -131,7 +131,7 @@ class Agent:
         self._loop.stalled = self._stalled
         self._loop.intercept = self._intercept
         self._dispatcher = Dispatcher(ports, self._disk, self.post, ended=self._end)
-        self._requests = RequestSubmitter(self._calls, ports.coordinator)
+        self._requests = RequestSubmitter(self._calls, ports.coordinator, ports.services.databases)
         self._fence_tester = FenceTester(
             self.current_engine,
             ports.devices,

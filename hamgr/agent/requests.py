@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from hamgr.agent.calls import PendingCalls
 from hamgr.control import CommandError, ErrorCode
 from hamgr.model.effects import Op
@@ -17,8 +19,9 @@ from hamgr.model.records import (
     bind_to_incarnation,
     member_path,
 )
-from hamgr.model.types import OpKind, Outcome
+from hamgr.model.types import GroupName, OpKind, Outcome, RequestKind, RequestState
 from hamgr.ports import Coordinator
+from hamgr.replication.summary import Summary
 
 RETRY_S = 0.2
 """Delay before a write with an unknown outcome is repeated."""
@@ -33,8 +36,13 @@ _WRITE_FAILURES = {
 class RequestSubmitter:
     """Handles the `request` command of the control socket."""
 
-    def __init__(self, calls: PendingCalls, coordinator: Coordinator) -> None:
-        self._calls, self._coordinator = calls, coordinator
+    def __init__(
+        self,
+        calls: PendingCalls,
+        coordinator: Coordinator,
+        databases: Callable[[], dict[GroupName, dict[str, Summary]]] = dict,
+    ) -> None:
+        self._calls, self._coordinator, self._databases = calls, coordinator, databases
         self._watchers: list[Callable[[RecordRead], None]] = []
         self._members: dict[str, Record | None] = {}
         """The member records by path."""
@@ -57,6 +65,8 @@ class RequestSubmitter:
         `progress` receives a message for each step and each new plan. Raises CommandError if the
         request could not be written to ZooKeeper.
         """
+        if refusal := self._unfinished_upgrade(request):
+            return replace(request, state=RequestState.REFUSED, reason=refusal)
         result: asyncio.Future[Request] = asyncio.get_running_loop().create_future()
 
         def watcher(event: RecordRead) -> None:
@@ -81,6 +91,19 @@ class RequestSubmitter:
             return None
         finally:
             self._watchers.remove(watcher)
+
+    def _unfinished_upgrade(self, request: Request) -> str:
+        """Return why maintenance must not end, or "". An older leader would not know."""
+        if request.kind != RequestKind.MAINTENANCE_OFF:
+            return ""
+        for group, summaries in self._databases().items():
+            nodes = {node for each in summaries.values() for node in each.traffic.incompatible}
+            if nodes and request.group in ("", group):
+                return (
+                    f"the database of {group} cannot work with the version of hamgr on "
+                    f"{', '.join(sorted(nodes))}; upgrade and restart all agents first"
+                )
+        return ""
 
     async def _store(self, request: Request, progress: Callable[[str], None]) -> None:
         """Write the request to ZooKeeper. Raises CommandError if it was definitely not written.

@@ -146,6 +146,10 @@ class Database(Cluster, ABC):
             return None
         return control.send_request(node.run_directory / "hamgr", {"do": "status"}).get("status")
 
+    def summary(self, node: Node) -> dict[str, Any]:
+        """Return the state of the database as a node sees it."""
+        return _summary(self.agent_status(node))
+
     def member(self, node: Node) -> dict[str, Any]:
         """Return a member's entry in its own summary, or {} if the agent is down."""
         return member_of(node.name, self.agent_status(node))
@@ -174,8 +178,12 @@ class Database(Cluster, ABC):
 
 def member_of(node: str, status: dict[str, Any] | None) -> dict[str, Any]:
     """Return a member's entry in an agent's status, or {}."""
-    summary = (status or {}).get("databases", {}).get(GROUP, {}).get(SERVICE) or {"members": []}
-    return next((dict(each) for each in summary["members"] if each["node"] == node), {})
+    return next((dict(each) for each in _summary(status)["members"] if each["node"] == node), {})
+
+
+def _summary(status: dict[str, Any] | None) -> dict[str, Any]:
+    summary = (status or {}).get("databases", {}).get(GROUP, {}).get(SERVICE)
+    return {"members": [], "traffic": {}, **(summary or {})}
 
 
 def example(name: str, parameters: Mapping[str, object] | None = None) -> str:

@@ -173,10 +173,15 @@ def test_upgrade_from_0_2(kind: type[Database], monkeypatch: pytest.MonkeyPatch)
             install(primary)
         primary.run("hamgr maintenance on --yes")
         database.site.each(install)
-        for node in (*database.others(primary), primary):
+        first, second = database.others(primary)
+        for node in (first, second, primary):
+            if node is second:
+                wait_for(lambda: database.summary(first)["traffic"].get("incompatible"), "0.2")
+                assert first.attempt("hamgr maintenance off").returncode
             node.run("systemctl restart hamgr")
             wait_for(lambda: database.member(node).get("state"), "the new worker")  # noqa: B023
         database.wait_online()
+        wait_for(lambda: not database.summary(primary)["traffic"].get("incompatible"), "reports")
         primary.run("hamgr maintenance off")
         if isinstance(database, Postgresql):
             query = "SELECT ssl FROM pg_stat_replication JOIN pg_stat_ssl USING (pid)"
