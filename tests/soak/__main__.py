@@ -6,7 +6,8 @@ The database runs on three installed nodes under the shipped units. A fault is o
 --kinds lists, or a pair of them. Clients write through the VIP and to each node's own address.
 "Verification" in docs/reference/replication.md defines the counts of the last line.
 
-The exit status is 1 if a count is not 0, except those that the run announces as reported only.
+The exit status is 1 if a count is not 0, except "decisions" and those that the run announces as
+reported only.
 """
 
 import argparse
@@ -80,7 +81,7 @@ def run_cluster(
         if not run.events:
             raise
     finally:
-        totals.update(run.findings(), acknowledged=len(run.commits()))
+        totals.update(run.findings(), acknowledged=len(run.commits()), decisions=run.decisions)
         run.save_logs(arguments.logs / f"fault-{number}")
 
 
@@ -141,7 +142,8 @@ def main() -> int:
             is_complete = True
     finally:
         log(f"the logs are in {arguments.logs}" + "; the run is incomplete" * (not is_complete))
-        log("  ".join(f"{name} {totals[name]}" for name in ("faults", "acknowledged", *FINDINGS)))
+        counts = ("faults", "acknowledged", *FINDINGS, "decisions")
+        log("  ".join(f"{name} {totals[name]}" for name in counts))
     return int(not is_complete or any(totals[name] for name in FINDINGS if name not in allowed))
 
 

@@ -43,6 +43,8 @@ class Run:
         """The cause of each manual repair."""
         self.needless_clones: list[str] = []
         """For each fault and node with a needless clone, the first log line about it."""
+        self.decisions = 0
+        """How often hamgr correctly asked for `accept-loss`, after two members were restored."""
         self.statements: list[health.Statement] = []
         """What the nodes said during long outages."""
         self.events: list[str] = []
@@ -53,6 +55,7 @@ class Run:
         self._roles = dict(zip(Target, (node.name for node in database.nodes), strict=True))
         self._clones: set[str] = set()
         self._damaged: set[Node] = set()
+        self._destroyed: set[Commit] = set()
 
     def start(self) -> None:
         """Wait for the new cluster, and start to judge its statements. Raises Miss."""
@@ -65,9 +68,9 @@ class Run:
         self.database.cleanup.enter_context(repeating(self._collect_statements, 1))
 
     def commits(self, since: Instant = 0) -> list[Commit]:
-        """Return the commits that were acknowledged after `since`."""
+        """Return the commits that were acknowledged after `since`, and that no fault erased."""
         commits = (commit for writer in self._writers for commit in writer.commits())
-        return [commit for commit in commits if commit.acknowledged > since]
+        return [c for c in commits if c.acknowledged > since and c not in self._destroyed]
 
     def outage_s(self, since: Instant) -> float:
         """Return the longest time without an acknowledged write through the VIP."""
@@ -101,6 +104,8 @@ class Run:
         began = time.monotonic_ns()
         miss = self._disturb(fault)
         try:
+            if len(self._damaged) > 1:
+                self._decide_if_asked(began)
             self.recover()
             self.check(began - RECHECKED)
         except Miss as error:
@@ -188,6 +193,30 @@ class Run:
             time.sleep(fault.undo_pause_s * number)
             undo()
         return miss
+
+    def _decide_if_asked(self, began: Instant) -> None:
+        """Act as the operator when both copies of a commit may have been restored. Raises Miss."""
+        database, since = self.database, time.monotonic_ns()
+
+        def decide() -> str:
+            if self._writers[0].has_written_since(since):
+                return ""
+            summary = database.summary(database.nodes[0])
+            if not (summary.get("obstacle") and summary.get("all_compared")):
+                return "no writes, and no request for a decision"
+            try:
+                commits = self.commits(began)
+                missing = [database.missing(node, commits) for node in database.nodes]
+                database.nodes[0].run(
+                    f"hamgr database accept-loss {GROUP} {summary['newest']} --yes"
+                )
+            except LabError as error:
+                return str(error)
+            self._destroyed.update(set(commits).intersection(*missing))
+            self.decisions += 1
+            return ""
+
+        self._wait(decide, time.monotonic() + self._within_s)
 
     def _compare(self, commits: list[Commit], node: Node) -> None:
         self.by_former_primaries.update(by_former_primaries(commits))
