@@ -151,8 +151,8 @@ class Addresses(Protocol):
     def add(self, group: GroupName, epoch: Epoch, probe: ProbeMode) -> None:
         """Add and announce a group's VIPs. AddressesAdded follows."""
 
-    def remove(self, group: GroupName, epoch: Epoch) -> None:
-        """Reset connections to a group's VIPs and remove the VIPs. AddressesRemoved follows."""
+    def remove(self, group: GroupName, epoch: Epoch, keep_connections: bool = False) -> None:
+        """Remove a group's VIPs as `RemoveAddresses` describes. AddressesRemoved follows."""
 
     def pin(self, group: GroupName) -> None:
         """Keep the kernel from expiring a group's VIPs during maintenance. Retries until it

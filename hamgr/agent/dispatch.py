@@ -157,7 +157,7 @@ class Dispatcher:
             case AddAddresses():
                 addresses.add(effect.group, effect.epoch, effect.probe)
             case RemoveAddresses():
-                addresses.remove(effect.group, effect.epoch)
+                addresses.remove(effect.group, effect.epoch, effect.keep_connections)
             case PinAddresses():
                 addresses.pin(effect.group)
             case UnpinAddresses():

@@ -219,5 +219,6 @@ def _service_spec(service: Service) -> ServiceSpec:
         restart_window=int(service.restart_window),
         on_failure=OnFailure(service.on_failure),
         tolerates_overlap=service.declared_stop_time == 0,
+        suspendable=service.driver_class.suspendable,
         after_vips=service.after_vips,
     )

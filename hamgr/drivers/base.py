@@ -144,6 +144,8 @@ class Driver(ABC, Generic[SettingsT]):
     """Whether a service elects its primary itself, so that its group follows (rule 30).
     The driver passes `primary_term` to `report_score` whenever it changes. `promote` only confirms
     the role, unless `RunService.switchover` is set, and `demote` leaves the server as it is."""
+    suspendable: ClassVar[bool] = False
+    """Whether `demote` honors `RunService.suspend`, which needs a `stop_time` of 0 (rule 32)."""
     reports_lag: ClassVar[bool] = False
     """Whether the driver reports the lag in bytes in its `summary`."""
     accepts_monitor_command: ClassVar[bool] = False
@@ -308,18 +310,29 @@ class Driver(ABC, Generic[SettingsT]):
         self.details[service] = details
 
     def report_score(
-        self, service: ServiceKey, score: int, reason: str = "", primary_term: int = 0
+        self,
+        service: ServiceKey,
+        score: int,
+        reason: str = "",
+        primary_term: int = 0,
+        *,
+        resumable: bool = False,
     ) -> None:
         """Report how suitable this node is for a service, and remember it for `replay_scores`.
 
         Higher is better, and a negative score makes the node ineligible. Report a score before
         finishing the action that determined it, because the result may trigger a promotion.
         `primary_term` is positive while the member of a self-electing service is the primary, and
-        must not be lower after a later election.
+        must not be lower after a later election. `resumable` is true while a primary is suspended.
         """
         group, name = service
         self._scores[service] = ServiceScored(
-            group=group, service=name, score=score, reason=reason, primary_term=primary_term
+            group=group,
+            service=name,
+            score=score,
+            reason=reason,
+            primary_term=primary_term,
+            resumable=resumable,
         )
         self.context.post(self._scores[service])
 

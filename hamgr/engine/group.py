@@ -582,6 +582,7 @@ class LocalGroup:
         for service in self.services:
             if service.spec.name == event.service:
                 service.record_score(event.score, event.reason, event.primary_term)
+                service.is_resumable = event.resumable
 
     # Steps
 
@@ -908,7 +909,18 @@ class LocalGroup:
 
     def _remove_addresses(self) -> list[fx.Effect]:
         self._change_addresses(AddressEvent.REMOVE)
-        return [fx.RemoveAddresses(group=self.spec.name, epoch=self.epoch)]
+        keep = any(map(self._may_suspend, self.services))
+        return [fx.RemoveAddresses(group=self.spec.name, epoch=self.epoch, keep_connections=keep)]
+
+    def _may_suspend(self, service: LocalService) -> bool:
+        """Return whether the stop in progress may leave a primary suspended (rule 32.1)."""
+        reason = self.cause.reason
+        return (
+            self.state is Lifecycle.STOPPING
+            and reason is not None
+            and reason.code is Code.LEASE_LOST
+            and self.spec.may_suspend(service.spec)
+        )
 
     def _cancel_runs(self) -> list[fx.Effect]:
         """Cancel the running monitors and a start or promotion. Stops are never cancelled."""
@@ -938,6 +950,7 @@ class LocalGroup:
             target=self.cause.target,
             reason=text(self.cause.reason),
             planned=self.cause.planned,
+            suspend=action is ServiceAction.DEMOTE and self._may_suspend(service),
         )
 
     def _log(self, reason: Reason) -> fx.Log:

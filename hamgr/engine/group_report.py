@@ -79,6 +79,7 @@ def build_report(
         primary_term=group.follower.primary_term,
         switching_over=group.follower.is_switching_over,
         stray=stray,
+        resumable=any(service.is_resumable for service in local.services),
     )
 
 

@@ -263,6 +263,8 @@ class LocalService:
         self.score_reason = ""
         self.primary_term = 0
         """The term in which a self-electing service has its primary on this node, or 0."""
+        self.is_resumable = False
+        """The driver reports a suspended primary (rule 32)."""
         self.blocked = False
         """The service exceeded its restart limit and is left as it is until `hamgr clear`."""
         self._was_primary = False

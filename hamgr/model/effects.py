@@ -115,6 +115,8 @@ class RemoveAddresses(Struct, frozen=True, kw_only=True):
 
     group: GroupName
     epoch: Epoch
+    keep_connections: bool = False
+    """Close the connections only if the VIPs have not returned in time (rule 32.2)."""
 
 
 class PinAddresses(Struct, frozen=True, kw_only=True):
@@ -152,6 +154,8 @@ class RunService(Struct, frozen=True, kw_only=True):
     planned: bool = False
     switchover: bool = False
     """For `promote` of a self-electing service: ask the database to make this member primary."""
+    suspend: bool = False
+    """For `demote`: the driver may hold the primary's clients instead of stopping it (rule 32)."""
 
 
 class CancelService(Struct, frozen=True, kw_only=True):

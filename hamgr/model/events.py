@@ -147,6 +147,8 @@ class ServiceScored(Struct, frozen=True, kw_only=True):
     reason: str = ""
     primary_term: int = 0
     """For a self-electing service, the term in which this node's member is the primary, or 0."""
+    resumable: bool = False
+    """The service is a suspended primary, which a promotion would resume (rule 32)."""
 
 
 class AttributeChanged(Struct, frozen=True, kw_only=True):

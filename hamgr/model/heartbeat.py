@@ -101,6 +101,8 @@ class GroupReport(Struct, frozen=True, array_like=True, gc=False):
     """The sender asks the self-electing service to make its member the primary (rule 30.5)."""
     stray: Stray = Stray.NONE
     """Whether a service may run on the sender although the group is not active there (31.5)."""
+    resumable: bool = False
+    """The sender has a suspended primary, which a new grant would resume (rule 32.4)."""
 
 
 class Relay(NamedTuple):

@@ -64,6 +64,8 @@ class ServiceSpec(Struct, frozen=True, kw_only=True):
     """The service starts after the group's VIPs have been added (rule 11.5)."""
     tolerates_overlap: bool = False
     """A former instance can do no harm, so its share of `stop_within` is 0 (rule 14.6)."""
+    suspendable: bool = False
+    """The driver can keep a primary running without serving, and resume it (rule 32)."""
 
     def timeout(self, action: str) -> Duration:
         """Return the timeout of an action. A probe uses `monitor_timeout`."""
@@ -170,6 +172,10 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
     """The groups with which this group does not share a node."""
     start_after: tuple[GroupName, ...] = ()
     """The groups that must be up on some node before this group starts."""
+
+    def may_suspend(self, service: ServiceSpec) -> bool:
+        """Return whether a primary may be suspended when the lease expires (rule 32.1)."""
+        return service.suspendable and service.tolerates_overlap and not self.fencing_required
 
     def needs_confirmed_stop(self, service: ServiceSpec) -> bool:
         """Return whether an unknown state of a service keeps other nodes waiting (rule 31.2)."""

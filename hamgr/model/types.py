@@ -280,6 +280,8 @@ class ObservedState(str, Enum):
     """The service is not installed on this node, so retrying its start is pointless."""
 
 
+SUSPENSION_MAX: Duration = 10 * SECOND
+"""How long a primary whose lease has expired may wait for a new grant (rule 32)."""
 STOP_RETRY: Duration = 2 * SECOND
 """The delay before a failed stop is retried."""
 RESTART_PAUSE: Duration = 5 * SECOND

@@ -19,6 +19,8 @@ class Result(NamedTuple):
 def begin(member: Member, run: RunService, now: Instant) -> None:
     """Give the member the command that an action implies."""
     match run.action:
+        case ServiceAction.DEMOTE if run.suspend:
+            member.suspend(now)
         case ServiceAction.START | ServiceAction.DEMOTE:
             member.run_as_replica(clean=run.planned)
         case ServiceAction.STOP:
@@ -47,13 +49,13 @@ def poll(member: Member, run: RunService, now: Instant) -> Result | None:
         case ServiceAction.STOP:
             return Result(True) if member.is_stopped else None
         case _:
-            return Result(True) if member.is_demoted else None
+            return Result(True) if member.is_demoted or member.is_suspended else None
 
 
 def abort(member: Member, run: RunService) -> None:
     """Handle the timeout or cancellation of an action. A promotion must not continue."""
     if run.action is ServiceAction.PROMOTE and member.goal is Goal.PRIMARY:
-        member.run_as_replica()
+        member.abort_promotion()
 
 
 def _found(member: Member) -> ObservedState:
@@ -61,7 +63,7 @@ def _found(member: Member) -> ObservedState:
     # A server that has yet to be adopted is nobody's primary. If it counted as promoted, a holder
     # to which the service is added would never promote it.
     awaits_adoption = member.stored.data is Data.NEW and not seen.ready
-    if not member.is_demoted and not awaits_adoption:
+    if not (member.is_demoted or member.is_suspended or awaits_adoption):
         return ObservedState.PROMOTED
     is_started = seen.running or member.goal is Goal.REPLICA
     return ObservedState.STARTED if is_started else ObservedState.STOPPED

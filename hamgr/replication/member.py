@@ -39,6 +39,7 @@ from hamgr.replication.model import (
     SyncSet,
 )
 from hamgr.replication.promotion import Promotion
+from hamgr.replication.suspension import SUSPENDED, Suspension
 from hamgr.replication.sync_set import SyncSetManager
 
 RETRY: Duration = SECOND
@@ -98,6 +99,11 @@ class Member:
         self._follower = Follower(self.local)
         self._promotion: Promotion | None = None
         self._manager: SyncSetManager | None = None
+        self._suspension: Suspension | None = None
+        self.suspension_failure = ""
+        """Why the last suspension was refused or has ended with a stop, for the log."""
+        self._is_held = False
+        """The server has been suspended, and has neither resumed nor stopped since."""
         self._ballot = stored.promised
         """The ballot of `_promotion` or `_manager`."""
         self._may_be_primary = False
@@ -149,12 +155,23 @@ class Member:
     @property
     def is_serving(self) -> bool:
         """Whether clients may be admitted. Their commits wait until a replica has connected."""
-        return self._manager is not None and self.local.seen.ready and self.local.seen.primary
+        seen = self.local.seen
+        return self.is_primary and not self.is_suspended and seen.ready and seen.primary
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the server is a primary that waits for a new grant or the voters (rule R11)."""
+        return self._suspension is not None
+
+    @property
+    def admits_clients(self) -> bool:
+        """Whether the driver may end a hold of the clients."""
+        return (self.is_primary and not self.is_suspended) or self.is_demoted
 
     def is_obsolete(self, action: Action, now: Instant) -> bool:
         """Return whether the action in progress should be aborted."""
         if isinstance(action, Promote | SetSyncReplicas):
-            return self.goal is not Goal.PRIMARY
+            return self.goal is not Goal.PRIMARY or self.is_suspended
         if isinstance(action, Fetch):
             return self.goal is not Goal.REPLICA or self.local.primary(now) is None
         return isinstance(action, Rewind) and self.goal is Goal.STOPPED
@@ -184,7 +201,9 @@ class Member:
             and self.stored.data is Data.VALID
             and (self._recovery is None or now - self._recovery[1] < RECOVERY_WAIT)
         )
-        return self.local.report(self.state(), problem, is_recovering=is_recovering)
+        report = self.local.report(self.state(), problem, is_recovering=is_recovering)
+        # A candidate must not expect a server that is about to stop to acknowledge its commits.
+        return replace(report, position=None) if self._is_held and not self.is_primary else report
 
     def problem(self, now: Instant) -> str:
         """Return the local fault that an operator should know of, or ""."""
@@ -192,6 +211,8 @@ class Member:
         problem = problem or self.local.seen.problem or self.error or self._follower.loss_problem()
         if self._manager is None or self.stored.sync_set is None:
             return problem
+        if self.is_suspended:
+            return "; ".join(filter(None, (problem, SUSPENDED)))
         waiting = self._manager.problem(self.local.policy, self.stored.sync_set, now)
         return "; ".join(filter(None, (problem, waiting)))
 
@@ -243,6 +264,22 @@ class Member:
         self.failure = ""
         self._step_down(Goal.REPLICA, clean)
 
+    def suspend(self, now: Instant) -> None:
+        """Keep a working primary whose clients the driver holds. Demote any other server."""
+        if self._suspension is None and (not self.is_serving or self._restart):
+            self.run_as_replica()
+            return
+        self._suspension = self._suspension or Suspension(self.local, now)
+        self._suspension.is_resuming, self._is_held, self.suspension_failure = False, True, ""
+        self._review_suspension(now)
+
+    def abort_promotion(self) -> None:
+        """Return to the state before `promote`."""
+        if self._suspension is not None:
+            self._suspension.is_resuming = False
+        else:
+            self.run_as_replica()
+
     def stop(self) -> None:
         """Stop the server."""
         self._step_down(Goal.STOPPED, clean=False)
@@ -250,6 +287,10 @@ class Member:
     def promote(self, epoch: Epoch, now: Instant) -> None:
         """Begin a promotion. It ends when `is_serving` is true or `failure` is set."""
         promised = self.stored.promised
+        self._review_suspension(now)
+        if self._suspension is not None and epoch > promised.epoch:
+            self._suspension.resume()
+            return
         self._step_down(Goal.REPLICA, clean=False)
         if epoch < promised.epoch:
             self.failure = (
@@ -317,6 +358,8 @@ class Member:
         """Restart the server in its current role. Return a refusal, or ""."""
         if self.state() not in (State.PRIMARY, State.STREAMING, State.WAITING):
             return f"the database on {self.local.node} is {self.state()}"
+        if self.is_suspended:
+            return SUSPENDED
         self._restart = self._stop_cleanly = True
         return ""
 
@@ -350,7 +393,8 @@ class Member:
         elif self.state() in (State.PRIMARY, State.STREAMING) or self.local.final:
             self._failures = 0 if now > self._retry_at + RETRY_MAX else self._failures
             self.error = self.error if now < self._retry_at else ""
-        if self.goal is not Goal.UNKNOWN and not self.paused:
+        self._review_suspension(now)
+        if self.goal is not Goal.UNKNOWN and (not self.paused or self._is_held):
             self.action = self._next_action(now)
         elif self._manager is not None and not self.disk_error:
             self.action = self._maintain_sync_set(self._manager, now)
@@ -400,6 +444,17 @@ class Member:
                     self._failures, self.error = 0, ""
 
     # Decisions
+
+    def _review_suspension(self, now: Instant) -> None:
+        """End a suspension that must not continue, or that the voters allow to end (rule R11)."""
+        suspension, manager = self._suspension, self._manager
+        if suspension is not None and manager is not None:
+            if obstacle := suspension.obstacle(now):
+                self._fail(obstacle)
+            elif suspension.is_confirmed(now) and not self.disk_error:
+                # With a new manager, the interruption does not count towards `replica_timeout`.
+                self._suspension, self._manager = None, SyncSetManager(manager.sync_replicas)
+        self._is_held &= not self.admits_clients
 
     def _next_action(self, now: Instant) -> Action | None:
         seen = self.local.seen
@@ -461,7 +516,7 @@ class Member:
         local = self.local
         seen, record = local.seen, self.stored.sync_set
         assert record is not None
-        if not (seen.ready and seen.primary and local.position):
+        if not (self.is_serving and local.position):
             return None
         local.primary_position = Position(self._ballot, seen.offset)
         reports = {report.node: report for report in (*local.peers(now), self.report(now))}
@@ -486,9 +541,14 @@ class Member:
 
     def _step_down(self, goal: Goal, clean: bool) -> None:
         self._stop_cleanly = clean
+        self._suspension = None
         self.goal, self._promotion, self._manager, self._restart = goal, None, None, False
 
     def _fail(self, reason: str) -> None:
         self.failure = reason
+        if self._suspension is not None:
+            self.suspension_failure = reason
+            if not self._suspension.is_resuming:
+                self.failure = ""  # For the engine, the service is already a replica.
         if self.goal is not Goal.STOPPED:
             self._step_down(Goal.REPLICA, clean=False)

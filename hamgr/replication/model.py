@@ -154,6 +154,10 @@ class Observation(Struct, frozen=True, kw_only=True):
     """Nobody has stored anything in the database since it was created."""
     flushed: dict[NodeName, int] = {}
     """On a primary, the offset that each streaming replica has flushed."""
+    replica_connections: tuple[tuple[str, int], ...] = ()
+    """On a primary, the remote address and TCP port of each connection of another member."""
+    has_local_clients: bool = False
+    """The primary has clients whose traffic cannot be held, because they do not use TCP."""
     serves_copies: bool = False
     """The primary can be the source of a rewind or a copy."""
     problem: str = ""

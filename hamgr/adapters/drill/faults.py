@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import shutil
 import signal
 import socket
 from collections.abc import Awaitable, Callable, Sequence
@@ -12,11 +11,11 @@ from typing import NamedTuple
 
 from hamgr.adapters.drill import packet_filter
 from hamgr.adapters.process import cgroup
-from hamgr.adapters.process.client import CommandResult, CommandRunner
+from hamgr.adapters.process.client import CommandRunner
+from hamgr.adapters.process.nft import run_nft
 from hamgr.model.drill import DrillFault, DrillKind
 from hamgr.model.types import GroupName
 
-_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 _COMMAND_TIMEOUT_S = 10.0
 
 Action = Callable[[], Awaitable[None]]
@@ -88,18 +87,9 @@ async def _kill_agent() -> None:
 
 
 async def _nft(script: str, *options: str) -> None:
-    if (program := shutil.which("nft", path=_PATH)) is None:
-        raise OSError("nft is missing; install the package nftables")
     runner = CommandRunner()
-    finished: asyncio.Queue[CommandResult] = asyncio.Queue()
     await runner.open()
     try:
-        command = [program, *options, "--file", "-"]
-        runner.start(
-            command, {"PATH": _PATH}, _COMMAND_TIMEOUT_S, finished.put_nowait, stdin=script
-        )
-        result = await finished.get()
+        await run_nft(runner, script, _COMMAND_TIMEOUT_S, *options)
     finally:
         await runner.close()
-    if not result.ok:
-        raise OSError(f"nft failed: {result.reason}")

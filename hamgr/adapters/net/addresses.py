@@ -16,7 +16,7 @@ from hamgr.adapters.net.timers import Announcer
 from hamgr.adapters.net.vip import GroupNetwork, Nic, Vip
 from hamgr.adapters.runtime.periodic import PeriodicTask
 from hamgr.model.events import AddressesAdded, AddressesRemoved
-from hamgr.model.types import Epoch, GroupName, Instant, ProbeMode
+from hamgr.model.types import SECOND, SUSPENSION_MAX, Epoch, GroupName, Instant, ProbeMode
 from hamgr.ports import Post
 
 logger = logging.getLogger(__name__)
@@ -178,12 +178,13 @@ class Addresses:
             for delay_s in PROBE_REPEATS_S:
                 vip_group.call_later(delay_s, self._repeat_probes, vip_group)
 
-    def remove(self, group: GroupName, epoch: Epoch) -> None:
+    def remove(self, group: GroupName, epoch: Epoch, keep_connections: bool = False) -> None:
         """Reset connections, remove a group's VIPs and verify it. AddressesRemoved follows."""
         vip_group = self._groups[group]
         if vip_group.state is VipState.PROBING:
             reason = "cancelled during the address conflict probe"
             self._post(AddressesAdded(group=group, epoch=vip_group.epoch, ok=False, reason=reason))
+        vip_group.keeps_connections = keep_connections
         error = self._withdraw(vip_group, was_held=vip_group.state is VipState.HELD)
         self._post(AddressesRemoved(group=group, epoch=epoch, ok=not error, reason=error))
 
@@ -286,6 +287,7 @@ class Addresses:
     def _start_holding(self, group: VipGroup) -> None:
         # The state changes first, so that the notifications of the new addresses are expected.
         group.enter(VipState.HELD)
+        group.keeps_connections = False
         if error := self._reconciler.add(group):
             self._fail(group, error)
             return
@@ -310,6 +312,12 @@ class Addresses:
     def _stop_holding(self, group: VipGroup, state: VipState) -> None:
         group.enter(state)
         self._announcer.stop(group.name)
+        if group.keeps_connections:
+            group.call_later(SUSPENSION_MAX / SECOND + 1, self._close_connections, group)
+
+    def _close_connections(self, group: VipGroup) -> None:
+        group.keeps_connections = False
+        self._reconciler.after_removal(group)
 
     def _send_probes(self, group: VipGroup) -> bool:
         """Send a conflict probe for every VIP. Returns whether any probe was sent."""

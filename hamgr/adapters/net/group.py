@@ -37,6 +37,8 @@ class VipGroup:
         self.failure = AddressFailure()
         self.only_routes_failed = False
         """The VIPs themselves were added in the attempt that `failure` describes."""
+        self.keeps_connections = False
+        """The VIPs may return for a suspended primary, so no socket is destroyed (rule 32.2)."""
         self._timers: list[asyncio.TimerHandle] = []
 
     @property

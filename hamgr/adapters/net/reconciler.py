@@ -191,7 +191,8 @@ class Reconciler:
         present = self._copies(names, self.model.vip_addresses)
         error = self._remove_copies(names) if present else ""
         removed = {(copy.packed, copy.ifindex) for copy in present}
-        self._reset_connections(removed | self._absent_vips(groups))
+        closing = [group for group in groups if not group.keeps_connections]
+        self._reset_connections(removed | self._absent_vips(closing))
         _, route_error = self.kernel.remove(Steps(routes=tuple(self._leftover_routes(groups))))
         if route_error:
             logger.warning("%s", route_error)
@@ -461,6 +462,8 @@ class Reconciler:
             yield Step(f"rule {rule.priority}", b"", messages.remove_rule(rule))
 
     def _destroy_sockets(self, group: VipGroup) -> None:
+        if group.keeps_connections:
+            return
         bindings = group.desired.bindings
         self._reset_connections({(vip.packed, bindings[vip].device) for vip in bindings})
 

@@ -25,6 +25,7 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
     """Runs a PostgreSQL primary and its streaming replicas."""
 
     settings_type = PostgresqlSettings
+    suspendable = True
     immutable_keys = (
         "version",
         "cluster",

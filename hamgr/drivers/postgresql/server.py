@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.postgresql import archive, listeners, programs, rebuild, wal
 from hamgr.drivers.postgresql.configuration import Configuration, Role
+from hamgr.drivers.postgresql.connections import observe_connections
 from hamgr.drivers.postgresql.layout import MINIMAL_WAL, Layout, is_adopted, unlogged_problem
 from hamgr.drivers.postgresql.periodic import PeriodicWork
 from hamgr.drivers.postgresql.postmaster import Postmaster, Process
@@ -254,7 +255,7 @@ class PostgresServer:
             "FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup'"
         )
         if not is_replica:
-            return await self._observe_primary(seen)
+            return await self._observe_primary(await observe_connections(self._session, seen))
         # The offsets are read after the wait event, so that they cannot be outdated by it.
         [(replayed, received)] = await query(
             "SELECT pg_last_wal_replay_lsn() - '0/0', pg_last_wal_receive_lsn() - '0/0'"

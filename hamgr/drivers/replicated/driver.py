@@ -6,10 +6,15 @@ import hmac
 import logging
 from abc import abstractmethod
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, ClassVar
 
+from msgspec.structs import replace
+
+from hamgr.adapters.process.nft import run_nft
 from hamgr.adapters.process.worker import Worker, WorkerError
 from hamgr.drivers.base import ActionResult, DriverContext
+from hamgr.drivers.replicated.client_hold import ClientHold
 from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Status
 from hamgr.drivers.replicated.unit_worker import UnitWorker
 from hamgr.drivers.settings import ACTIONS, Monitor, ServiceConfig, ServiceKey, SettingsT
@@ -66,6 +71,8 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
         self._supervisors: dict[ServiceKey, asyncio.Task[None]] = {}
         self._sent: dict[ServiceKey, Configure] = {}
         self._statuses: dict[ServiceKey, Status] = {}
+        self._holds: dict[int, ClientHold] = {}
+        """The hold of each server's TCP port."""
 
     def configure(self, services: Sequence[ServiceConfig[SettingsT]]) -> None:
         """Replace the services. The workers of removed services end."""
@@ -84,17 +91,49 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
 
     async def close(self) -> None:
         """End the workers. The database servers keep running."""
+        await asyncio.gather(*(hold.close() for hold in self._holds.values()))
         for supervisor in self._supervisors.values():
             supervisor.cancel()
         await asyncio.gather(*self._supervisors.values(), return_exceptions=True)
         await super().close()
 
     async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
+        """Perform an action, and hold the clients for as long as the primary is suspended."""
+        if effect.suspend:
+            return await self._suspend(service, effect)
+        result = await self._execute(service, effect)
+        is_promoted = result.ok and effect.action is ServiceAction.PROMOTE
+        if is_promoted and self.suspendable and (error := await self._hold(service).end()):
+            return ActionResult(False, reason=error)
+        return result
+
+    async def _suspend(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
+        hold, status = self._hold(service), self._statuses.get(service.key)
+
+        async def stop_server() -> None:
+            if service.key in self.services:
+                await self._stop_without_worker(service, effect, "its suspension has not ended")
+
+        with hold.suspending():
+            is_held = (
+                status is not None
+                and status.is_primary
+                and await hold.begin(status.replica_connections, stop_server)
+            )
+            return await self._execute(service, replace(effect, suspend=is_held))
+
+    def _hold(self, service: ServiceConfig[SettingsT]) -> ClientHold:
+        port = self.report_port(service.settings)  # The server's TCP port has the same number.
+        if port not in self._holds:
+            self._holds[port] = ClientHold(port, partial(run_nft, self.context.runner))
+        return self._holds[port]
+
+    async def _execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
         """Pass an action to the worker. If that fails to stop the server, the agent stops it."""
         if effect.action not in (ServiceAction.DEMOTE, ServiceAction.STOP):
             return await self._act(service, effect, effect.timeout / SECOND + 1)
         unit, is_stop = self._unit(service), effect.action is ServiceAction.STOP
-        worker, timeout_s = self._worker(service.key), worker_stop_time_s(effect)
+        timeout_s = worker_stop_time_s(effect)
         if not (is_stop or effect.planned) and members(unit.cgroup):
             timeout_s = min(timeout_s, URGENT_DEMOTE_S)
         result = await self._act(service, effect, timeout_s)
@@ -103,6 +142,12 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
         if self.self_electing and not is_stop:
             return ActionResult(True)  # A demotion leaves such a server as it is (rule 30).
         cause = result.reason or "the worker has left processes running"
+        return await self._stop_without_worker(service, effect, cause)
+
+    async def _stop_without_worker(
+        self, service: ServiceConfig[SettingsT], effect: RunService, cause: str
+    ) -> ActionResult:
+        unit, worker = self._unit(service), self._worker(service.key)
         await worker.replace()  # If it resumed, it could start the server in its former role.
         self._statuses.pop(service.key, None)
         self.report_score(service.key, -1, cause)
@@ -211,8 +256,11 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
             if member.node == self.context.node:
                 self.report_details(key, member_details(member))
         # The score comes first, so that a failed primary hands over instead of restarting.
-        if not before or (before.score, before.score_reason) != (status.score, status.score_reason):
-            self.report_score(key, status.score, status.score_reason)
+        score = status.score, status.score_reason, status.is_suspended
+        if not before or (before.score, before.score_reason, before.is_suspended) != score:
+            self.report_score(key, status.score, status.score_reason, resumable=status.is_suspended)
+        if self.suspendable:
+            self._hold(self.services[key]).update(admits_clients=status.admits_clients)
         if before and before.is_primary and not status.is_primary and status.failure:
             group, service = key
             self.context.post(
@@ -225,7 +273,7 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
         self._sent.pop(key, None)
         before = self._statuses.pop(key, None)
         self.report_details(key, ServiceDetails(problem=reason))
-        if before is not None and not before.is_primary:
+        if before is not None and (before.is_suspended or not before.is_primary):
             self.report_score(key, -1, reason)
 
 

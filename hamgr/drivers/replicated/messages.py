@@ -99,3 +99,8 @@ class Status(Struct, frozen=True, kw_only=True, tag=True):
     summary: Summary
     primary_term: int = 0
     """For a self-electing database, the term in which the member is the primary, or 0."""
+    is_suspended: bool = False
+    admits_clients: bool = False
+    """The server is a primary that is not suspended, or is certain not to be a primary."""
+    replica_connections: tuple[tuple[str, int], ...] = ()
+    """See `Observation.replica_connections`."""

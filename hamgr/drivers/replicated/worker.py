@@ -256,6 +256,9 @@ class Runtime(BaseRuntime[Report, Server]):
             score_reason=score.reason,
             is_primary=member.is_primary,
             failure=member.failure,
+            is_suspended=member.is_suspended,
+            admits_clients=member.admits_clients,
+            replica_connections=member.local.seen.replica_connections,
             summary=self._status.summary
             if self._status
             else summarize(member.local.policy, {}, {}),
@@ -288,5 +291,8 @@ class Runtime(BaseRuntime[Report, Server]):
             log.info("%s: the database is %s (timeline %d)", name, report.state, report.timeline)
         if report.problem and report.problem != problem:
             log.error("%s: %s", name, report.problem)
+        if reason := self._member.suspension_failure:
+            self._member.suspension_failure = ""
+            log.warning("%s: the primary stops instead of resuming: %s", name, reason)
         if members and members != logged_members:
             log.info("%s: the sync set is %s", name, ", ".join(members))

@@ -268,6 +268,9 @@ class Draft:
         view, member = self.view, self.view.members.get(node)
         if node == view.node or member is None or member.record.state not in LIVE_STATES:
             return False
+        heartbeat = self.heartbeat_of(node)
+        if heartbeat is not None and _is_about_to_resume(heartbeat):
+            return False
         # A voter counts only if the transaction can check its member record.
         suspecters = [
             voter
@@ -298,6 +301,19 @@ class Draft:
         self.write_member(node, dead)
         self.note(Code.DECLARED_DEAD(node=node, cause=reason))
         return True
+
+
+def _is_about_to_resume(heartbeat: Heartbeat) -> bool:
+    """Return whether a node has a suspended primary, and has stopped all its groups (32.4).
+
+    No grant waits for such a node to be declared dead, and a new incarnation would delay it.
+    """
+    reports = heartbeat.groups
+    return (
+        heartbeat.expired
+        and any(report.resumable for report in reports)
+        and not any(report.epoch for report in reports)
+    )
 
 
 HOUR: Duration = 3600 * SECOND

@@ -125,6 +125,7 @@ def _awaits_replicas(draft: Draft, name: GroupName) -> bool:
         or spec.clone
         or not _has_no_holder(draft, name)
         or not nodes_with_starting_replica(spec, draft.view, draft.heartbeat_of, draft.plan.standby)
+        or any(not draft_ineligibility(draft, spec, n) for n in _resumable_nodes(draft, spec))
     ):
         return False
     until = draft.mark_unplaced(name) + REPLICA_WAIT_MAX
@@ -460,10 +461,14 @@ def _assign_holder(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan
     eligible = [node for node, ban in bans.items() if not ban] or [
         node for node in bans if is_last_resort_node(draft, spec, node)
     ]
+    resumable = _resumable_nodes(draft, spec)
+    eligible.sort(key=lambda node: node not in resumable)
     # If this transaction declares the best node dead, the next step selects another node.
     if not eligible or draft.declare_dead(eligible[0]):
         return group
-    if awaits_better_node(draft, spec, eligible[0]):
+    if eligible[0] not in resumable and (
+        _awaits_rejoin(draft, spec, resumable) or awaits_better_node(draft, spec, eligible[0])
+    ):
         return group
     grant = _new_grant(draft, eligible[0], group)
     draft.check_member(grant.node)
@@ -471,6 +476,26 @@ def _assign_holder(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan
     return draft.set_group(
         spec.name, changed, Code.HOLDER_ASSIGNED(node=grant.node, epoch=grant.epoch)
     )
+
+
+def _resumable_nodes(draft: Draft, spec: GroupSpec) -> list[NodeName]:
+    """Return the reachable nodes that report a suspended primary of the group (rule 32.4)."""
+    return [
+        node
+        for node in spec.nodes
+        if (heartbeat := draft.heartbeat_of(node)) is not None
+        and (report := heartbeat.report(spec.name)) is not None
+        and report.resumable
+    ]
+
+
+def _awaits_rejoin(draft: Draft, spec: GroupSpec, nodes: Collection[NodeName]) -> bool:
+    """Return whether to keep the group unassigned for one of `nodes` that lacks only a lease."""
+    rejoining = (Code.NODE_EXPIRED(), Code.NODE_REJOINING(), Code.NODE_DEAD())
+    return any(
+        draft_ineligibility(draft, spec, node) in rejoining or not _can_read_plan(draft, node)
+        for node in nodes
+    ) and _is_settling(draft, draft.mark_unplaced(spec.name))
 
 
 def is_last_resort_node(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:

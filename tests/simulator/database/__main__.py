@@ -17,7 +17,7 @@ from tests.simulator.database.world import DatabaseWorld, database_scenario
 @click.option("--mutant", type=click.Choice(list(MUTANTS)), help="Run until this bug is detected.")
 def main(first: int, seeds: int, engine: bool, mutant: str | None) -> None:
     """Simulate the replication protocol. The exit status is 1 if a run finds a violation."""
-    failures = commits = promotions = 0
+    failures = commits = promotions = resumptions = 0
     with ExitStack() as stack:
         if mutant:
             MUTANTS[mutant](stack)
@@ -25,18 +25,22 @@ def main(first: int, seeds: int, engine: bool, mutant: str | None) -> None:
             if engine:
                 world = DatabaseWorld(database_scenario(seed))
                 found = [(each.kind, each.text) for each in world.run().violations]
-                ledger = world.site.ledger
+                site = world.site
             else:
                 adversary = Adversary(seed)
                 found = [violation for violation in (adversary.run(),) if violation[0]]
-                ledger = adversary.site.ledger
+                site = adversary.site
+            ledger, resumptions = site.ledger, resumptions + site.resumptions
             commits, promotions = commits + len(ledger.acknowledged), promotions + ledger.promotions
             for kind, text in found:
                 click.echo(f"seed {seed}: {kind}: {text}")
             failures += bool(found)
             if found and mutant:
                 break
-    click.echo(f"promotions {promotions}  acknowledged {commits}  failed runs {failures}")
+    click.echo(
+        f"promotions {promotions}  resumptions {resumptions}  "
+        f"acknowledged {commits}  failed runs {failures}"
+    )
     sys.exit(bool(failures))
 
 

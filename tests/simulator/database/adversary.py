@@ -3,7 +3,8 @@
 The adversary promotes any member at any time, does not tell the former holder, and breaks links
 between reports and replication independently. No commit may be lost all the same. Afterwards it
 behaves like the real engine, and the database must recover without an operator. It then restores
-one member's data or whole machine from a snapshot, and does the same again.
+one member's data or whole machine from a snapshot, and does the same again. Finally it lets
+leases expire, and gives suspended primaries new grants even if they have been replaced.
 """
 
 import itertools
@@ -63,6 +64,8 @@ class Adversary:
             self._restore(self.rng.choice(snapshots))
             if obstacle := self._attack(FAULT_TICKS // 6):
                 return "no recovery", obstacle
+            if obstacle := self.interrupt():
+                return "no recovery", obstacle
         except Violation as violation:
             return violation.args[0], violation.args[1]
         return "", ""
@@ -78,6 +81,28 @@ class Adversary:
             self.tick()
         self.heal()
         return self.recover()
+
+    def interrupt(self) -> str:
+        """Let leases expire amid other faults, and then recover. Return the obstacle, or ""."""
+        rng = self.rng
+        for _ in range(3):
+            holders = [name for name, server in self.site.servers.items() if server.primary]
+            for name in holders:
+                self.suspend(name)
+            for _ in range(rng.randrange(4)):
+                self._inject()
+            self.wait(rng.choice((0.1, 0.5, 1.5, 3, 11)))
+            for name in holders:
+                self.promote(name)
+            self.wait(rng.choice((0.1, 2)))
+        self.heal()
+        return self.recover()
+
+    def suspend(self, name: NodeName) -> None:
+        if (member := self.site.nodes[name].member) is not None:
+            self.trace.append(f"{self.now / SECOND:.2f} suspend {name}")
+            self.site.hold_clients(name)
+            member.suspend(self.now)
 
     def _restore(self, snapshot: Snapshot) -> None:
         """Restore a member. Some nodes lose power at that moment, and boot in any order."""
@@ -122,7 +147,7 @@ class Adversary:
         if server is None:
             return
         member.decide(server.observe(), self.now)
-        if server.primary and self.rng.random() < 0.7:
+        if server.primary and not self.site.nodes[name].hold and self.rng.random() < 0.7:
             member.resume_as_primary()
         else:
             member.run_as_replica()
@@ -150,6 +175,7 @@ class Adversary:
         if member and name in self.site.servers and name not in self.site.policy.never_promote:
             self._epoch += 1
             self.trace.append(f"{self.now / SECOND:.2f} promote {name} epoch {self._epoch}")
+            self.site.note_grant(name)
             member.promote(self._epoch, self.now)
 
     def _inject(self) -> None:

@@ -7,9 +7,10 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from hamgr.model.types import NodeName
-from hamgr.replication import election, history, sync_set
+from hamgr.model.types import NEVER, NodeName
+from hamgr.replication import election, history, suspension, sync_set
 from hamgr.replication.local import LocalState
+from hamgr.replication.member import Member
 from hamgr.replication.model import (
     NO_BALLOT,
     NO_POSITION,
@@ -19,6 +20,7 @@ from hamgr.replication.model import (
     Stored,
     SyncSet,
 )
+from hamgr.replication.suspension import Suspension
 
 UNSAFE = ("lost commit", "two primaries", "damaged data")
 
@@ -138,6 +140,47 @@ def partial_record_remembered(stack: ExitStack) -> None:
     stack.enter_context(patch.object(LocalState, "_durable_position", mutated))
 
 
+def resumed_on_earlier_reports(stack: ExitStack) -> None:
+    """A suspended primary takes reports from before its new grant as the voters' confirmation."""
+
+    def mutated(self: Suspension) -> None:
+        self.is_resuming = True
+
+    stack.enter_context(patch.object(Suspension, "resume", mutated))
+
+
+def resumed_without_majority(stack: ExitStack) -> None:
+    """A new grant alone resumes a suspended primary."""
+    stack.enter_context(patch.object(suspension, "is_committed", lambda *_: True))
+
+
+def resumed_without_grant(stack: ExitStack) -> None:
+    """A suspended primary resumes as soon as the voters answer."""
+    is_confirmed = Suspension.is_confirmed
+
+    def mutated(self: Suspension, now: int) -> bool:
+        if not self.is_resuming:
+            self.resume()
+        return is_confirmed(self, now)
+
+    stack.enter_context(patch.object(Suspension, "is_confirmed", mutated))
+
+
+def suspension_unbounded(stack: ExitStack) -> None:
+    """A suspended primary still runs when the hold of its clients ends."""
+    stack.enter_context(patch.object(suspension, "SUSPENSION_MAX", NEVER))
+
+
+def asynchronous_primary_suspended(stack: ExitStack) -> None:
+    """A primary that commits alone keeps running while it is replaced."""
+    stack.enter_context(patch.object(Suspension, "obstacle", lambda *_: ""))
+
+
+def sync_set_shrunk_while_suspended(stack: ExitStack) -> None:
+    """A suspended primary removes the replicas that it cannot reach."""
+    stack.enter_context(patch.object(Member, "is_serving", Member.is_primary))
+
+
 MUTANTS: dict[str, Callable[[ExitStack], None]] = {
     mutant.__name__.replace("_", "-"): mutant
     for mutant in (
@@ -157,5 +200,11 @@ MUTANTS: dict[str, Callable[[ExitStack], None]] = {
         starting_members_not_awaited,
         intact_copy_rewound,
         partial_record_remembered,
+        resumed_on_earlier_reports,
+        resumed_without_majority,
+        resumed_without_grant,
+        suspension_unbounded,
+        asynchronous_primary_suspended,
+        sync_set_shrunk_while_suspended,
     )
 }

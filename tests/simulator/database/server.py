@@ -118,6 +118,11 @@ class Server:
             return False
         return self.primary or self._replayed >= max(data.consistent_at, data.opens_at)
 
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the server runs as a primary although another has been promoted since."""
+        return self.primary and self._promotion != self._ledger.promotions
+
     def observe(self) -> Observation:
         data = self.data
         if data is None:

@@ -10,6 +10,7 @@ from hamgr.replication.local import REPORT_INTERVAL, without_offsets
 from hamgr.replication.member import SAVE_INTERVAL, Member
 from hamgr.replication.model import Data as DataState
 from hamgr.replication.model import Fetch, Mode, Policy, Position, Report, Rewind, State, Stored
+from tests.simulator.database.hold import Hold
 from tests.simulator.database.server import Data, Ledger, Server, Violation
 
 TICK: Duration = 50 * MILLISECOND
@@ -37,6 +38,7 @@ class Node:
         """None while no worker runs."""
         self.inbox: list[tuple[Instant, Report]] = []
         self.busy_ticks = 0
+        self.hold: Hold | None = None
         self.sent: tuple[Report | None, Instant] = None, 0
 
 
@@ -51,6 +53,7 @@ class Site:
             self.servers[name] = server = Server(name, self.servers, self.ledger, rng, replicates)
             if rng.random() < 0.7:  # The empty database that a package installs.
                 server.data = Data(f"package-{rng.randrange(2)}", [self.ledger.new_record(1)])
+        self.resumptions = 0
         self._restored: set[NodeName] = set()
         names = dict.fromkeys((*policy.members, *policy.voters))
         self.nodes = {name: Node(name, self.servers.get(name)) for name in names}
@@ -61,6 +64,17 @@ class Site:
         node.member.local.recall(node.reached)
         node.inbox, node.sent = [], (None, 0)
         return node.member
+
+    def hold_clients(self, name: NodeName) -> None:
+        """Do what the driver does before it asks a member to suspend its primary."""
+        node = self.nodes[name]
+        if node.member is not None and node.member.is_primary:
+            node.hold = Hold(node.member)
+
+    def note_grant(self, name: NodeName) -> None:
+        """Record that a member is about to be promoted."""
+        if (hold := self.nodes[name].hold) is not None:
+            hold.is_granted = not self.servers[name].is_replaced
 
     def kill_worker(self, name: NodeName) -> None:
         self.nodes[name].member = None
@@ -99,6 +113,9 @@ class Site:
             member.receive(report, now)
         if node.server is not None:
             self._control(node, member, node.server, now)
+            if node.hold is not None and node.hold.has_ended(member, node.server, TICK):
+                node.hold = None
+                self.resumptions += member.is_primary
         node.disk = member.stored
         if now % SAVE_INTERVAL < TICK:
             node.reached = member.local.reached

@@ -39,6 +39,7 @@ CHECKED = (
     *SAFETY_VIOLATIONS,
     *("lost commit", "two primaries", "damaged data", "no recovery", "exception", "assertion"),
     "false alarm",
+    *("stale read", "shrunk while suspended"),
 )
 """The other checks assume that any replica can be promoted at any time."""
 _SPEC = ServiceSpec(
@@ -46,6 +47,7 @@ _SPEC = ServiceSpec(
     actions=("start", "promote", "demote", "stop"),
     promotable=True,
     has_status=True,
+    suspendable=True,
     monitor_interval=SECOND,
     monitor_timeout=20 * SECOND,
 )
@@ -92,11 +94,18 @@ class DatabaseServices(Services):
 
     def is_in(self, group: GroupName, service: ServiceName, role: Role) -> bool:
         member = self._node.member
-        return member is not None and role is (Role.PROMOTED if member.is_primary else Role.STARTED)
+        if member is None:
+            return False
+        is_promoted = member.is_primary and not member.is_suspended
+        return role is (Role.PROMOTED if is_promoted else Role.STARTED)
 
     def run(self, effect: RunService, answer: Answer) -> None:
         now = self._scheduler.now
         self._pending[effect.run] = effect, answer, now + effect.timeout
+        if effect.suspend:
+            self._site.hold_clients(self._host.name)
+        elif effect.action is ServiceAction.PROMOTE:
+            self._site.note_grant(self._host.name)
         actions.begin(self._worker(), effect, now)
 
     def cancel(self, run: int, answer: Answer) -> None:
@@ -113,6 +122,8 @@ class DatabaseServices(Services):
 
     def clean_up(self, group: GroupName) -> None:
         self._pending.clear()
+        if self._worker().is_suspended:
+            return  # The probe finds a replica.
         if self._node.server is not None and self._node.server.primary:
             self._node.server.kill()
         if self._worker().goal is Goal.PRIMARY:
@@ -143,9 +154,13 @@ class DatabaseServices(Services):
         if self._node.server is None:
             return
         score = member.score(now)
-        if (score, host.agent.engine) != self._posted:
-            self._posted = score, host.agent.engine
-            self._post(ServiceScored(group=GROUP, service=SERVICE, score=score.value))
+        if (score, member.is_suspended, host.agent.engine) != self._posted:
+            self._posted = score, member.is_suspended, host.agent.engine
+            self._post(
+                ServiceScored(
+                    group=GROUP, service=SERVICE, score=score.value, resumable=member.is_suspended
+                )
+            )
         if self._was_primary and not member.is_primary and member.failure:
             self._post(ServiceChanged(group=GROUP, service=SERVICE, found=ObservedState.FAILED))
         self._was_primary = member.is_primary
@@ -207,7 +222,10 @@ class DatabaseWorld(World):
     def configuration(self) -> ClusterSpec:
         spec = cluster_spec(self.scenario)
         nodes = spec.groups[0].nodes
-        group = GroupSpec(name=GROUP, nodes=nodes, services=(_SPEC,), stop_within=self._stop_within)
+        service = replace(_SPEC, tolerates_overlap=not self._stop_within)
+        group = GroupSpec(
+            name=GROUP, nodes=nodes, services=(service,), stop_within=self._stop_within
+        )
         return replace(spec, groups=(group,))
 
     def make_checker(self) -> InvariantChecker:

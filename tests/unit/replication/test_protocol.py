@@ -632,7 +632,82 @@ def test_remembered_positions_block_no_failover_without_a_restore(event: str, mo
         assert commits_during(run, 2 + (LOSS_WAIT / SECOND if mode is Mode.ASYNCHRONOUS else 0))
 
 
+def grant_to_replaced_primary() -> None:
+    run = started()
+    run.wait(1)
+    isolate(run, "n1")
+    run.suspend("n1")
+    run.promote("n2")
+    run.wait(1.2)
+    assert member(run, "n2").is_primary
+    run.promote("n1")
+    run.wait(1)
+
+
+def replace_suspended_primary(mode: Mode = Mode.SYNCHRONOUS) -> None:
+    run = started(replace(THREE, mode=mode))
+    run.site.ledger.tolerates_loss = mode is Mode.ASYNCHRONOUS
+    isolate(run, "n1")
+    run.suspend("n1")
+    run.wait(0.5)
+    run.promote("n2")
+    run.wait(8 if mode is Mode.ASYNCHRONOUS else 16)
+    assert member(run, "n1").is_demoted
+    assert member(run, "n2").is_primary
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_suspended_primary_resumes_with_its_sync_set(is_alone: bool) -> None:
+    run = started(WITNESSED)
+    run.cut("log", "n1", "n2")
+    run.wait(8 if is_alone else 0)
+    run.suspend("n1")
+    run.wait(8)
+    run.promote("n1")
+    run.wait(1)
+    record = member(run, "n1").stored.sync_set
+    assert record is not None and record.members == (("n1",) if is_alone else ("n1", "n2"))
+    assert member(run, "n1").is_serving
+    assert run.site.ledger.promotions == 1
+
+
+def test_suspension_ends_in_maintenance() -> None:
+    run = started()
+    run.suspend("n1")
+    member(run, "n1").paused = True
+    run.wait(11)
+    assert not run.site.servers["n1"].primary
+
+
+def test_successor_does_not_wait_for_a_suspended_primary_to_replicate() -> None:
+    run = started(WITNESSED)
+    run.suspend("n1")
+    run.cut("log", "n1", "n2")
+    run.promote("n2")
+    run.wait(1.5)
+    assert commits_during(run, 0.5)
+
+
+@pytest.mark.parametrize(("seed", "seconds"), [(1, 0.5), (2, 0.5), (3, 3), (4, 3)])
+def test_former_holder_resumes_when_the_network_returns(seed: int, seconds: float) -> None:
+    # The first fault moves the group away from the node that the placement prefers.
+    faults = [Fault(at=10 * SECOND, kind="isolate", target="n1", duration=2 * SECOND)]
+    faults += [
+        Fault(at=25 * SECOND, kind="isolate", target=name, duration=int(seconds * SECOND))
+        for name in THREE.members
+    ]
+    world = DatabaseWorld(Scenario(seed=seed, groups=("replicas",), faults=tuple(faults)))
+    assert world.run().violations == ()
+    assert (world.site.ledger.promotions, world.site.resumptions) == (2, 1)
+
+
 SCENARIOS: dict[str, Callable[[], object]] = {
+    "resumed-on-earlier-reports": grant_to_replaced_primary,
+    "resumed-without-majority": grant_to_replaced_primary,
+    "resumed-without-grant": lambda: test_suspended_primary_resumes_with_its_sync_set(False),
+    "suspension-unbounded": replace_suspended_primary,
+    "asynchronous-primary-suspended": lambda: replace_suspended_primary(Mode.ASYNCHRONOUS),
+    "sync-set-shrunk-while-suspended": replace_suspended_primary,
     "own-position-forgotten": promote_restored_replica,
     "positions-of-peers-forgotten": lambda: test_restored_machine_is_not_promoted(
         "n2", "n1", False
