@@ -1,22 +1,20 @@
 """Tests that a primary survives an interruption of the network, and serves nobody meanwhile."""
 
-import ctypes
 import logging
 import os
 import signal
 import socket
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from contextlib import closing
 from select import select
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 import pytest
 
 from hamgr.lab import network
-from hamgr.lab.netns import NETNS
+from hamgr.lab.netns import entered
 from hamgr.lab.spec import CLIENT, VIP, Faults, address, namespace
 from hamgr.model.types import SECOND
 from tests.integration.postgresql.cluster import Cluster, running_cluster
@@ -24,7 +22,6 @@ from tests.integration.postgresql.writer import DATABASE, PASSWORD, USER
 
 pytestmark = pytest.mark.timeout(600)
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 @pytest.fixture(scope="module")
@@ -40,26 +37,16 @@ def cluster(shared: Cluster) -> Iterator[Cluster]:
         yield shared
 
 
-def on_host(cluster: Cluster, host: str, call: Callable[[], T]) -> T:
-    """Call a function in a thread that is in a host's network namespace."""
-
-    def enter_and_call() -> T:
-        with open(NETNS / namespace(cluster.lab.spec.name, host)) as file:
-            assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0
-        return call()
-
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(enter_and_call).result()
-
-
 def connect(cluster: Cluster, host: str, server: str) -> "closing[psycopg.Connection[Any]]":
     conninfo = f"host={server} user={USER} password={PASSWORD} dbname={DATABASE} connect_timeout=20"
-    return closing(on_host(cluster, host, lambda: psycopg.connect(conninfo, autocommit=True)))
+    with entered(namespace(cluster.lab.spec.name, host)):
+        return closing(psycopg.connect(conninfo, autocommit=True))
 
 
 def accepts_connections(cluster: Cluster, node: str) -> bool:
     try:
-        on_host(cluster, node, lambda: socket.create_connection(("127.0.0.1", 5432), 0.3)).close()
+        with entered(namespace(cluster.lab.spec.name, node)):
+            socket.create_connection(("127.0.0.1", 5432), 0.3).close()
     except OSError:
         return False
     return True

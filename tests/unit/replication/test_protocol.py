@@ -647,6 +647,7 @@ def grant_to_replaced_primary() -> None:
 def replace_suspended_primary(mode: Mode = Mode.SYNCHRONOUS) -> None:
     run = started(replace(THREE, mode=mode))
     run.site.ledger.tolerates_loss = mode is Mode.ASYNCHRONOUS
+    run.wait(1)
     isolate(run, "n1")
     run.suspend("n1")
     run.wait(0.5)
@@ -690,13 +691,12 @@ def test_successor_does_not_wait_for_a_suspended_primary_to_replicate() -> None:
 
 @pytest.mark.parametrize(("seed", "seconds"), [(1, 0.5), (2, 0.5), (3, 3), (4, 3)])
 def test_former_holder_resumes_when_the_network_returns(seed: int, seconds: float) -> None:
-    # The first fault moves the group away from the node that the placement prefers.
-    faults = [Fault(at=10 * SECOND, kind="isolate", target="n1", duration=2 * SECOND)]
-    faults += [
-        Fault(at=25 * SECOND, kind="isolate", target=name, duration=int(seconds * SECOND))
-        for name in THREE.members
-    ]
-    world = DatabaseWorld(Scenario(seed=seed, groups=("replicas",), faults=tuple(faults)))
+    failover = Fault(at=8 * SECOND, kind="isolate", target="holder", duration=SECOND, amount=1)
+    cut = replace(failover, at=18 * SECOND, duration=int(seconds * SECOND))
+    faults = (failover, *(replace(cut, target=name) for name in THREE.members))
+    world = DatabaseWorld(
+        Scenario(seed=seed, groups=("replicas",), settle=8 * SECOND, faults=faults)
+    )
     assert world.run().violations == ()
     assert (world.site.ledger.promotions, world.site.resumptions) == (2, 1)
 
