@@ -337,7 +337,7 @@ def _key(fragment: Heartbeat) -> tuple[int, int, int]:
 
 BODY_MAX = 1171
 """The maximum size of an encoded heartbeat: `codec.DATAGRAM_MAX` less the header and MAC."""
-ROOM_MIN = 269
+ROOM_MIN = 270
 """Bytes that the fixed fields must leave for the largest group report and an attribute update."""
 ATTRIBUTE_BYTES = 97
 """Bytes reserved in every heartbeat for an attribute update with a promotion score."""

@@ -82,7 +82,7 @@ TABLE: list[tuple[Effect, list[tuple[Any, ...]]]] = [
         AddAddresses(group="crm", epoch=2, probe="concurrent"),
         [("addresses.add", "crm", 2, "concurrent")],
     ),
-    (RemoveAddresses(group="crm", epoch=2), [("addresses.remove", "crm", 2)]),
+    (RemoveAddresses(group="crm", epoch=2), [("addresses.remove", "crm", 2, False)]),
     (PinAddresses(group="crm"), [("addresses.pin", "crm")]),
     (UnpinAddresses(group="crm", epoch=2), [("addresses.unpin", "crm", 2)]),
     (RUN, [("services.run", RUN)]),
