@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from rich.text import Text
 
 from hamgr.cli.layout import printable, styled_table, wrap
+from hamgr.replication.summary import LAST_FLUSH
 from hamgr.status.formatting import format_duration
 from hamgr.status.model import (
     ClusterStatus,
@@ -231,7 +232,11 @@ def _service_sections(status: ClusterStatus, width: int | None) -> Iterator[Text
 def _service_row(group: GroupRow, row: ServiceRow) -> Cells:
     works = row.state in ("started", "promoted") and not row.problem and not row.failed_monitors
     colour = "green" if works else "red" if row.state in ("failed", "blocked") else "yellow"
-    details = [f"{name}={value}" for name, value in row.details.items() if value is not None]
+    details = [
+        f"{name}={value}"
+        for name, value in row.details.items()
+        if value is not None and name != LAST_FLUSH
+    ]
     return [
         group.name,
         row.name,

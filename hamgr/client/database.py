@@ -10,7 +10,7 @@ from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.model.types import GroupName, NodeName
 from hamgr.replication.model import State
-from hamgr.replication.summary import OPERATION, PENDING_RESTART, MemberSummary, Summary
+from hamgr.replication.summary import LAST_FLUSH, OPERATION, PENDING_RESTART, MemberSummary, Summary
 
 Progress = Callable[[str], None]
 _POLL_S = 0.2
@@ -128,7 +128,11 @@ def describe(member: MemberSummary) -> str:
 
 def notes(member: MemberSummary) -> str:
     """Return a member's problem and details, as one line."""
-    details = (f"{name.replace('_', ' ')}: {value}" for name, value in member.details.items())
+    details = (
+        f"{name.replace('_', ' ')}: {value}"
+        for name, value in member.details.items()
+        if name != LAST_FLUSH
+    )
     return "; ".join(filter(None, (member.problem, *details)))
 
 

@@ -62,6 +62,13 @@ def has_every_commit(record: SyncSet, nodes: Collection[NodeName]) -> bool:
     return record.primary in nodes or present >= max(1, len(record.members) - 1)
 
 
+def has_successor(policy: Policy, record: SyncSet, peers: Iterable[Report]) -> bool:
+    """Return whether the peers without a local fault could replace the primary (rule R12)."""
+    nodes = {peer.node for peer in peers if peer.position and not peer.is_impaired}
+    nodes -= {record.primary, *policy.never_promote}
+    return bool(nodes) and (policy.mode is Mode.ASYNCHRONOUS or has_every_commit(record, nodes))
+
+
 def rank(report: Report) -> Position:
     """Return a key that is greater for the member with the newer data."""
     return report.position or NO_POSITION

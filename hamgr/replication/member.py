@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from hamgr.model.types import SECOND, Duration, Epoch, Instant, NodeName
 from hamgr.replication import election
+from hamgr.replication.flush import FlushMonitor
 from hamgr.replication.follower import Follower
 from hamgr.replication.local import LocalState
 from hamgr.replication.model import (
@@ -54,6 +55,8 @@ RECOVERY_WAIT: Duration = 30 * SECOND
 """How long a starting member may make no progress before the last primary no longer waits."""
 START_FAILURES_MAX = 3
 """How often rewound data may fail to start before it is replaced by a new copy."""
+KILL_AFTER: Duration = SECOND // 2
+"""How long a failover waits for an immediate shutdown before the server is killed."""
 _NOT_PROMOTED = (
     "the server is not the primary that hamgr promoted, so it is demoted; do not start or promote "
     "it by hand"
@@ -96,6 +99,10 @@ class Member:
         """The error of the last action, until the server works again."""
         self.action: Action | None = None
         """The action in progress."""
+        self.flush = FlushMonitor()
+        self._is_killed = False
+        """The server runs no more code, although its processes may still wait for a disk."""
+        self._stopping_since: Instant | None = None
         self._follower = Follower(self.local)
         self._promotion: Promotion | None = None
         self._manager: SyncSetManager | None = None
@@ -145,11 +152,15 @@ class Member:
     @property
     def is_demoted(self) -> bool:
         """Whether the server is certain not to be a primary."""
+        if self._is_killed:
+            return True
         return self.local.examined and not (self._may_be_primary or self.local.seen.primary)
 
     @property
     def is_stopped(self) -> bool:
         """Whether the server is certain not to run."""
+        if self._is_killed:
+            return True
         return self.is_demoted and not self.local.seen.running and self.action is None
 
     @property
@@ -189,6 +200,8 @@ class Member:
             return State.REWINDING
         if self._promotion is not None:
             return State.PROMOTING
+        if self._is_killed:
+            return State.STOPPED
         if not local.is_recovered:
             return State.STARTING if local.seen.running else State.STOPPED
         return State.STREAMING if self._follower.is_streaming else State.WAITING
@@ -203,11 +216,18 @@ class Member:
         )
         report = self.local.report(self.state(), problem, is_recovering=is_recovering)
         # A candidate must not expect a server that is about to stop to acknowledge its commits.
-        return replace(report, position=None) if self._is_held and not self.is_primary else report
+        if self._is_held and not self.is_primary:
+            report = replace(report, position=None)
+        if self._is_killed:  # The last observation is outdated, and the next one may hang.
+            report = replace(report, ready=False, position=None)
+        if self.flush.is_stalled:
+            moves = self.flush.should_move
+            report = replace(report, is_impaired=True, serves_copies=False, should_move=moves)
+        return report
 
     def problem(self, now: Instant) -> str:
         """Return the local fault that an operator should know of, or ""."""
-        problem = self.disk_error or self._follower.data_problem(now)
+        problem = self.disk_error or self.flush.problem or self._follower.data_problem(now)
         problem = problem or self.local.seen.problem or self.error or self._follower.loss_problem()
         if self._manager is None or self.stored.sync_set is None:
             return problem
@@ -221,6 +241,10 @@ class Member:
         local, state = self.local, self.state()
         if problem := self.disk_error or local.seen.problem:
             return Score(-1, problem)
+        if self.flush.should_move or (self.flush.is_stalled and state is not State.PRIMARY):
+            return Score(-1, self.flush.problem)
+        if self._is_killed:
+            return Score(-1, "the killed server has not exited yet")
         if state is State.PRIMARY:
             return Score(FULL_SCORE)
         forced = now < self._forced_until
@@ -365,9 +389,47 @@ class Member:
 
     # Events
 
+    def supervise(self, now: Instant) -> bool:
+        """Apply rules R12 and R13. Call this often, also while an observation or action hangs.
+
+        If the result is true, the caller should kill the server and then call `killed`.
+        """
+        local, record = self.local, self.stored.sync_set
+        peers = local.peers(now) if self.is_primary else []
+        self.flush.advance(
+            now,
+            local.policy.flush_timeout,
+            is_primary=self.is_primary,
+            has_successor=bool(record and election.has_successor(local.policy, record, peers)),
+        )
+        if self.flush.is_suspect:
+            self._review_suspension(now)
+        is_managed = local.examined and (self._is_held or not self.paused)
+        is_awaited = (self.goal is Goal.REPLICA and not self.is_demoted) or (
+            self.goal is Goal.STOPPED and not self.is_stopped
+        )
+        if not (is_awaited and is_managed) or self._may_start_server():
+            self._stopping_since = None
+            return False
+        if self._stopping_since is None:
+            self._stopping_since = now
+        if self.is_demoted or self._stop_cleanly:
+            return self.flush.has_failed  # The checkpoint of a clean stop can saturate a disk.
+        return self.flush.is_stalled or now - self._stopping_since >= KILL_AFTER
+
+    def _may_start_server(self) -> bool:
+        """Return whether the action in progress can create a process that a kill would miss."""
+        return isinstance(self.action, Start)
+
+    def killed(self) -> None:
+        """Record that no process of the server can run again (rule R13)."""
+        self._is_killed = True
+
     def receive(self, report: Report, now: Instant) -> None:
         """Handle a peer's report."""
         self.local.receive(report, now)
+        if report.should_move:
+            self.flush.primary_moves()
         self._recovery = self._recovery or (0, now)  # The first observation may hang.
         if self.goal is Goal.PRIMARY and self.stored.promised > self._ballot:
             self._fail(f"superseded by a promotion under epoch {self.stored.promised.epoch}")
@@ -386,8 +448,9 @@ class Member:
             return None
         self.local.observe(seen)
         self._watch_recovery(seen, now)
+        self.flush.observed(seen.offset if seen.primary and seen.ready else None, seen.awaits_flush)
         if not seen.running:
-            self._may_be_primary = False
+            self._may_be_primary = self._is_killed = False
             if was_running and self.goal is not Goal.STOPPED:
                 self._note_failure(self.error or "the server has exited", now)
         elif self.state() in (State.PRIMARY, State.STREAMING) or self.local.final:
@@ -425,7 +488,7 @@ class Member:
                 local.detached = action.sync_replicas is None
                 self._restart = self._restart and self.is_primary
             case Stop():
-                self._may_be_primary = self._stop_cleanly = False
+                self._may_be_primary = self._stop_cleanly = self._is_killed = False
                 local.observe_stopped()
             case Detach():
                 local.source, local.detached = None, True
@@ -464,6 +527,8 @@ class Member:
             action = self._act_as_primary(self._manager, now)
             if self._manager is not None:
                 return action
+        if self._is_killed:
+            return Stop(clean=False)
         if seen.running and (seen.primary or self._may_be_primary):
             # A database that is being adopted is still in use, and has no successor to wait for.
             return Stop(clean=self._stop_cleanly or self.stored.data is Data.NEW)
@@ -474,6 +539,8 @@ class Member:
     def _act_as_replica(self, now: Instant) -> Action | None:
         local, follower, promotion = self.local, self._follower, self._promotion
         seen, may_retry = local.seen, now >= self._retry_at
+        if promotion is None and self.flush.is_stalled and not seen.running:
+            return None  # A start or a repair would hang or fail, and then count against the data.
         if promotion is None and may_retry and (action := follower.rebuild(now)):
             return action
         problem = follower.data_problem(now)
@@ -520,7 +587,11 @@ class Member:
             return None
         local.primary_position = Position(self._ballot, seen.offset)
         reports = {report.node: report for report in (*local.peers(now), self.report(now))}
-        step = manager.decide(local.policy, record, seen, reports, now)
+        policy = local.policy
+        if self.flush.is_suspect and policy.mode is Mode.SYNCHRONOUS and len(record.members) > 1:
+            # Alone in the sync set, this primary could neither commit nor be replaced (rule R12).
+            policy = replace(policy, mode=Mode.STRICT)
+        step = manager.decide(policy, record, seen, reports, now)
         if isinstance(step, SyncSet):
             local.store(sync_set=step)
             return None

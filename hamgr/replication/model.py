@@ -32,6 +32,8 @@ class Policy(Struct, frozen=True, kw_only=True):
     """In asynchronous mode, the number of log bytes that a failover may lose."""
     replica_timeout: Duration = 5 * SECOND
     """How long a replica may fail to replicate before it leaves the sync set."""
+    flush_timeout: Duration = 8 * SECOND
+    """How long a primary may be unable to flush its log before it moves."""
 
 
 class Ballot(NamedTuple):
@@ -158,6 +160,8 @@ class Observation(Struct, frozen=True, kw_only=True):
     """On a primary, the remote address and TCP port of each connection of another member."""
     has_local_clients: bool = False
     """The primary has clients whose traffic cannot be held, because they do not use TCP."""
+    awaits_flush: bool = False
+    """A process of the primary waits for the local log to be written, as opposed to a replica."""
     serves_copies: bool = False
     """The primary can be the source of a rewind or a copy."""
     problem: str = ""
@@ -207,7 +211,7 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     """The highest position that any primary is known to have reached."""
     problem: str = ""
     is_impaired: bool = False
-    """The member has an `Observation.problem`, so it may be unable to take part in a failover."""
+    """The member has a local fault, so it may be unable to take part in a failover."""
     authored: tuple[Ballot, ...] = ()
     has_lost_data: bool = False
     """The log ends before a position that the member once had (rule R10)."""
@@ -215,6 +219,8 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     """The member is starting, and expects to report a final position."""
     reached: dict[NodeName, Position] = {}
     """The highest position that each member is known to have had on disk (rule R10)."""
+    should_move: bool = False
+    """The primary gives up its role because it cannot flush its log (rule R12)."""
 
 
 class SyncReplicas(NamedTuple):

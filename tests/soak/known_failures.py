@@ -8,7 +8,6 @@ _NOT_DETECTED = "commits wait, no failover occurs, and the status stays healthy"
 
 KNOWN_FAILURES: dict[str, dict[str, str]] = {
     "postgresql": {
-        "hung-data-disk": _NOT_DETECTED,
         "power-cut-with-lag": "the failover waits until the slowest replica has replayed its WAL",
     },
     "mysql": {"hung-data-disk": _NOT_DETECTED},

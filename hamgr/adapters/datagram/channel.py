@@ -16,10 +16,12 @@ from msgspec import msgpack
 from hamgr.adapters.datagram.endpoint import Endpoint
 from hamgr.model.codec import KEYS, DatagramCodec, DropReason, WireFormat, unpack
 from hamgr.model.freshness import REFRESH, Packet, Session, Stamp, Verdict
-from hamgr.model.types import Instant, NodeName
+from hamgr.model.types import SECOND, Instant, NodeName
 
 T = TypeVar("T")
 _PACKETS = msgpack.Decoder(Packet)
+_MISSED_MAX = 6
+"""A ring may be silent once this many datagrams in a row have arrived on the other rings."""
 
 
 class Topic(IntEnum):
@@ -36,6 +38,9 @@ class _Peer:
         self.session = Session(secrets.randbits(63))
         self.key = ""
         self.newest_on_ring: dict[int, Stamp] = {}
+        self.received = 0
+        self.last_on_ring: dict[int, tuple[int, Instant]] = {}
+        """The value of `received` and the time, as of each ring's last new datagram."""
         self.all_rings_challenged_at: Instant = 0
 
 
@@ -80,6 +85,12 @@ class Channel:
         """Return whether datagrams have recently passed to a peer and back."""
         return self._peers[peer].session.is_established(self._clock())
 
+    def is_ring_silent(self, name: NodeName, ring: int) -> bool:
+        """Return whether a peer's recent datagrams have arrived only on other rings."""
+        peer = self._peers[name]
+        received, at = peer.last_on_ring.get(ring, (0, 0))
+        return peer.received - received >= _MISSED_MAX and self._clock() - at >= SECOND
+
     def signing_key(self, peer: NodeName) -> str:
         """Return the fingerprint of the key of a peer's last accepted datagram, or ""."""
         return self._peers[peer].key
@@ -99,6 +110,8 @@ class Channel:
         newest = peer.newest_on_ring.get(ring)
         if newest is None or newest.session != packet.stamp.session or newest < packet.stamp:
             peer.newest_on_ring[ring] = packet.stamp
+            peer.received += 1
+            peer.last_on_ring[ring] = peer.received, now
         elif verdict is Verdict.REPEATED:
             self._endpoint.count_repetition(sender)
         if verdict is Verdict.REPEATED:

@@ -7,6 +7,7 @@ the socket directory, normally a tmpfs, so a full data disk cannot prevent a cha
 import hmac
 import logging
 import re
+import time
 import zlib
 from collections.abc import Mapping
 from contextlib import suppress
@@ -89,6 +90,9 @@ class Configuration:
         self._checked: Mapping[str, object] = {}
         self._previous_hba: list[str] | None = None
         """The lines of `pg_hba` to restore if the server rejects the new ones."""
+        self.silent_addresses: frozenset[str] = frozenset()
+        """The peers' addresses on rings that have failed."""
+        self._failed_at: dict[str, float] = {}
         self.primary_key = configure.keys[0]
         """The key from which the last known primary derived the replication password."""
         try:
@@ -139,12 +143,18 @@ class Configuration:
         output = await run(program, "-C", name, "-D", data, f"--config-file={self.file}")
         return "".join(output.splitlines()[-1:])
 
+    def avoid(self, addresses: frozenset[str]) -> None:
+        """Put these addresses last in `conninfo`. They stay there, because a change reconnects."""
+        self.silent_addresses = addresses
+        self._failed_at = self._failed_at | dict.fromkeys(addresses, time.monotonic())
+
     def conninfo(self, node: NodeName, application: str) -> str:
         """Return the connection string for replication from another member."""
         tls = self.settings.tls
+        addresses = sorted(self.service.addresses[node], key=lambda a: self._failed_at.get(a, 0))
         values = {
-            "host": node,
-            "hostaddr": self.service.addresses[node][0],
+            "host": ",".join(node for _ in addresses),
+            "hostaddr": ",".join(addresses),
             "port": self.settings.port,
             "user": REPLICATION_USER,
             "dbname": "postgres",

@@ -8,7 +8,7 @@ from contextlib import suppress
 from hamgr.drivers.postgresql.configuration import REPLICATION_USER, Configuration, password
 from hamgr.drivers.postgresql.programs import LIMITS, format_lsn
 from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, Row, Session
-from hamgr.drivers.postgresql.settings import SAFE_COMMIT_LEVELS, replica_name
+from hamgr.drivers.postgresql.settings import MANAGED_PARAMETERS, SAFE_COMMIT_LEVELS, replica_name
 from hamgr.drivers.replicated.system import ServerError, run
 from hamgr.model.types import NodeName
 from hamgr.replication.model import Mode
@@ -19,8 +19,10 @@ CONNECTION_CHECK_S = 5.0
 CHECKPOINT_DELAY_ROUNDS = 8
 """For how many rounds a new primary's checkpoint waits for a replica to stream."""
 _REWIND_FUNCTIONS = (
-    "pg_ls_dir(text, boolean, boolean), pg_stat_file(text, boolean), pg_read_binary_file(text), "
-    "pg_read_binary_file(text, bigint, bigint, boolean)"
+    "pg_ls_dir(text, boolean, boolean)",
+    "pg_stat_file(text, boolean)",
+    "pg_read_binary_file(text)",
+    "pg_read_binary_file(text, bigint, bigint, boolean)",
 )
 """What pg_rewind needs on its source (PostgreSQL manual, "pg_rewind", Notes)."""
 
@@ -49,6 +51,8 @@ class PeriodicWork:
         self._configuration, self._conninfo = configuration, local_conninfo
         self._session = Session(local_conninfo)
         self._password_key = b""
+        self._verifier = ""
+        self._silent_addresses: frozenset[str] = frozenset()
         self._checkpoint: asyncio.Task[None] | None = None
         self._checkpoint_rounds = 0
 
@@ -67,7 +71,11 @@ class PeriodicWork:
             "(SELECT coalesce(sum(xact_commit + xact_rollback), 0)::bigint FROM pg_stat_database "
             "WHERE datname NOT IN ('postgres', 'template1'))"
         )
-        if not is_replica:
+        await self._reload_if_overridden()
+        if is_replica:
+            await self._resume_replay()
+        else:
+            await self._end_unreachable_senders()
             await self._maintain_user()
         await self.maintain_slots(is_replica=is_replica)
         await self._read_settings()
@@ -107,22 +115,61 @@ class PeriodicWork:
         if not self.serves_copies and (self._checkpoint is None or self._checkpoint.done()):
             self._checkpoint = asyncio.create_task(checkpoint())
 
+    async def _reload_if_overridden(self) -> None:
+        """End an override that is still in effect, although its line has been removed."""
+        await self._session.query(
+            "SELECT pg_reload_conf() FROM pg_settings WHERE name = ANY(%s) AND "
+            "context <> 'postmaster' AND sourcefile ~ 'postgresql.auto.conf$' LIMIT 1",
+            [list(MANAGED_PARAMETERS)],
+        )
+
+    async def _resume_replay(self) -> None:
+        """Resume a paused replay.
+
+        A server that has paused because the primary raised one of `LIMITS` exits instead, and is
+        started with the higher value (PostgreSQL manual, "Hot Standby", Administrator's Overview).
+        """
+        if await self._session.query(
+            "SELECT pg_wal_replay_resume() WHERE pg_is_in_recovery() AND pg_is_wal_replay_paused()"
+        ):
+            log.warning("resumed the paused WAL replay; to keep it paused, use maintenance mode")
+
+    async def _end_unreachable_senders(self) -> None:
+        """Free the slots of replicas whose ring has just failed, so that they can use another."""
+        silent = self._configuration.silent_addresses
+        if failed := silent - self._silent_addresses:
+            await self._session.query(
+                "SELECT pg_terminate_backend(pid) FROM pg_stat_replication "
+                "WHERE usename = %s AND client_addr = ANY(%s::inet[])",
+                [REPLICATION_USER, list(failed)],
+            )
+        self._silent_addresses = silent
+
     async def _maintain_user(self) -> None:
         key, session = self._configuration.service.keys[0], self._session
-        if key == self._password_key:
-            return
         exists = await session.query(
-            "SELECT 1 FROM pg_roles WHERE rolname = %s", [REPLICATION_USER]
+            "SELECT rolpassword = %s AND rolcanlogin AND rolreplication AND NOT rolsuper "
+            "AND rolconnlimit = -1 AND rolvaliduntil = 'infinity' "
+            "AND has_database_privilege(oid, 'postgres', 'CONNECT') "
+            "AND (SELECT bool_and(has_function_privilege(oid, name, 'EXECUTE')) "
+            "FROM unnest(%s::text[]) AS name) FROM pg_authid WHERE rolname = %s",
+            [self._verifier, list(_REWIND_FUNCTIONS), REPLICATION_USER],
         )
+        if key == self._password_key:
+            if exists == [(True,)]:
+                return
+            log.warning("restoring the role %s, because replication needs it", REPLICATION_USER)
         verifier = await session.encrypt_password(REPLICATION_USER, password(key))
         # A verifier consists of Base64 and separators, so it needs no escaping.
         await session.query(
+            "SET LOCAL lock_timeout = '1s'; "
             f"{'ALTER' if exists else 'CREATE'} ROLE {REPLICATION_USER} LOGIN REPLICATION "
-            f"PASSWORD '{verifier}'; "
-            f"GRANT EXECUTE ON FUNCTION {_REWIND_FUNCTIONS} TO {REPLICATION_USER}; "
+            f"NOSUPERUSER CONNECTION LIMIT -1 VALID UNTIL 'infinity' PASSWORD '{verifier}'; "
+            f"GRANT EXECUTE ON FUNCTION {', '.join(_REWIND_FUNCTIONS)} TO {REPLICATION_USER}; "
             f"GRANT CONNECT ON DATABASE postgres TO {REPLICATION_USER}"
         )
         self._password_key = self._configuration.primary_key = key
+        self._verifier = verifier
 
     async def maintain_slots(self, *, is_replica: bool) -> None:
         """Keep a slot for each other member, on replicas too, because slots do not fail over."""

@@ -14,7 +14,7 @@ from hamgr.drivers.postgresql.configuration import Configuration
 from hamgr.drivers.postgresql.programs import WAL_FILE
 from hamgr.drivers.replicated.system import ServerError, last_lines
 from hamgr.drivers.replicated.unit_client import UnitClient
-from hamgr.drivers.units.processes import children, find_member, members, send_signal
+from hamgr.drivers.units.processes import children, find_member, members, send_signal, survivors
 
 CLEAN_STOP_S = 20.0
 """The time after which a fast shutdown becomes an immediate one."""
@@ -45,6 +45,8 @@ class Postmaster:
         self._layout, self._log, self._unit = files.layout, files.log, unit
         self._cgroup, self._former_cgroup = files.service.cgroup, files.service.former_cgroup
         self._option = f"--config-file={files.file}"
+        self._is_in_unit = False
+        """Whether the last postmaster that was found belonged to the unit."""
 
     def find(self) -> Process | None:
         """Return the postmaster that postmaster.pid names, even if it runs outside the unit."""
@@ -53,6 +55,7 @@ class Postmaster:
             member = find_member(self._cgroup, int(lines[0]))
             pid = member or int(lines[0])
             if member or _is_server(pid, self._layout.data):
+                self._is_in_unit = bool(member)
                 status = lines[7].strip() if len(lines) > 7 else ""
                 return Process(pid, status, bool(member) or self._option in _arguments(pid))
         return None
@@ -132,6 +135,14 @@ class Postmaster:
             send_signal([process.pid], signal.SIGQUIT)
             await self._has_exited(IMMEDIATE_STOP_S)
         await self._kill_all()
+
+    def kill(self) -> bool:
+        """Kill the unit's processes without any disk access. Return whether none can run again."""
+        with suppress(OSError):
+            if self._is_in_unit:
+                send_signal(members(self._cgroup), signal.SIGKILL)
+                return not survivors(self._cgroup)
+        return False
 
     async def _has_exited(self, within_s: float) -> bool:
         deadline = time.monotonic() + within_s

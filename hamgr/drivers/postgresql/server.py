@@ -19,6 +19,7 @@ from hamgr.drivers.postgresql.postmaster import Postmaster, Process
 from hamgr.drivers.postgresql.programs import FIRST_USER_OID, LIMITS, ControlData
 from hamgr.drivers.postgresql.session import SUPERUSER_OPTIONS, Session
 from hamgr.drivers.postgresql.settings import replica_name
+from hamgr.drivers.replicated.disk_check import DiskCheck
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.runtime import exit_if_failed
 from hamgr.drivers.replicated.system import ServerError
@@ -49,6 +50,8 @@ STALLED_RECOVERY_S = 2.0
 _IDLE = "RecoveryRetrieveRetryInterval"
 """The wait event of a startup process that has no WAL receiver. It reloads before it starts one."""
 _POLL_S = 0.003
+_CHECK_FILE = "pgsql_tmp.hamgr"
+"""pg_basebackup, pg_rewind and pg_checksums skip files with this prefix."""
 
 
 class _Age:
@@ -72,6 +75,7 @@ class PostgresServer:
         self._layout = layout
         self._files = files = Configuration(layout, configure)
         self._postmaster = Postmaster(files, unit)
+        self.disk_check = DiskCheck(layout.data / d / _CHECK_FILE for d in ("pg_wal", "global"))
         conninfo = (
             f"host='{layout.sockets}' port={files.settings.port} user={files.settings.user} "
             f"dbname=postgres application_name=hamgr options='{SUPERUSER_OPTIONS}'"
@@ -102,6 +106,14 @@ class PostgresServer:
             self._periodic.offsets[report.node] = report.offset
         if report.state is State.PRIMARY:
             self._files.primary_key = key
+
+    def kill(self) -> bool:
+        """Kill the server without waiting. Return whether it is certain never to run again."""
+        return self._postmaster.kill()
+
+    def avoid(self, addresses: frozenset[str]) -> None:
+        """Have the next round of periodic work move replication away from these addresses."""
+        self._files.avoid(addresses)
 
     def details(self) -> dict[str, str]:
         """Return the progress of a clone, statistics, pending restarts, and background errors."""
@@ -289,6 +301,10 @@ class PostgresServer:
             "FROM (SELECT) AS one LEFT JOIN pg_stat_replication "
             "ON state IN ('streaming', 'stopping') AND flush_lsn IS NOT NULL"
         )
+        [(awaits_flush,)] = await self._session.query(
+            "SELECT count(*) > 0 FROM pg_stat_get_activity(NULL) WHERE lower(wait_event) IN "
+            "('walwrite', 'walsync', 'walinitwrite', 'walinitsync', 'walinsert')"
+        )
         nodes = {replica_name(node): node for node in self._files.service.policy.members}
         return replace(
             seen,
@@ -298,6 +314,7 @@ class PostgresServer:
             offset=int(rows[0][0]),
             flushed={nodes[name]: int(flushed) for _, name, flushed in rows if name in nodes},
             serves_copies=self._periodic.serves_copies,
+            awaits_flush=awaits_flush,
         )
 
     async def _has_replayed_all(self, replayed: int, received: int | None) -> bool:

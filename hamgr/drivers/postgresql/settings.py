@@ -69,6 +69,9 @@ class PostgresqlSettings(Struct, frozen=True, kw_only=True):
     """In asynchronous mode, the amount of WAL that an automatic failover may lose."""
     replica_timeout: TimeSpan = TimeSpan(5 * SECOND)
     """Time after which a replica that does not replicate leaves the sync set."""
+    flush_timeout: TimeSpan = TimeSpan(8 * SECOND)
+    """Time after which a primary that [cannot flush WAL](drivers/postgresql.md#disk-faults) is
+    replaced. Raise it if your storage pauses for longer, as in a path failover."""
     never_promote: tuple[NodeName, ...] = ()
     """Nodes that replicate asynchronously and are promoted only by an operator."""
     pg_hba: tuple[str, ...] = ()
@@ -124,6 +127,7 @@ def policy(service: ServiceConfig[PostgresqlSettings]) -> Policy:
         never_promote=settings.never_promote,
         maximum_lag=parse_size(settings.maximum_lag) or 0,
         replica_timeout=int(settings.replica_timeout),
+        flush_timeout=int(settings.flush_timeout),
     )
 
 
@@ -195,6 +199,7 @@ def _validate_values(service: ServiceConfig[PostgresqlSettings], issues: Issues)
             'write a size such as "16MB"',
         ),
         "replica_timeout": (settings.replica_timeout >= SECOND, 'write at least "1s"'),
+        "flush_timeout": (settings.flush_timeout >= 6 * SECOND, 'write at least "6s"'),
         "port": (1024 <= settings.port <= 65535, "write a number from 1024 to 65535"),
         "cluster": (bool(re.fullmatch(r"\w[\w.-]*", settings.cluster)), 'write a name like "main"'),
         "user": (

@@ -20,7 +20,7 @@ from hamgr.drivers.replicated.unit_worker import UnitWorker
 from hamgr.drivers.settings import ACTIONS, Monitor, ServiceConfig, ServiceKey, SettingsT
 from hamgr.drivers.units.definition import Unit
 from hamgr.drivers.units.driver import UnitDriver, worker_stop_time_s
-from hamgr.drivers.units.processes import members
+from hamgr.drivers.units.processes import members, survivors
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceChanged
 from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
@@ -28,7 +28,7 @@ from hamgr.options.values import TimeSpan
 from hamgr.ports import DetailValue, ServiceDetails
 from hamgr.replication.actions import Result
 from hamgr.replication.model import Policy, State
-from hamgr.replication.summary import ERROR, TRANSACTIONS, MemberSummary, Summary
+from hamgr.replication.summary import ERROR, LAST_FLUSH, TRANSACTIONS, MemberSummary, Summary
 
 log = logging.getLogger(__name__)
 
@@ -137,7 +137,7 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
         if not (is_stop or effect.planned) and members(unit.cgroup):
             timeout_s = min(timeout_s, URGENT_DEMOTE_S)
         result = await self._act(service, effect, timeout_s)
-        if result.ok and not (is_stop and members(unit.cgroup)):
+        if result.ok and not (is_stop and survivors(unit.cgroup)):
             return result
         if self.self_electing and not is_stop:
             return ActionResult(True)  # A demotion leaves such a server as it is (rule 30).
@@ -151,7 +151,7 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
         await worker.replace()  # If it resumed, it could start the server in its former role.
         self._statuses.pop(service.key, None)
         self.report_score(service.key, -1, cause)
-        return await self.force_stop(unit, effect, cause)
+        return await self.force_stop(unit, effect, cause, awaits_exit=self.self_electing)
 
     def _unit(self, service: ServiceConfig[SettingsT]) -> Unit:
         unit = self.unit(service)
@@ -287,8 +287,9 @@ def member_details(member: MemberSummary) -> ServiceDetails:
     values: dict[str, DetailValue] = {"timeline": member.timeline, "sync": member.in_sync_set}
     if member.state is not State.PRIMARY:
         values |= {"replication": str(member.state), "lag_bytes": member.lag}
-    if TRANSACTIONS in details:
-        values[TRANSACTIONS] = int(details.pop(TRANSACTIONS))
+    for name in (TRANSACTIONS, LAST_FLUSH):
+        if name in details:
+            values[name] = int(details.pop(name))
     return ServiceDetails(
         values={**values, **details}, problem=problem, not_replicating=not is_replicating
     )

@@ -78,6 +78,15 @@ class Transport(Generic[ReportT]):
         for peer in self._endpoint.peers:
             self._channel.send(peer, Topic.REPORT, envelope)
 
+    def silent_addresses(self) -> frozenset[str]:
+        """Return the peers' addresses from which nothing arrives, although another ring works."""
+        return frozenset(
+            address
+            for peer in self._endpoint.peers
+            for ring, address in enumerate(self._addresses[peer])
+            if self._channel.is_ring_silent(peer, ring)
+        )
+
     def traffic(self) -> Traffic:
         """Return what `hamgr status` needs to know about the port."""
         dropped, peers = dict(self._endpoint.recent_drops()), self._endpoint.peers

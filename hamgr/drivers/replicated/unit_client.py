@@ -50,9 +50,14 @@ class UnitClient:
         return ""
 
     def receive(self, answer: UnitAnswer) -> None:
-        """Handle the agent's answer."""
-        with suppress(KeyError, asyncio.InvalidStateError):
-            self._answers.pop(answer.number).set_result(answer.text)
+        """Handle the agent's answer. The request may have come from another thread."""
+
+        def resolve(future: asyncio.Future[str]) -> None:
+            with suppress(asyncio.InvalidStateError):
+                future.set_result(answer.text)
+
+        if (future := self._answers.pop(answer.number, None)) is not None:
+            future.get_loop().call_soon_threadsafe(resolve, future)
 
     def _ask(self, request: StartUnit | ReadJournal) -> "asyncio.Future[str]":
         answer = self._answers[request.number] = asyncio.get_running_loop().create_future()

@@ -10,8 +10,10 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.drivers.replicated.disk_check import DiskCheck
 from hamgr.drivers.replicated.messages import Configure, Operation, Status
 from hamgr.drivers.replicated.runtime import BaseRuntime, RuntimeHandler, exit_worker
+from hamgr.drivers.replicated.server_thread import ServerThread
 from hamgr.drivers.replicated.store import PositionFile, StateFile
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.model.effects import RunService
@@ -19,10 +21,11 @@ from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
 from hamgr.replication import actions
 from hamgr.replication.actions import Result
 from hamgr.replication.election import is_superseded
+from hamgr.replication.flush import CHECK_INTERVAL
 from hamgr.replication.local import REPORT_INTERVAL, without_offsets
 from hamgr.replication.member import SAVE_INTERVAL, Member
 from hamgr.replication.model import Action, Data, Observation, Report, State, Stop, Stored, describe
-from hamgr.replication.summary import OPERATION, summarize
+from hamgr.replication.summary import LAST_FLUSH, OPERATION, summarize
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +43,19 @@ _UNSAVED = (
 
 
 class Server(Protocol):
-    """A database server. Calls of `observe` and `perform` never overlap."""
+    """A database server. Calls of `observe` and `perform` never overlap.
+
+    The coroutines run in the `ServerThread`. The other methods run in the worker's event loop, and
+    must not touch the data disk.
+    """
+
+    disk_check: DiskCheck
+
+    def kill(self) -> bool:
+        """Kill the server without waiting. Return whether it is certain never to run again."""
+
+    def avoid(self, addresses: frozenset[str]) -> None:
+        """Move replication away from these addresses of peers, because their ring has failed."""
 
     def configure(self, configure: Configure) -> None:
         """Use a new configuration."""
@@ -91,6 +106,8 @@ class Runtime(BaseRuntime[Report, Server]):
         self._changed_at = time.monotonic()
         self._wake = asyncio.Event()
         """Set when the next observation is due."""
+        self._thread = ServerThread()
+        self._last_flush = 0
         self._spawn(self._report_periodically())
         try:
             positions = PositionFile(Path(f"{configure.state_file}.position"))
@@ -113,6 +130,8 @@ class Runtime(BaseRuntime[Report, Server]):
             else:
                 member.error = ""
                 self._spawn(self._control(server))
+                self._spawn(self._check_disk(server.disk_check))
+                self._spawn(self._supervise(server))
 
     async def act(self, run: RunService) -> Result:
         """Perform a service action."""
@@ -152,9 +171,11 @@ class Runtime(BaseRuntime[Report, Server]):
                 refusal = member.reinitialize(now)
             case Operation.RESTART:
                 refusal = member.restart()
+            case Operation.CHECKPOINT if member.flush.is_stalled:
+                refusal = member.flush.problem
             case Operation.CHECKPOINT:
                 try:
-                    await self._server.checkpoint()
+                    await self._thread.run(self._server.checkpoint())
                 except ServerError as error:
                     refusal = str(error)
         if not refusal:
@@ -174,7 +195,8 @@ class Runtime(BaseRuntime[Report, Server]):
         """Observe the server and perform the member's actions, one at a time."""
         while True:
             self._wake.clear()
-            action = self._member.decide(await server.observe(), time.monotonic_ns())
+            seen = await self._thread.run(server.observe())
+            action = self._member.decide(seen, time.monotonic_ns())
             self._publish()
             if action is None:
                 with contextlib.suppress(TimeoutError):
@@ -193,7 +215,7 @@ class Runtime(BaseRuntime[Report, Server]):
         """Perform an action unless it becomes obsolete. Return its error, or ""."""
         if self._member.disk_error and not isinstance(action, Stop):
             return self._member.disk_error
-        task = asyncio.create_task(server.perform(action))
+        task = asyncio.create_task(self._thread.run(server.perform(action)))
         task.add_done_callback(lambda _: self._wake_waiters())
         while not task.done() and not self._member.is_obsolete(action, time.monotonic_ns()):
             await self._published.wait()
@@ -206,6 +228,35 @@ class Runtime(BaseRuntime[Report, Server]):
         except (ServerError, OSError) as error:
             return str(error) or repr(error)
         return ""
+
+    async def _check_disk(self, check: DiskCheck) -> None:
+        """Run one disk check at a time. It also hangs if the server's thread is blocked."""
+        member, error = self._member, ""
+        while True:
+            # The data of a stopped server is left alone, so that it can be replaced or unmounted.
+            is_due = member.local.seen.running or bool(error)
+            work = run_blocking(check.run) if is_due else asyncio.sleep(0, "")
+            task, before = asyncio.create_task(self._thread.run(work)), None
+            while not (await asyncio.wait([task], timeout=CHECK_INTERVAL / SECOND))[0]:
+                writes = check.completed_writes()
+                if before is not None and writes is not None and writes > before:
+                    member.flush.device_progressed()
+                before = writes
+            member.flush.checked(error := task.result())
+            await asyncio.sleep(CHECK_INTERVAL / SECOND)
+
+    async def _supervise(self, server: Server) -> None:
+        """Do the work that must not wait for an observation or an action."""
+        member = self._member
+        while True:
+            if member.local.seen.ready and not member.flush.age:
+                self._last_flush = int(time.time())
+            if member.supervise(time.monotonic_ns()) and server.kill():
+                log.warning("%s: killed the server, because it did not stop", self._config.name)
+                member.killed()
+                self._publish()
+            server.avoid(self._transport.silent_addresses())
+            await asyncio.sleep(self._pause_s(REPEAT_MIN_S))
 
     async def _report_periodically(self) -> None:
         while True:
@@ -274,6 +325,8 @@ class Runtime(BaseRuntime[Report, Server]):
 
     def _details(self) -> dict[str, str]:
         details = self._server.details() if self._server is not None else {}
+        if self._last_flush:
+            details[LAST_FLUSH] = str(self._last_flush)
         if self._member.is_restarting or self._member.is_reinitializing:
             details[OPERATION] = "restart" if self._member.is_restarting else "reinit"
         return details

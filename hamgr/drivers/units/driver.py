@@ -64,11 +64,13 @@ class UnitDriver(AsyncDriver[SettingsT]):
         name = unit_name((group, service))
         return [path for path in self.control_groups(group) if path.endswith(name)]
 
-    async def force_stop(self, unit: Unit, effect: RunService, cause: str) -> ActionResult:
+    async def force_stop(
+        self, unit: Unit, effect: RunService, cause: str, *, awaits_exit: bool = True
+    ) -> ActionResult:
         """Stop a server without its worker, systemd, a socket or a disk."""
         log.warning("stopping %s without its worker: %s", unit.name, cause)
         try:
-            await processes.force_stop(unit, _reserve_s(effect) / 2)
+            await processes.force_stop(unit, _reserve_s(effect) / 2, awaits_exit=awaits_exit)
         except OSError as error:
             return ActionResult(False, reason=f"{cause}; {error}")
         return ActionResult(True)

@@ -15,6 +15,9 @@ from hamgr.adapters.process import cgroup
 from hamgr.drivers.units.definition import Profile, Unit, UnitError
 
 _POLL_S = 0.01
+_EXIT_S = 0.5
+"""A killed process that exists for longer is taken to wait for a disk."""
+_PF_EXITING = 0x4
 
 
 def members(directory: str) -> list[int]:
@@ -27,6 +30,23 @@ def members(directory: str) -> list[int]:
         return []
     # A process of another PID namespace appears as 0, which kill(2) takes for the caller's group.
     return [int(pid) for pid in text.split() if pid != "0"]
+
+
+def survivors(directory: str) -> list[int]:
+    """Return the `members` that can still run their program. Raises OSError.
+
+    A killed process exists for as long as it waits for a disk, but never returns from the kernel.
+    """
+    return [pid for pid in members(directory) if not _is_dying(pid)]
+
+
+def _is_dying(pid: int) -> bool:
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    except OSError:
+        return False  # It may have forked before it ended, so the caller must look again.
+    flags, pending = int(fields[6]), int(fields[28])
+    return bool(flags & _PF_EXITING or pending & 1 << signal.SIGKILL - 1)
 
 
 def main_process(directory: str) -> int:
@@ -57,24 +77,28 @@ def send_signal(pids: Iterable[int], number: int) -> None:
             os.kill(pid, number)
 
 
-async def force_stop(unit: Unit, grace_s: float) -> None:
+async def force_stop(unit: Unit, grace_s: float, *, awaits_exit: bool = True) -> None:
     """End a server as root, and return when no process is left. It is killed after `grace_s`.
+
+    Without `awaits_exit`, killed processes that wait for a disk may remain.
 
     Raises UnitError if the server runs outside hamgr's control groups, and OSError.
     """
     for directory in (unit.cgroup, unit.former_cgroup):
-        await _end_all(directory, unit.profile.abort_signal, grace_s)
-        if not await asyncio.to_thread(_is_listening, unit.profile):
+        await _end_all(directory, unit.profile.abort_signal, grace_s, awaits_exit)
+        if members(directory) or not await asyncio.to_thread(_is_listening, unit.profile):
             return
     raise UnitError(
         f"a server that hamgr did not start listens on port {unit.profile.port}; stop it by hand"
     )
 
 
-async def _end_all(directory: str, number: int, grace_s: float) -> None:
+async def _end_all(directory: str, number: int, grace_s: float, awaits_exit: bool) -> None:
     deadline = time.monotonic() + grace_s
     send_signal(members(directory), number)
     while pids := members(directory):
+        if not awaits_exit and time.monotonic() >= deadline + _EXIT_S and not survivors(directory):
+            return
         if time.monotonic() >= deadline:
             try:
                 cgroup.kill(Path(directory))

@@ -29,7 +29,7 @@ def test_gradually_rising_loss_and_lag_warn_before_any_failover(tmp_path: Path) 
         wait_until(lambda: web.request(replica, path).status == 200, "the replica is usable")
         cluster.sql(replica, "SELECT 1", database=DATABASE)  # Its statistics are then not empty.
 
-        cluster.sql(replica, "SELECT pg_wal_replay_pause()")
+        cluster.set_replay(replica, paused=True)
         (before,) = cluster.status(primary)["groups"]
         for step in range(STEPS_MAX):
             cluster.sql(primary, WRITE_1_MIB, WRITE_1_MIB)

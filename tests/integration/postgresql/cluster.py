@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from hamgr.drivers.units.definition import unit_name
-from hamgr.drivers.units.processes import main_process
+from hamgr.drivers.units.processes import children, main_process
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT, SYSTEMD
 from hamgr.lab.spec import CLIENT, VIP, address
@@ -292,6 +292,13 @@ class Cluster:
 
     def kill_server(self, node: str) -> None:
         os.kill(self.postmaster(node), signal.SIGKILL)
+
+    def set_replay(self, node: str, *, paused: bool) -> None:
+        """Stop or continue a replica's startup process. hamgr would undo pg_wal_replay_pause()."""
+        for pid in children(self.postmaster(node)):
+            with suppress(OSError):
+                if "startup" in Path(f"/proc/{pid}/cmdline").read_text():
+                    os.kill(pid, signal.SIGSTOP if paused else signal.SIGCONT)
 
     def worker(self, node: str) -> int:
         """Return the process ID of the driver's worker."""

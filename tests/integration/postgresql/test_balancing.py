@@ -76,13 +76,13 @@ def test_lagging_replica_leaves_the_pool_and_returns(cluster):
     primary, (slow, other) = cluster.primary(), cluster.replicas()
     assert_served_by(cluster, other, WRITES, {primary})
     assert_served_by(cluster, other, READS, {slow, other})
-    cluster.sql(slow, "SELECT pg_wal_replay_pause()")
+    cluster.set_replay(slow, paused=True)
     try:
         cluster.sql(primary, "SELECT pg_logical_emit_message(true, 'test', repeat('x', 4 << 20))")
         wait_pool(cluster.lab, other, "reads", other)
         assert_served_by(cluster, other, READS, {other})
     finally:
-        cluster.sql(slow, "SELECT pg_wal_replay_resume()")
+        cluster.set_replay(slow, paused=False)
     wait_pool(cluster.lab, other, "reads", slow, other)
     assert_served_by(cluster, other, READS, {slow, other})
 

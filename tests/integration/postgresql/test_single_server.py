@@ -31,7 +31,7 @@ from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
 from hamgr.replication.model import Ballot, Branch, Policy, Report, State
-from hamgr.replication.summary import ERROR, OPERATION, PENDING_RESTART, MemberSummary
+from hamgr.replication.summary import ERROR, LAST_FLUSH, OPERATION, PENDING_RESTART, MemberSummary
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, WAIT_S, programs
 from tests.support.netns import eventually
 from tests.support.server_units import unit_of
@@ -214,7 +214,9 @@ def test_database_is_created_promoted_restarted_and_never_starts_writable(machin
             assert machine.sql("SHOW work_mem") == "7MB"
             assert await machine.worker.call(Operate(Operation.RESTART, "n1"), str, WAIT_S) == ""
             await machine.wait(lambda own: OPERATION in own.details)
-            await machine.wait(lambda own: own.state == "primary" and not own.details)
+            await machine.wait(
+                lambda own: own.state == "primary" and {*own.details} <= {LAST_FLUSH}
+            )
             assert machine.sql("SHOW max_connections") == "50"
 
             machine.parameters["max_connections"] = 40

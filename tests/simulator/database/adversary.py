@@ -121,6 +121,9 @@ class Adversary:
         self._until["off", name] = NEVER
         self.site.power_off(name)
 
+    def hang_disk(self, name: NodeName, until: int = NEVER) -> None:
+        self._until["hung disk", name] = until
+
     def heal(self) -> None:
         self._until.clear()
 
@@ -140,6 +143,7 @@ class Adversary:
                 self._start_worker(name)
             if node.server is not None:
                 node.server.lags = self._has("lag", name)
+                node.server.hangs = self._has("hung disk", name)
             self.site.tick(name, self.now, worker=not self._has("frozen", name))
 
     def _start_worker(self, name: NodeName) -> None:
@@ -186,7 +190,7 @@ class Adversary:
         until = self.now + int(rng.choice((0.2, 1, 3, 8)) * rng.uniform(0.5, 1.5) * SECOND)
         kind = rng.choice(
             ("off", "no worker", "frozen", "lag", "lag", "log", "reports", "isolate", "deaf")
-            + ("promote", "promote", "kill", "operate", "failover", "failover")
+            + ("promote", "promote", "kill", "operate", "failover", "failover", "hung disk")
         )
         self.trace.append(f"{self.now / SECOND:.2f} {kind} {name} until {until / SECOND:.2f}")
         faults: list[tuple[str, ...]] = [(kind, name)]

@@ -181,6 +181,11 @@ def sync_set_shrunk_while_suspended(stack: ExitStack) -> None:
     stack.enter_context(patch.object(Member, "is_serving", Member.is_primary))
 
 
+def kill_trusted_during_start(stack: ExitStack) -> None:
+    """A kill confirms a demotion although a restart of the primary is waiting for the disk."""
+    stack.enter_context(patch.object(Member, "_may_start_server", lambda _: False))
+
+
 MUTANTS: dict[str, Callable[[ExitStack], None]] = {
     mutant.__name__.replace("_", "-"): mutant
     for mutant in (
@@ -206,5 +211,6 @@ MUTANTS: dict[str, Callable[[ExitStack], None]] = {
         suspension_unbounded,
         asynchronous_primary_suspended,
         sync_set_shrunk_while_suspended,
+        kill_trusted_during_start,
     )
 }

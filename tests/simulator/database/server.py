@@ -86,6 +86,8 @@ class Server:
         """Whether the replica receives nothing for now."""
         self.replays = True
         """Whether the replica makes progress in its log."""
+        self.hangs = False
+        """Whether the disk completes no write. Observations and actions then hang too."""
         self.problem = self.adoption_problem = ""
         self._servers, self._ledger, self._rng = servers, ledger, rng
         self._is_connected = is_connected
@@ -161,7 +163,7 @@ class Server:
             self._replayed = min(len(data.log), self._replayed + 50)
 
     def _commit(self, data: Data) -> None:
-        if len(self._waiting) < 200:
+        if len(self._waiting) < 200 and not self.hangs:
             self._append(data)
             self._waiting.append(len(data.log))
         self._flushed = {
@@ -199,7 +201,7 @@ class Server:
             return
         if theirs.log[end - 1] != data.log[-1]:
             return  # The next record's link to its predecessor does not match.
-        if not self.lags:
+        if not (self.lags or self.hangs):
             data.log += theirs.log[end : end + self._rng.randint(0, 40)]
         self._streaming = data.log[-1].timeline
         if source.primary:

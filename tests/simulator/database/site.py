@@ -126,6 +126,14 @@ class Site:
         self._send(node, member.report(now), now)
 
     def _control(self, node: Node, member: Member, server: Server, now: Instant) -> None:
+        if member.supervise(now):
+            server.kill()
+            member.killed()
+        if server.primary and member.is_demoted:
+            raise Violation("two primaries", f"{node.name} is a primary, but counts as demoted")
+        if server.hangs:
+            return
+        member.flush.checked("")
         if (action := member.action) is not None:
             if member.is_obsolete(action, now):
                 if not isinstance(action, Rewind) and self._rng.random() < 0.5:
@@ -134,7 +142,10 @@ class Site:
             elif node.busy_ticks:
                 node.busy_ticks -= 1
             else:
+                was_demoted = member.is_demoted
                 member.completed(server.finish(action), now)
+                if was_demoted and server.primary:
+                    raise Violation("two primaries", f"{node.name} starts after its demotion")
                 if self._rng.random() < 0.5:
                     return  # The worker reports before its next observation.
         if member.action is None and (action := member.decide(server.observe(), now)):

@@ -701,6 +701,19 @@ def test_former_holder_resumes_when_the_network_returns(seed: int, seconds: floa
     assert (world.site.ledger.promotions, world.site.resumptions) == (2, 1)
 
 
+def demote_while_restart_hangs() -> None:
+    run = started()
+    primary = member(run, "n1")
+    primary.restart()
+    while not isinstance(primary.action, Start):
+        run.tick()
+    run.hang_disk("n1")
+    primary.run_as_replica()
+    run.wait(6)
+    run.heal()
+    assert run.recover() == ""
+
+
 SCENARIOS: dict[str, Callable[[], object]] = {
     "resumed-on-earlier-reports": grant_to_replaced_primary,
     "resumed-without-majority": grant_to_replaced_primary,
@@ -719,6 +732,7 @@ SCENARIOS: dict[str, Callable[[], object]] = {
     "detach-forgotten-at-restart": restart_detached_member,
     "offset-compared-without-epoch": promote_longer_abandoned_branch,
     "superseded-primary-believed": fail_over_while_superseded_primary_reports,
+    "kill-trusted-during-start": demote_while_restart_hangs,
     "barrier-skipped": lose_primary_while_replica_joins,
     "sync-set-read-from-minority": promote_replica_that_missed_a_change,
 }

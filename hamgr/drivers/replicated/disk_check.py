@@ -1,0 +1,57 @@
+"""Tests that the file systems of a database complete writes (rule R12)."""
+
+import errno
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+_BLOCK_BYTES = 4096
+_REPORTED_ELSEWHERE = (errno.ENOENT, errno.ENOTDIR, errno.ENOSPC, errno.EDQUOT)
+"""Missing data and a full disk are faults of their own."""
+
+
+class DiskCheck:
+    """Overwrites and flushes one block in place, as a database does with its log."""
+
+    def __init__(self, files: Iterable[Path]) -> None:
+        """Of several `files` on one file system, only the first is used."""
+        self._files = tuple(files)
+        self._device: int | None = None
+        """The device for which `run` is waiting."""
+
+    def run(self) -> str:
+        """Return the error, or "". This blocks for as long as a disk hangs."""
+        devices = set()
+        for file in self._files:
+            try:
+                self._device = device = file.parent.stat().st_dev
+                if device not in devices:
+                    devices.add(device)
+                    _write_block(file)
+            except OSError as error:
+                if error.errno not in _REPORTED_ELSEWHERE:
+                    return f"cannot write to {file.parent}: {error.strerror}"
+            finally:
+                self._device = None
+        return ""
+
+    def completed_writes(self) -> int | None:
+        """Return the write counter of the block device for which `run` waits, or None.
+
+        This does not access the device (Linux, Documentation/block/stat.rst).
+        """
+        if (device := self._device) is not None:
+            with suppress(OSError, IndexError, ValueError):
+                file = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+                return int(file.read_text().split()[4])
+        return None
+
+
+def _write_block(file: Path) -> None:
+    descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    try:
+        os.pwrite(descriptor, os.urandom(_BLOCK_BYTES), 0)  # Storage may skip unchanged data.
+        os.fdatasync(descriptor)
+    finally:
+        os.close(descriptor)
