@@ -288,11 +288,11 @@ class Service(Struct, frozen=True, kw_only=True):
     """Start the service after the VIPs have been added, and stop it before they are removed. If the
     lease expires, the VIPs are removed first. All later services must also set this key."""
     start_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.start_timeout)
-    """Maximum duration of a start."""
+    """Maximum duration of a start, counted from the last progress that the driver reports."""
     stop_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.stop_timeout)
     """Maximum duration of a stop."""
     promote_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.promote_timeout)
-    """Maximum duration of a promotion."""
+    """Maximum duration of a promotion, counted from the last progress that the driver reports."""
     demote_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.demote_timeout)
     """Maximum duration of a demotion."""
     max_restarts: int = SERVICE_DEFAULTS.max_restarts

@@ -11,6 +11,7 @@ child process with `DriverContext.runner`, and import such libraries only in tha
 
 import asyncio
 import logging
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
@@ -62,7 +63,8 @@ class ActionResult(NamedTuple):
     ok: bool
     """For `probe`: whether the state could be determined. Otherwise: whether it succeeded."""
     state: ObservedState = ObservedState.UNKNOWN
-    """The state in which the action found or left the service."""
+    """The state in which the action found or left the service. A failed promotion that reports
+    STARTED has left a working replica, which is demoted but not restarted."""
     reason: str = ""
     """Explanation for logs and `hamgr status`."""
 
@@ -233,6 +235,8 @@ class Driver(ABC, Generic[SettingsT]):
         self.services: dict[ServiceKey, ServiceConfig[SettingsT]] = {}
         self._scores: dict[ServiceKey, ServiceScored] = {}
         self.details: dict[ServiceKey, ServiceDetails] = {}
+        self.progressed_at: dict[ServiceKey, float] = {}
+        """The `time.monotonic` of each service's last `report_progress`."""
 
     def configure(self, services: Sequence[ServiceConfig[SettingsT]]) -> None:
         """Replace the driver's services. The change applies from the next action."""
@@ -309,6 +313,13 @@ class Driver(ABC, Generic[SettingsT]):
         """
         self.details[service] = details
 
+    def report_progress(self, service: ServiceKey) -> None:
+        """Report that a start or promotion has advanced, so that its timeout begins again.
+
+        Report only finite work, such as the replay of a log. Other actions are never prolonged.
+        """
+        self.progressed_at[service] = time.monotonic()
+
     def report_score(
         self,
         service: ServiceKey,
@@ -347,6 +358,7 @@ class AsyncDriver(Driver[SettingsT]):
         super().__init__(context)
         self._tasks: dict[int, asyncio.Task[ActionResult]] = {}
         self._abort_reasons: dict[int, str] = {}
+        self._timeouts: dict[int, tuple[RunService, asyncio.Timeout]] = {}
 
     @abstractmethod
     async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
@@ -355,6 +367,17 @@ class AsyncDriver(Driver[SettingsT]):
     def describe_timeout(self, effect: RunService) -> str:
         """Return details to append to the reason of an action that timed out, if there are any."""
         return ""
+
+    def state_after_timeout(self, effect: RunService) -> ObservedState:
+        """Return the `ActionResult.state` of an action that timed out."""
+        return ObservedState.UNKNOWN
+
+    def report_progress(self, service: ServiceKey) -> None:
+        """Begin the timeout of the service's start or promotion again."""
+        super().report_progress(service)
+        for effect, timeout in self._timeouts.values():
+            if (effect.group, effect.service) == service and not timeout.expired():
+                timeout.reschedule(asyncio.get_running_loop().time() + effect.timeout / SECOND)
 
     def run(self, effect: RunService) -> None:
         """Run `execute` in a task and report its result."""
@@ -378,11 +401,16 @@ class AsyncDriver(Driver[SettingsT]):
             return ActionResult(False, reason="the service is not configured")
         seconds = effect.timeout / SECOND
         try:
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(seconds) as timeout:
+                if effect.action in STARTING_ACTIONS:
+                    self._timeouts[effect.run] = effect, timeout
                 return await self.execute(service, effect)
         except TimeoutError:
             parts = (f"no answer in {seconds:g} s", self.describe_timeout(effect))
-            return ActionResult(False, reason=": ".join(filter(None, parts)))
+            reason = ": ".join(filter(None, parts))
+            return ActionResult(False, self.state_after_timeout(effect), reason)
+        finally:
+            self._timeouts.pop(effect.run, None)
 
     def _abort(self, run: int, reason: str) -> None:
         if run in self._tasks:

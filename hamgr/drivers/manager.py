@@ -91,7 +91,9 @@ class DriverManager:
         self._secrets = ServiceSecrets()
         self.checks = CheckManager(config.cluster, node, post)
         self._draining = Draining(node, attributes, self._current_topology)
-        self._steps = ActionSteps(self.checks, self._draining, self._run_driver, self._on_event)
+        self._steps = ActionSteps(
+            self.checks, self._draining, self._run_driver, self._on_event, self._progressed_at
+        )
         self._unusable = self._configure_drivers(config)
         """The error of each driver that cannot run actions, by name."""
         forward_attribute_changes(node, attributes, post)
@@ -286,6 +288,10 @@ class DriverManager:
         await asyncio.gather(self._steps.close(), self.checks.close())
         await asyncio.gather(*map(close_driver, self._drivers))
         await self._attributes.close()
+
+    def _progressed_at(self, service: ServiceKey) -> float:
+        driver = self._drivers.get(self._driver_of.get(service, ""))
+        return driver.progressed_at.get(service, 0.0) if driver is not None else 0.0
 
     def _configure_drivers(self, config: DriversConfig) -> dict[str, OSError]:
         """Create and configure the drivers. Return the errors of those in use, by name."""

@@ -15,7 +15,7 @@ from hamgr.adapters.process.client import STARTING_ACTIONS
 from hamgr.checks.manager import CheckManager, Use
 from hamgr.drivers.base import CANCELLED, ActionResult, answer, internal_error
 from hamgr.drivers.draining import Draining
-from hamgr.drivers.settings import ServiceConfig
+from hamgr.drivers.settings import ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered
 from hamgr.model.types import SECOND, ObservedState
@@ -30,8 +30,13 @@ class ActionSteps:
         draining: Draining,
         run_driver: Callable[[RunService], None],
         finish: Callable[[ServiceAnswered], None],
+        progressed_at: Callable[[ServiceKey], float],
     ) -> None:
-        """`run_driver` begins the driver's part of an action, and `finish` reports the whole."""
+        """`run_driver` begins the driver's part of an action, and `finish` reports the whole.
+
+        `progressed_at` returns a service's entry in `Driver.progressed_at`, or 0.
+        """
+        self._progressed_at = progressed_at
         self._checks, self._run_driver, self._finish = checks, run_driver, finish
         self._draining = draining
         self._tasks: dict[int, asyncio.Task[None]] = {}
@@ -87,6 +92,7 @@ class ActionSteps:
         uses = _awaited_checks(service, effect)
         if not result.ok:
             return result
+        deadline = max(deadline, self._progressed_at(service.key) + effect.timeout / SECOND)
         ready = asyncio.create_task(self._checks.wait_ready(uses, deadline - time.monotonic()))
         cancellation = asyncio.create_task(cancelled.wait())
         try:

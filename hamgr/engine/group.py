@@ -901,7 +901,14 @@ class LocalGroup:
         elif service.is_over_limit:
             self.failure_reason = Code.FAILED(service=name, detail=detail)
         self._change_state(LifecycleEvent.RECOVER)
-        self.recovering = self._restarted = service
+        # A restart would make a working replica repeat its recovery.
+        is_replica = (
+            isinstance(event, ServiceAnswered)
+            and event.action == ServiceAction.PROMOTE
+            and event.found is ObservedState.STARTED
+            and not service.spec.self_electing
+        )
+        self.recovering, self._restarted = service, None if is_replica else service
         self._monitors.clear()
         return [log, *self._advance_stop(now), *self._cancel_runs()]
 

@@ -43,7 +43,7 @@ def poll(member: Member, run: RunService, now: Instant) -> Result | None:
         case ServiceAction.MONITOR:
             return _monitor(member, run.active)
         case ServiceAction.PROMOTE if member.goal is not Goal.PRIMARY:
-            return Result(False, reason=member.failure)
+            return Result(False, _after_refusal(member), member.failure)
         case ServiceAction.PROMOTE:
             return Result(True) if member.is_serving else None
         case ServiceAction.STOP:
@@ -56,6 +56,12 @@ def abort(member: Member, run: RunService) -> None:
     """Handle the timeout or cancellation of an action. A promotion must not continue."""
     if run.action is ServiceAction.PROMOTE and member.goal is Goal.PRIMARY:
         member.abort_promotion()
+
+
+def _after_refusal(member: Member) -> ObservedState:
+    """Return STARTED for a working replica, so that the engine does not restart it."""
+    is_working = member.is_demoted and member.local.is_recovered
+    return ObservedState.STARTED if is_working else ObservedState.UNKNOWN
 
 
 def _found(member: Member) -> ObservedState:

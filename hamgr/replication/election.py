@@ -85,7 +85,8 @@ def awaited_members(own: Report, peers: Sequence[Report]) -> list[NodeName]:
     record = newest_sync_set((own, *peers))
     replicas = {*record.members} - {record.primary} if record else set()
     reports = [peer for peer in peers if peer.node in replicas]
-    if own.node in replicas or any(peer.position and not peer.is_recovering for peer in reports):
+    known = (peer.position and (peer.final or not peer.is_recovering) for peer in reports)
+    if own.node in replicas or any(known):
         return []
     return sorted(peer.node for peer in reports if peer.is_recovering)
 
@@ -147,6 +148,25 @@ def evaluate(
     return Evaluation(source=source, loss=Loss.ACCEPTED) if forced else Evaluation(obstacle)
 
 
+def quicker_member(policy: Policy, own: Report, peers: Sequence[Report]) -> NodeName:
+    """Return a member that could serve sooner than the lagging one that reports `own`, or ""."""
+    if not own.is_lagging or own.sync_set is None:
+        return ""
+    others = [peer for peer in peers if not is_superseded(peer, own.promised)]
+    listed = policy.members if policy.mode is Mode.ASYNCHRONOUS else own.sync_set.members
+    for peer in others:
+        rest = [own, *(other for other in others if other is not peer)]
+        if (
+            peer.node in listed
+            and peer.state in (State.STREAMING, State.WAITING)
+            and not (peer.problem or peer.is_lagging or peer.node in policy.never_promote)
+            and peer.offset >= own.offset + own.backlog // 2
+            and not evaluate(policy, peer, rest, final=False).obstacle
+        ):
+            return peer.node
+    return ""
+
+
 def _can_follow(own: Report, peer: Report) -> bool:
     return peer.ready and relation(own.history, own.position, peer.history) is Relation.PREFIX
 
@@ -158,7 +178,7 @@ def _is_lag_acceptable(
     lost = max(report.primary_position for report in reports)
     return (
         lost.ballot == record.ballot == rank(best).ballot
-        and lost.offset - best.offset <= policy.maximum_lag
+        and lost.offset - best.offset - best.backlog <= policy.maximum_lag
     )
 
 

@@ -22,6 +22,7 @@ from hamgr.replication.model import (
     Stored,
     SyncSet,
 )
+from hamgr.replication.replay import ReplayMeter
 
 REPORT_INTERVAL: Duration = SECOND // 4
 """The time between two reports of a node whose state does not change."""
@@ -32,7 +33,9 @@ REPORT_LIFETIME: Duration = 2 * SECOND
 def without_offsets(report: Report) -> Report:
     """Return a report without its growing offsets. A change of the rest is sent at once."""
     position = report.position and Position(report.position.ballot, 0)
-    return replace(report, offset=0, position=position, primary_position=NO_POSITION, reached={})
+    return replace(
+        report, offset=0, backlog=0, position=position, primary_position=NO_POSITION, reached={}
+    )
 
 
 class LocalState:
@@ -48,7 +51,8 @@ class LocalState:
         self.detached = False
         """Whether the server has been told to follow nobody."""
         self.final = False
-        """Whether the server's log is known to have stopped growing (rule R2)."""
+        """Whether the server's log has stopped growing, and has been replayed (rule R2)."""
+        self.replay = ReplayMeter()
         self.primary_position = NO_POSITION
         self.reached: dict[NodeName, Position] = {}
         """See `Report.reached`. Reports share the dictionary, so it is replaced, never modified."""
@@ -80,7 +84,9 @@ class LocalState:
             self.has_lost_data = False
         elif end is not None:
             is_short = end < self.reached.get(self.node, NO_POSITION) and not self.seen.primary
-            self.has_lost_data = is_short and (self.final or self.has_lost_data)
+            self.has_lost_data = is_short and (
+                self.final or self.is_replaying or self.has_lost_data
+            )
 
     def receive(self, report: Report, now: Instant) -> None:
         """Remember a peer's report, and adopt its ballot and sync set if they are newer (R1)."""
@@ -127,7 +133,7 @@ class LocalState:
                 seen = replace(seen, offset=before.offset, unused=before.unused)
         else:
             self.final = self.detached and seen.settled and not seen.primary
-        self.seen = seen
+        self.seen = seen if self.detached or seen.end is None else replace(seen, end=None)
         if self._may_have_foreign_writes:
             self.store(history=())
         self.recall({self.node: self._durable_position()})
@@ -183,6 +189,16 @@ class LocalState:
         return self.seen.ready or self.seen.settled
 
     @property
+    def is_replaying(self) -> bool:
+        """Whether the end of the log is known and final, but has yet to be replayed (rule R2)."""
+        return (
+            self.detached
+            and self.seen.end is not None
+            and self.stored.data is Data.VALID
+            and not (self.final or self.seen.primary)
+        )
+
+    @property
     def history(self) -> History:
         """The branches that the local data knows of."""
         return history.known_part(self.stored.history, self.seen.timeline)
@@ -202,9 +218,10 @@ class LocalState:
         stored, seen = self.stored, self.seen
         if stored.data is not Data.VALID or not stored.sync_set:
             return None
-        if seen.system != stored.sync_set.system or not (seen.ready or self.final):
+        end = seen.end if self.is_replaying else None
+        if seen.system != stored.sync_set.system or not (seen.ready or self.final or end):
             return None
-        return history.position(stored.history, seen.timeline, seen.offset)
+        return history.position(stored.history, seen.timeline, end or seen.offset)
 
     def detach(self) -> Action | None:
         """Return the action that detaches the server, or None if that has been done."""
@@ -234,7 +251,10 @@ class LocalState:
             timeline=seen.timeline,
             offset=seen.offset,
             position=self.position,
-            final=self.final,
+            final=self.final or self.is_replaying,
+            backlog=seen.backlog,
+            is_replaying=self.is_replaying,
+            is_lagging=self.replay.is_lagging,
             examined=self.examined,
             serves_copies=seen.serves_copies,
             primary_position=self.primary_position,

@@ -62,8 +62,6 @@ _NOT_PROMOTED = (
     "it by hand"
 )
 FULL_SCORE = 100
-LAG_STEP = 64 << 20
-"""A replica loses a point of its score for each this many bytes that it has yet to replay."""
 
 
 class Goal(Enum):
@@ -103,6 +101,8 @@ class Member:
         self._is_killed = False
         """The server runs no more code, although its processes may still wait for a disk."""
         self._stopping_since: Instant | None = None
+        self.progress = 0
+        """Grows whenever a replay advances that a promotion of this node may be waiting for."""
         self._follower = Follower(self.local)
         self._promotion: Promotion | None = None
         self._manager: SyncSetManager | None = None
@@ -259,6 +259,8 @@ class Member:
             return Score(-1, problem)
         own = local.report(state)
         peers = [p for p in local.peers(now) if not election.is_superseded(p, own.promised)]
+        if not forced and (quicker := election.quicker_member(local.policy, own, peers)):
+            return Score(-1, f"the replay lags, so {quicker} can take over sooner")
         if primary := next((peer for peer in peers if peer.state is State.PRIMARY), None):
             return self._score_as_successor(own, primary)
         evaluation = election.evaluate(
@@ -266,7 +268,8 @@ class Member:
         )
         if not forced and (awaited := election.awaited_members(own, peers)):
             return Score(-1, f"waiting for {' or '.join(awaited)} to recover, to compare the data")
-        return Score(-1, evaluation.obstacle) if evaluation.obstacle else Score(FULL_SCORE)
+        value = FULL_SCORE if local.final else max(1, FULL_SCORE - local.replay.penalty)
+        return Score(-1, evaluation.obstacle) if evaluation.obstacle else Score(value)
 
     def _score_as_successor(self, own: Report, primary: Report) -> Score:
         policy, lag = self.local.policy, max(0, primary.offset - own.offset)
@@ -279,7 +282,7 @@ class Member:
                 return Score(-1, "not in the sync set")
         elif lag > policy.maximum_lag:
             return Score(-1, "the lag exceeds maximum_lag")
-        return Score(max(1, FULL_SCORE - lag // LAG_STEP))
+        return Score(max(1, FULL_SCORE - self.local.replay.penalty))
 
     # Commands
 
@@ -427,6 +430,11 @@ class Member:
 
     def receive(self, report: Report, now: Instant) -> None:
         """Handle a peer's report."""
+        if self._promotion is not None and (self.local.final or self.local.source):
+            self.progress += (report.is_recovering or report.is_replaying) and any(
+                peer.node == report.node and peer.offset < report.offset
+                for peer in self.local.peers(now)
+            )
         self.local.receive(report, now)
         if report.should_move:
             self.flush.primary_moves()
@@ -446,6 +454,7 @@ class Member:
             if self.goal is Goal.PRIMARY:
                 self._fail(seen.adoption_problem)
             return None
+        self._watch_replay(seen, now)
         self.local.observe(seen)
         self._watch_recovery(seen, now)
         self.flush.observed(seen.offset if seen.primary and seen.ready else None, seen.awaits_flush)
@@ -596,6 +605,17 @@ class Member:
             local.store(sync_set=step)
             return None
         return step if now >= self._retry_at else None
+
+    def _watch_replay(self, seen: Observation, now: Instant) -> None:
+        before, primary = self.local.seen, self.local.primary(now)
+        self.local.replay.observe(seen, primary.offset if primary else 0, now)
+        if self._failures >= START_FAILURES_MAX:
+            return  # A server that keeps exiting repeats its work.
+        is_active = 0 != before.activity != seen.activity != 0
+        if is_active and self._recovery is not None:
+            self._recovery = self._recovery[0], now
+        if self._promotion is not None and (is_active or 0 < before.offset < seen.offset):
+            self.progress += 1
 
     def _watch_recovery(self, seen: Observation, now: Instant) -> None:
         if self.local.final or seen.streaming or seen.primary:

@@ -143,6 +143,12 @@ class Observation(Struct, frozen=True, kw_only=True):
     """The newest timeline that the data knows of."""
     offset: int = 0
     """The end of the log that a primary has flushed, or that a replica has replayed."""
+    backlog: int = 0
+    """The bytes that a replica is known to have flushed and not yet replayed."""
+    end: int | None = None
+    """The end of the last complete log record, if the replica can no longer receive (rule R2)."""
+    activity: int = 0
+    """A value that changes while a recovery does work that `offset` does not show."""
     settled: bool = False
     """The replica has no source, cannot reconnect to one, and has replayed all of its log.
 
@@ -203,7 +209,7 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     position: Position | None = None
     """None if the data cannot be trusted to contain what the member has acknowledged."""
     final: bool = False
-    """The member is detached, so `offset` grows only under `promised` or a later ballot."""
+    """The member is detached, so `position` grows only under `promised` or a later ballot."""
     examined: bool = False
     """`system` is known. It is not before the first observation."""
     serves_copies: bool = False
@@ -221,6 +227,11 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     """The highest position that each member is known to have had on disk (rule R10)."""
     should_move: bool = False
     """The primary gives up its role because it cannot flush its log (rule R12)."""
+    backlog: int = 0
+    is_replaying: bool = False
+    """The position is final, but the member cannot follow a source until it has replayed to it."""
+    is_lagging: bool = False
+    """The member's replay would delay its promotion (rule R9)."""
 
 
 class SyncReplicas(NamedTuple):

@@ -25,6 +25,8 @@ WAIT_MAX: Duration = 5 * SECOND
 """How long a promotion may be impossible, or a catch-up make no progress, before it fails."""
 LOSS_WAIT: Duration = 3 * SECOND
 """How long a promotion that may lose commits waits for the positions of reachable members."""
+REPLAY_WAIT: Duration = 3 * SECOND // 10
+"""How long a candidate waits for a replica to finish its replay, rather than commit alone."""
 
 
 class Promotion:
@@ -43,11 +45,18 @@ class Promotion:
         self._goal: Report | None = None
         """The member from which the server is catching up."""
         self._progress = 0, now
+        self._elected_at: Instant | None = None
+        """When the positions first sufficed."""
         self._loss = Loss.NONE
 
     def decide(self, now: Instant, forced: bool) -> Action | None:
         """Return the next action. A detached server has finished its recovery."""
         local = self._local
+        if local.replay.is_slow and not forced:
+            own = local.report(State.PROMOTING)
+            if quicker := election.quicker_member(local.policy, own, local.peers(now)):
+                self.failure = f"the replay lags, so {quicker} can take over sooner"
+                return None
         if self._goal is not None and self._is_catching_up(self._goal, now):
             return None
         self._goal = None
@@ -66,12 +75,14 @@ class Promotion:
 
     def _is_catching_up(self, goal: Report, now: Instant) -> bool:
         offset = self._local.seen.offset
-        if offset > self._progress[0]:
-            self._progress = offset, now
+        # A source that has restarted sends only what it has replayed.
+        work = offset + sum(p.offset for p in self._local.peers(now) if p.node == goal.node)
+        if work > self._progress[0]:
+            self._progress = work, now
         if now - self._progress[1] > WAIT_MAX:
             self.unusable.add(goal.node)
             return False
-        return offset < goal.offset and self._local.source is not None
+        return offset < election.rank(goal).offset and self._local.source is not None
 
     def _elect(self, now: Instant, forced: bool) -> Action | None:
         """Catch up with the newest data, and then store the sync set under the new ballot."""
@@ -95,15 +106,22 @@ class Promotion:
         is_awaited = any(peer not in promised or (peer.system and not peer.final) for peer in peers)
         if evaluation.loss and is_awaited and now - self._began < LOSS_WAIT:
             return None
+        self._elected_at = self._elected_at or now
         if evaluation.source is not None:
             self._goal, self._progress = evaluation.source, (own.offset, now)
             return local.follow(evaluation.source)
         if not own.system:
             return Create()
         self._loss = evaluation.loss
+        record = self._next_sync_set(own, promised, peers)
+        may_gain_replica = len(record.members) == 1 and any(
+            peer.is_replaying and not peer.is_lagging for peer in promised
+        )
+        if may_gain_replica and not self._loss and now - self._elected_at < REPLAY_WAIT:
+            return None
         if own.position is None:  # The data is adopted, so its past is unknown.
             local.store(history=(Branch(NO_BALLOT, 0, own.timeline),))
-        local.store(sync_set=self._next_sync_set(own, promised, peers), data=Data.VALID)
+        local.store(sync_set=record, data=Data.VALID)
         return self.decide(now, forced)
 
     def _next_sync_set(self, own: Report, promised: list[Report], peers: list[Report]) -> SyncSet:
@@ -119,7 +137,8 @@ class Promotion:
         # With no other member left, waiting for `replica_timeout` would only prolong the outage.
         # The last report of a primary that has just failed is still current.
         alive = [peer for peer in peers if peer in promised or peer.node != previous.primary]
-        has_replica = any(peer.node in previous.members and peer.position for peer in alive)
+        able = [peer for peer in alive if not (peer.is_replaying or peer.is_lagging)]
+        has_replica = any(peer.node in previous.members and peer.position for peer in able)
         if self._loss or not (has_replica or policy.mode is Mode.STRICT):
             return replace(record, voters=previous.voters)
         members = tuple(sorted({*previous.members, own.node}))

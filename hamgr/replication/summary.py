@@ -31,6 +31,8 @@ class MemberSummary(Struct, frozen=True, kw_only=True):
     timeline: int = 0
     lag: int | None = None
     """The bytes of the primary's log that a replica has yet to replay."""
+    backlog: int = 0
+    """The bytes of its own log that a replica has yet to replay. It is known without a primary."""
     in_sync_set: bool = False
     problem: str = ""
     """Why the member does not work or does not replicate, or ""."""
@@ -84,6 +86,18 @@ def _end(report: Report) -> Position:
     return election.rank(report)
 
 
+def _replay_problem(policy: Policy, report: Report) -> str:
+    left = f"{report.backlog / (1 << 20):.1f} MB of the log"
+    if report.is_replaying and report.backlog:
+        return f"{left} are left to replay; wait for the replay to finish"
+    if report.is_lagging and report.node not in policy.never_promote:
+        return (
+            f"the replay lags ({left} left), which can delay a failover; check the node's disk, "
+            "load and long queries"
+        )
+    return ""
+
+
 def summarize(
     policy: Policy,
     reports: Mapping[NodeName, Report],
@@ -103,7 +117,8 @@ def summarize(
             if primary and report and report is not primary and report.position
             else None,
             in_sync_set=record is not None and node in record.members,
-            problem=report.problem if report else "",
+            backlog=report.backlog if report else 0,
+            problem=report.problem or _replay_problem(policy, report) if report else "",
             details=details.get(node, {}) if report else {},
         )
         for node in policy.members

@@ -7,9 +7,7 @@ also in docs/reference/limitations.md. Remove an entry in the commit that fixes 
 _NOT_DETECTED = "commits wait, no failover occurs, and the status stays healthy"
 
 KNOWN_FAILURES: dict[str, dict[str, str]] = {
-    "postgresql": {
-        "power-cut-with-lag": "the failover waits until the slowest replica has replayed its WAL",
-    },
+    "postgresql": {},
     "mysql": {"hung-data-disk": _NOT_DETECTED},
     "mongodb": {},
 }

@@ -48,6 +48,10 @@ _END = "# END hamgr"
 _BLOCK = re.compile(f"(?ms)^# BEGIN hamgr.*?^{_END}\n")
 _LAST_RULE = f"host replication,all {REPLICATION_USER} all reject"
 """The last of hamgr's own rules. The lines of the key `pg_hba` follow it."""
+_PASSFILE = "passfile-worker"
+_RECEIVER_PASSFILE = "passfile"
+"""Empty unless the server has a source. A startup process that has yet to reload can still start a
+WAL receiver for the former source, which must not be able to log in (rule R2)."""
 _RECOVERY_TARGETS = ("", "_lsn", "_name", "_time", "_xid")
 
 
@@ -148,7 +152,7 @@ class Configuration:
         self.silent_addresses = addresses
         self._failed_at = self._failed_at | dict.fromkeys(addresses, time.monotonic())
 
-    def conninfo(self, node: NodeName, application: str) -> str:
+    def conninfo(self, node: NodeName, application: str, passfile: str = _PASSFILE) -> str:
         """Return the connection string for replication from another member."""
         tls = self.settings.tls
         addresses = sorted(self.service.addresses[node], key=lambda a: self._failed_at.get(a, 0))
@@ -158,7 +162,7 @@ class Configuration:
             "port": self.settings.port,
             "user": REPLICATION_USER,
             "dbname": "postgres",
-            "passfile": self.directory / "passfile",
+            "passfile": self.directory / passfile,
             "application_name": application,
             "connect_timeout": 5,
             "tcp_user_timeout": 5000,
@@ -179,7 +183,9 @@ class Configuration:
         is_following = source in self.service.addresses
         return {
             "synchronous_standby_names": sync_replica_names(self.role.sync_replicas),
-            "primary_conninfo": self.conninfo(source, name) if is_following else "",
+            "primary_conninfo": self.conninfo(source, name, _RECEIVER_PASSFILE)
+            if is_following
+            else "",
             "primary_slot_name": name if is_following else "",
             "wal_retrieve_retry_interval": "100ms" if is_following else "5s",
         }
@@ -199,7 +205,8 @@ class Configuration:
         """Store the replication password for libpq. Raises OSError."""
         self.directory.mkdir(mode=0o700, exist_ok=True)
         line = f"*:*:*:{REPLICATION_USER}:{password(self.primary_key)}\n"
-        _update(self.directory / "passfile", line)
+        _update(self.directory / _PASSFILE, line)
+        _update(self.directory / _RECEIVER_PASSFILE, line if self.role.source else "")
 
     def disable_autostart(self) -> bool:
         """Keep Debian from starting the server at boot. Return whether it would have."""

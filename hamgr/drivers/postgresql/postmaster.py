@@ -24,6 +24,8 @@ IMMEDIATE_STOP_S = 2.0
 """The time after which the processes that survive an immediate shutdown are killed."""
 START_S = 25.0
 _POLL_S = 0.003
+_CLIENT_TITLE = re.compile(r"postgres: (?!(\S+: )?walsender ).* (\[local\]|\S+\(\d+\))( |$)")
+_STARTUP_TITLE = re.compile(r"postgres: (\S+: )?startup( |$)")
 _APPEND_OUTPUT = 'exec "$@" >>"$0" 2>&1'
 """systemd would open the log as root, and follow a link that the database's user has made."""
 
@@ -44,6 +46,7 @@ class Postmaster:
     def __init__(self, files: Configuration, unit: UnitClient) -> None:
         self._layout, self._log, self._unit = files.layout, files.log, unit
         self._cgroup, self._former_cgroup = files.service.cgroup, files.service.former_cgroup
+        self._socket = files.layout.sockets / f".s.PGSQL.{files.settings.port}"
         self._option = f"--config-file={files.file}"
         self._is_in_unit = False
         """Whether the last postmaster that was found belonged to the unit."""
@@ -73,6 +76,48 @@ class Postmaster:
                 if match := WAL_FILE.search(" ".join(_arguments(pid))):
                     return match[0]
         return ""
+
+    def clients(self) -> list[int]:
+        """Return the backends of clients: first the idle ones, and among those the newest."""
+        process = self.find()
+        titles = {pid: _title(pid) for pid in reversed(children(process.pid))} if process else {}
+        clients = [pid for pid, title in titles.items() if _CLIENT_TITLE.match(title)]
+        return sorted(clients, key=lambda pid: not titles[pid].endswith(" idle"))
+
+    def recovery_activity(self, postmaster: int) -> int:
+        """Return a hash of the data files that the startup process has open, or 0.
+
+        It changes while the process syncs the data directory or copies a database.
+        """
+        for pid in children(postmaster):
+            if _STARTUP_TITLE.match(_title(pid)):
+                with suppress(OSError):
+                    files = map(os.readlink, Path(f"/proc/{pid}/fd").iterdir())
+                    return hash(
+                        frozenset(file for file in files if Path(file).parent.name.isdigit())
+                    )
+        return 0
+
+    def terminate(self, own_pid: int) -> None:
+        """End a child of the postmaster, given the process ID that the server shows for it."""
+        pid = find_member(self._cgroup, own_pid) or own_pid
+        if (process := self.find()) and pid in children(process.pid):
+            send_signal([pid], signal.SIGTERM)
+
+    async def wait_for_reload(self, within_s: float) -> None:
+        """Wait until the postmaster has passed on an earlier `reload`. Raises ServerError, OSError.
+
+        It signals its children before it accepts another connection. A connection that sends
+        nothing needs no slot and no lock, and is closed without a log message.
+        """
+        reader, writer = await asyncio.open_unix_connection(self._socket)
+        try:
+            writer.write_eof()
+            await asyncio.wait_for(reader.read(), within_s)
+        except TimeoutError:
+            raise ServerError(f"the postmaster did not answer in {within_s:g} s") from None
+        finally:
+            writer.close()
 
     async def start(self, options: Sequence[str]) -> None:
         """Start the postmaster, and wait until it handles signals. Raises ServerError, OSError."""
@@ -178,6 +223,12 @@ def _is_server(pid: int, data: Path) -> bool:
         return Path(os.readlink(f"/proc/{pid}/exe")).name.startswith("postgres")
     except OSError:
         return False
+
+
+def _title(pid: int) -> str:
+    with suppress(OSError):
+        return _arguments(pid)[0].strip()
+    return ""
 
 
 def _arguments(pid: int) -> list[str]:

@@ -10,14 +10,14 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.drivers.postgresql import archive, listeners, programs, rebuild, wal
+from hamgr.drivers.postgresql import archive, listeners, programs, rebuild, reserves, wal
 from hamgr.drivers.postgresql.configuration import Configuration, Role
 from hamgr.drivers.postgresql.connections import observe_connections
 from hamgr.drivers.postgresql.layout import MINIMAL_WAL, Layout, is_adopted, unlogged_problem
 from hamgr.drivers.postgresql.periodic import PeriodicWork
 from hamgr.drivers.postgresql.postmaster import Postmaster, Process
 from hamgr.drivers.postgresql.programs import FIRST_USER_OID, LIMITS, ControlData
-from hamgr.drivers.postgresql.session import SUPERUSER_OPTIONS, Session
+from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, SUPERUSER_OPTIONS, Session
 from hamgr.drivers.postgresql.settings import replica_name
 from hamgr.drivers.replicated.disk_check import DiskCheck
 from hamgr.drivers.replicated.messages import Configure
@@ -47,6 +47,8 @@ SILENT_STREAMING_S = 3.0
 """The same for a WAL receiver that has not received any message."""
 STALLED_RECOVERY_S = 2.0
 """The time in one WAL file after which a server that has not opened may have reached the end."""
+BACKLOG_MIN = 1 << 20
+"""Less WAL than this between the replayed and the received offset may be an incomplete record."""
 _IDLE = "RecoveryRetrieveRetryInterval"
 """The wait event of a startup process that has no WAL receiver. It reloads before it starts one."""
 _POLL_S = 0.003
@@ -91,6 +93,8 @@ class PostgresServer:
         self._receiver_age, self._recovery_age = _Age(), _Age()
         self._wal_end: tuple[object, int | None] = None, None
         """The result of `wal.find_end`, after the postmaster and the file that it is valid for."""
+        self._end_finder, self._start_age = wal.EndFinder(layout), _Age()
+        self._peer_states: dict[str, State] = {}
         self._adoption_check_at = 0.0
         self._is_waiting_enabled = False
         """Whether the checkpointer is known to have told the backends to wait for replicas."""
@@ -102,6 +106,7 @@ class PostgresServer:
 
     def receive(self, report: Report, key: bytes) -> None:
         """Note how far a member has come, and from which key a primary derives the password."""
+        self._peer_states[report.node] = report.state
         if report.position is not None:
             self._periodic.offsets[report.node] = report.offset
         if report.state is State.PRIMARY:
@@ -164,6 +169,8 @@ class PostgresServer:
                     seen = await self._observe_server(seen)
                 else:
                     seen = await self._observe_recovery(seen, process)
+                if self._files.role == Role() and not seen.settled:
+                    seen = replace(seen, activity=self._postmaster.recovery_activity(process.pid))
             except (ServerError, OSError) as error:
                 # A new copy would not help a server that does not answer.
                 seen, self._error = replace(seen, source_reachable=False), str(error)
@@ -247,20 +254,39 @@ class PostgresServer:
         file = self._postmaster.recovering_file(process.pid)
         key = process.pid, file, self._files.role
         is_stalled = self._recovery_age.seconds(key) > STALLED_RECOVERY_S
-        if not (is_stalled and file and self._files.role == Role()):
+        is_detached = self._files.role == Role()
+        is_long = self._start_age.seconds(process.pid) > STALLED_RECOVERY_S
+        size = self._control[1].segment_bytes if self._control else 0
+        if is_detached and is_long and seen.offset:
+            end = await self._end_finder.find(seen.offset, None, size)
+            seen = replace(seen, end=end, backlog=end - seen.offset if end else 0)
+        if not (is_stalled and file and is_detached) or seen.backlog > size:
             self._wal_end = None, None
             return seen
         if self._wal_end[0] != key:
             self._wal_end = key, await wal.find_end(self._layout, file)
         end = self._wal_end[1]
-        return seen if end is None else replace(seen, offset=end, settled=True)
+        return seen if end is None else replace(seen, offset=end, backlog=0, settled=True)
+
+    async def _connect(self) -> None:
+        """Open the session if there is none. If clients have all connections, make room for it."""
+        if not self._session.is_connected:
+            try:
+                await self._session.reconnect()
+            except ServerError:
+                await reserves.free_connection(self._files, self._postmaster)
+                await asyncio.sleep(10 * _POLL_S)
+                await self._session.reconnect()
 
     async def _observe_server(self, seen: Observation) -> Observation:
         if self._periodic.connection_error:
             raise ServerError(self._periodic.connection_error)
+        await self._connect()
         query = self._session.query
-        [(is_replica, wait_type, wait_event, receiver)] = await query(
+        [(is_replica, wait_type, wait_event, receiver_pid, receiver)] = await query(
             "SELECT pg_is_in_recovery(), max(wait_event_type), max(wait_event), "
+            # Unlike pg_stat_wal_receiver, this includes a process that is still connecting.
+            "(SELECT max(pid) FROM pg_stat_get_activity(NULL) WHERE backend_type = 'walreceiver'), "
             # A new WAL receiver sets both times to the same value.
             "(SELECT ARRAY[pid, received_tli, (last_msg_send_time <> last_msg_receipt_time)::int] "
             "FROM pg_stat_wal_receiver WHERE status = 'streaming') "
@@ -276,16 +302,28 @@ class PostgresServer:
         pid, streaming, has_received = receiver or (0, 0, 0)
         if self._receiver_age.seconds(pid) < (STREAMING_S if has_received else SILENT_STREAMING_S):
             streaming = 0
-        if not self._files.role.source:
-            settled = wait_event == _IDLE and await self._has_replayed_all(offset, received)
-            if not settled and not self._files.service.paused:
-                await self._unblock_replay(wait_type, wait_event or "")
         assert self._control is not None
+        source, end, received = self._files.role.source, None, received and int(received)
+        backlog = received - offset if received and received - offset >= BACKLOG_MIN else 0
+        if not (source or receiver_pid):
+            settled = wait_event == _IDLE and await self._has_replayed_all(offset, received)
+            size = self._control[1].segment_bytes
+            end = offset if settled else await self._end_finder.find(offset, received, size)
+        # Only a candidate follows a member that is not the primary.
+        is_urgent = not source or (
+            self._peer_states.get(source) is State.WAITING and wait_event != _IDLE
+        )
+        if is_urgent and not (settled or self._files.service.paused):
+            if receiver_pid and not source:  # The startup process may be too slow to end it.
+                self._postmaster.terminate(receiver_pid)
+            await self._unblock_replay(wait_type, wait_event or "")
         return replace(
             seen,
             ready=True,
             timeline=programs.newest_timeline(self._layout.data, seen.timeline),
             offset=offset,
+            backlog=end - offset if end else backlog,
+            end=end,
             settled=settled,
             streaming=streaming or 0,
             unused=await self._is_unused(self._control[1]),
@@ -361,6 +399,7 @@ class PostgresServer:
 
     async def _forget_server(self) -> None:
         self._session.close()
+        self._end_finder.reset()
         self._unused = None
         await self._stop_periodic()
         self._periodic.reset()
@@ -423,6 +462,7 @@ class PostgresServer:
                 await self._stop(action.clean)
             case model.Detach():
                 await self._set_role(Role())
+                await self._admit_members()
             case model.Follow():
                 self._write_role(Role(action.source))
             case model.Promote():
@@ -538,23 +578,30 @@ class PostgresServer:
 
     def _write_role(self, role: Role) -> None:
         self._files.role = role
+        self._end_finder.reset()
         self._periodic.source_reachable, self._periodic.source_error = False, ""
         self._files.write()
         self._postmaster.reload()
 
-    async def _set_role(self, role: Role) -> None:
-        """Change the configuration, and wait until every server process has been signalled.
+    async def _admit_members(self) -> None:
+        """Prepare a detached replica to supply WAL, to a candidate or as the next primary."""
+        count = len(self._files.service.policy.members) - 1
+        try:
+            await reserves.admit_members(self._session, self._postmaster, count)
+        except (ServerError, OSError) as error:
+            log.warning("cannot check that the other members can connect: %s", error)
 
-        The postmaster signals its children before it accepts another connection.
-        """
+    async def _set_role(self, role: Role) -> None:
+        """Change the configuration, and wait until every server process has been signalled."""
         self._write_role(role)
         wanted = self._files.role_parameters()
         names = ["primary_conninfo", "synchronous_standby_names"]
         deadline = time.monotonic() + RELOAD_TIMEOUT_S
         while True:
             try:
-                await self._session.reconnect()
-            except ServerError:
+                await self._postmaster.wait_for_reload(CONNECT_TIMEOUT_S)
+                await self._connect()
+            except (ServerError, OSError):
                 if role.sync_replicas is None and not self._seen.ready:
                     # No session can confirm the change, but a server that is down has no source.
                     await self._stop(clean=False)
@@ -578,6 +625,7 @@ class PostgresServer:
         if self._seen.ready:
             await self._set_role(role)
             await self._session.query("SELECT pg_promote(false)")
+            await self._admit_members()
         else:
             # Until the server has reloaded, it has a replica's setting, which admits no commit.
             self._write_role(role)

@@ -28,6 +28,11 @@ class Session:
         self._conninfo = conninfo
         self._connection: psycopg.AsyncConnection[Row] | None = None
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether the next call needs no new connection."""
+        return self._connection is not None
+
     async def reconnect(self) -> "psycopg.AsyncConnection[Row]":
         """Replace the connection, keeping the old one if that fails. Raises ServerError."""
         try:

@@ -36,6 +36,8 @@ CONFIGURE_INTERVAL_S = 0.5
 """How often the driver looks for changes of the keys and of the maintenance state."""
 CONFIGURE_TIMEOUT_S = 60.0
 OPERATE_TIMEOUT_S = 60.0
+ACTION_MAX_S = 7 * 24 * 3600.0
+"""The limit of an action that keeps making progress. `AsyncDriver` ends any other on time."""
 URGENT_DEMOTE_S = 5.0
 """The time that a worker gets to stop a primary in its unit after a failure."""
 
@@ -131,7 +133,7 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
     async def _execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
         """Pass an action to the worker. If that fails to stop the server, the agent stops it."""
         if effect.action not in (ServiceAction.DEMOTE, ServiceAction.STOP):
-            return await self._act(service, effect, effect.timeout / SECOND + 1)
+            return await self._act(service, effect, ACTION_MAX_S)
         unit, is_stop = self._unit(service), effect.action is ServiceAction.STOP
         timeout_s = worker_stop_time_s(effect)
         if not (is_stop or effect.planned) and members(unit.cgroup):
@@ -177,6 +179,12 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
         """Return what the member was waiting for."""
         status = self._statuses.get((effect.group, effect.service))
         return status.score_reason if status is not None else "the worker is starting"
+
+    def state_after_timeout(self, effect: RunService) -> ObservedState:
+        """Return STARTED if a promotion was only waiting for other members."""
+        status = self._statuses.get((effect.group, effect.service))
+        is_working = effect.action is ServiceAction.PROMOTE and status and status.is_settled
+        return ObservedState.STARTED if is_working else ObservedState.UNKNOWN
 
     def summary(self, key: ServiceKey) -> Summary | None:
         """Return the state of all members of a service, or None if this node does not know it."""
@@ -255,6 +263,8 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
         for member in status.summary.members:
             if member.node == self.context.node:
                 self.report_details(key, member_details(member))
+        if before and before.progress != status.progress:
+            self.report_progress(key)
         # The score comes first, so that a failed primary hands over instead of restarting.
         score = status.score, status.score_reason, status.is_suspended
         if not before or (before.score, before.score_reason, before.is_suspended) != score:

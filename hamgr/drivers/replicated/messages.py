@@ -97,6 +97,10 @@ class Status(Struct, frozen=True, kw_only=True, tag=True):
     failure: str
     """Why the member stopped being the primary."""
     summary: Summary
+    progress: int = 0
+    """Changes whenever the work advances for which a start or promotion waits."""
+    is_settled: bool = False
+    """The member is a detached replica that has replayed its log, so only others can delay it."""
     primary_term: int = 0
     """For a self-electing database, the term in which the member is the primary, or 0."""
     is_suspended: bool = False

@@ -310,6 +310,8 @@ class Runtime(BaseRuntime[Report, Server]):
             is_suspended=member.is_suspended,
             admits_clients=member.admits_clients,
             replica_connections=member.local.seen.replica_connections,
+            progress=member.progress,
+            is_settled=member.local.final,
             summary=self._status.summary
             if self._status
             else summarize(member.local.policy, {}, {}),

@@ -10,7 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -347,6 +347,32 @@ def test_server_that_cannot_open_after_a_crash_is_promoted(machine: Machine, las
         assert parse_lsn(history.splitlines()[-1].split()[1]) == branch.start
 
     asyncio.run(scenario())
+
+
+def test_new_worker_promotes_although_superusers_have_all_connections(machine: Machine) -> None:
+    machine.parameters |= {"listen_addresses": "127.0.0.1", "max_connections": 8}
+    machine.pg_hba = ("host all postgres 127.0.0.1/32 trust",)
+    conninfo = f"host=127.0.0.1 port={machine.port} user=postgres"
+    clients = []
+
+    def is_full() -> bool:
+        with suppress(psycopg.OperationalError):
+            clients.append(psycopg.connect(conninfo))
+        return len(clients) == 8
+
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            assert (await machine.act("demote", 1)).ok
+            await machine.wait(lambda own: own.state == "waiting")
+        eventually(is_full, within_s=WAIT_S)
+        async with machine.running():
+            await machine.promote(2)
+
+    asyncio.run(scenario())
+    assert clients[0].execute(b"SELECT pg_is_in_recovery()").fetchone() == (False,)
+    for client in clients:
+        client.close()
 
 
 def test_replica_whose_source_refuses_it_is_never_streaming(machine: Machine) -> None:

@@ -117,6 +117,10 @@ class Adversary:
         """Break the channel "reports" or "log" between two nodes until `heal`."""
         self._until[channel, sender, receiver] = NEVER
 
+    def slow_replay(self, name: NodeName) -> None:
+        """Let a member replay about two records a second until `heal`."""
+        self._until["slow replay", name] = NEVER
+
     def switch_off(self, name: NodeName) -> None:
         self._until["off", name] = NEVER
         self.site.power_off(name)
@@ -144,6 +148,8 @@ class Adversary:
             if node.server is not None:
                 node.server.lags = self._has("lag", name)
                 node.server.hangs = self._has("hung disk", name)
+                is_slow = self._has("slow replay", name)
+                node.server.replay_rate = self.now // TICK % 8 == 0 if is_slow else 50
             self.site.tick(name, self.now, worker=not self._has("frozen", name))
 
     def _start_worker(self, name: NodeName) -> None:
@@ -191,6 +197,7 @@ class Adversary:
         kind = rng.choice(
             ("off", "no worker", "frozen", "lag", "lag", "log", "reports", "isolate", "deaf")
             + ("promote", "promote", "kill", "operate", "failover", "failover", "hung disk")
+            + ("slow replay", "slow replay")
         )
         self.trace.append(f"{self.now / SECOND:.2f} {kind} {name} until {until / SECOND:.2f}")
         faults: list[tuple[str, ...]] = [(kind, name)]

@@ -21,6 +21,7 @@ from hamgr.replication.model import (
     SyncSet,
 )
 from hamgr.replication.suspension import Suspension
+from tests.simulator.database.server import Server
 
 UNSAFE = ("lost commit", "two primaries", "damaged data")
 
@@ -33,6 +34,27 @@ def position_read_before_detach(stack: ExitStack) -> None:
         observe(self, replace(seen, settled=True))
 
     stack.enter_context(patch.object(LocalState, "observe", mutated))
+
+
+def end_read_while_receiving(stack: ExitStack) -> None:
+    """A lagging member reports the end of its log before its receiver has stopped."""
+    stack.enter_context(patch.object(Server, "find_end", lambda self: len(self.data.log)))
+
+
+def backlog_ignored(stack: ExitStack) -> None:
+    """A lagging member reports what it has replayed as its final position."""
+    observe = LocalState.observe
+
+    def mutated(self: LocalState, seen: Observation) -> None:
+        observe(self, replace(seen, end=seen.end and seen.offset))
+
+    stack.enter_context(patch.object(LocalState, "observe", mutated))
+
+
+def partial_record_reported(stack: ExitStack) -> None:
+    """A lagging member reports its flushed offset, which no replay can reach."""
+    find_end = Server.find_end
+    stack.enter_context(patch.object(Server, "find_end", lambda s: find_end(s) and s.received))
 
 
 def detach_forgotten_at_restart(stack: ExitStack) -> None:
@@ -190,6 +212,9 @@ MUTANTS: dict[str, Callable[[ExitStack], None]] = {
     mutant.__name__.replace("_", "-"): mutant
     for mutant in (
         position_read_before_detach,
+        end_read_while_receiving,
+        backlog_ignored,
+        partial_record_reported,
         detach_forgotten_at_restart,
         offset_compared_without_epoch,
         sync_set_changed_in_wrong_order,

@@ -2,7 +2,8 @@
 
 Like PostgreSQL, it knows timelines only by number, applies a new source or setting with a delay,
 replays later than it flushes, serves its log to other replicas, and is unusable after an
-interrupted rewind. An offset is a number of log records.
+interrupted rewind. A replica connects to a source only when it has replayed its log, and may have
+received a part of a record. An offset is a number of log records.
 """
 
 import random
@@ -88,6 +89,12 @@ class Server:
         """Whether the replica makes progress in its log."""
         self.hangs = False
         """Whether the disk completes no write. Observations and actions then hang too."""
+        self.reloads = True
+        """Whether the removal of the replica's source takes effect."""
+        self.finds_end = True
+        """Whether a detached replica can tell the end of its log before it has replayed it."""
+        self.replay_rate = 50
+        """The records that the replica replays in one step."""
         self.problem = self.adoption_problem = ""
         self._servers, self._ledger, self._rng = servers, ledger, rng
         self._is_connected = is_connected
@@ -100,6 +107,7 @@ class Server:
         self._source = self._configured_source = ""
         self._standbys = SyncReplicas(())
         self._replayed = self._streaming = 0
+        self._has_streamed = self._has_partial_record = False
         self._waiting: list[int] = []
         self._flushed: dict[NodeName, int] = {}
 
@@ -136,6 +144,8 @@ class Server:
             primary=self.primary,
             timeline=data.timeline,
             offset=self._replayed,
+            backlog=len(data.log) - self._replayed if self.running else 0,
+            end=self.find_end() if self.running and self.finds_end and not self.primary else None,
             settled=not (self._source or self.primary)
             and self.running
             and self._replayed == len(data.log) >= data.consistent_at,
@@ -149,6 +159,14 @@ class Server:
             adoption_problem=self.adoption_problem,
         )
 
+    @property
+    def received(self) -> int:
+        """The flushed offset, which can lie within a record."""
+        return len(self.data.log) + self._has_partial_record if self.data else 0
+
+    def find_end(self) -> int | None:
+        return None if self._source or self.data is None else len(self.data.log)
+
     def tick(self) -> None:
         data = self.data
         if not self.running or data is None:
@@ -156,11 +174,11 @@ class Server:
         if self.primary:
             self._commit(data)
             return
-        if self._rng.random() < 0.4:
+        if self._rng.random() < 0.4 and self.reloads:
             self._source = self._configured_source
         self._receive(data)
         if self._rng.random() < 0.7 and self.replays:
-            self._replayed = min(len(data.log), self._replayed + 50)
+            self._replayed = min(len(data.log), self._replayed + self.replay_rate)
 
     def _commit(self, data: Data) -> None:
         if len(self._waiting) < 200 and not self.hangs:
@@ -188,8 +206,8 @@ class Server:
         return bool(node) and self._servers[node].ready and self._is_connected(self.node, node)
 
     def _receive(self, data: Data) -> None:
-        self._streaming = 0
-        if not self._reaches(self._source):
+        may_stream, self._streaming = self._streaming or self._replayed == len(data.log), 0
+        if not (may_stream and self._reaches(self._source)):
             return
         source = self._servers[self._source]
         theirs, end = source.data, len(data.log)
@@ -202,7 +220,9 @@ class Server:
         if theirs.log[end - 1] != data.log[-1]:
             return  # The next record's link to its predecessor does not match.
         if not (self.lags or self.hangs):
-            data.log += theirs.log[end : end + self._rng.randint(0, 40)]
+            available = len(theirs.log) if source._has_streamed else source._replayed
+            data.log += theirs.log[end : min(available, end + self._rng.randint(0, 40))]
+        self._has_streamed, self._has_partial_record = True, len(data.log) < len(theirs.log)
         self._streaming = data.log[-1].timeline
         if source.primary:
             source._flushed[self.node] = len(data.log)

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.engine.group import LocalGroup
-from hamgr.engine.service import NEW_SERVICE_PERIOD
+from hamgr.engine.service import DOWN_ACTIONS, NEW_SERVICE_PERIOD, UP_ACTIONS
 from hamgr.model.effects import (
     AddAddresses,
     ArmDeadman,
@@ -22,7 +22,7 @@ from hamgr.model.effects import (
 )
 from hamgr.model.events import AddressesAdded, AddressesRemoved, ServiceAnswered, ServiceChanged
 from hamgr.model.spec import GroupSpec, ServiceSpec
-from hamgr.model.types import NEVER, SECOND, Cause, ObservedState, Phase, ProbeMode
+from hamgr.model.types import NEVER, SECOND, Cause, ObservedState, Phase, ProbeMode, Role
 
 MOVES = ("start", "stop", "succeed", "fail", "repeat_result", "advance")
 LENGTH = 7
@@ -306,3 +306,21 @@ def test_stop_cancels_the_retry_of_a_new_service() -> None:
     effects = group.addresses_removed(AddressesRemoved(group="crm", epoch=1, ok=True), 3 * SECOND)
     _succeed(group, effects, 3 * SECOND)
     assert group.phase is Phase.INACTIVE and group.wake() == NEVER
+
+
+@pytest.mark.parametrize("found", [ObservedState.STARTED, ObservedState.UNKNOWN])
+def test_failed_promotion_does_not_restart_a_working_replica(found: ObservedState) -> None:
+    service = ServiceSpec(name="db", promotable=True, actions=(*UP_ACTIONS, *DOWN_ACTIONS))
+    group = LocalGroup(GroupSpec(name="g", nodes=("n1",), services=(service,)), count(1).__next__)
+    group.services[0].assume_role(Role.STARTED)
+    effects = group.start(1, CAUSE, ProbeMode.NONE, 0)
+    actions: list[str] = []
+    while actions.count("promote") < 2:
+        [run] = [effect for effect in effects if isinstance(effect, RunService)]
+        answer = ServiceAnswered(
+            run=run.run, group="g", service="db", action=run.action, ok=bool(actions), found=found
+        )
+        actions.append(run.action)
+        effects = group.service_answered(answer, 0)
+    assert "demote" in actions
+    assert ("stop" in actions) is (found is ObservedState.UNKNOWN)

@@ -387,6 +387,7 @@ def promote_restored_machine_while_replicas_start() -> None:
         run.site.power_off(each.node)
         assert each.data is not None
         each.replays, each.data.consistent_at = False, len(each.data.log)
+        each.finds_end = False
     assert not try_promotion(run, "n1")
     for each in replicas:
         each.replays = True
@@ -506,7 +507,7 @@ def test_restored_holder_is_advised_and_accepted_between_two_promotions() -> Non
 
 def test_last_primary_does_not_wait_forever_for_a_hung_replica() -> None:
     run = started(WITNESSED)
-    run.site.servers["n2"].replays = False
+    run.site.servers["n2"].replays = run.site.servers["n2"].finds_end = False
     for name in run.site.nodes:
         run.site.power_off(name)
     run.wait(5)
@@ -533,7 +534,7 @@ def test_replica_that_was_stopped_for_long_is_awaited(
         patch.setattr(
             run.site.servers["n2"],
             "observe",
-            lambda: replace(observe(), offset=0, ready=False, settled=False),
+            lambda: replace(observe(), offset=0, ready=False, settled=False, end=None),
         )
         member(run, "n2").run_as_replica()
         run.heal()
@@ -714,6 +715,89 @@ def demote_while_restart_hangs() -> None:
     assert run.recover() == ""
 
 
+def lagging(name: str, policy: Policy = THREE) -> Adversary:
+    """Return a database in which one replica needs more than a minute for its replay."""
+    run = started(policy)
+    run.slow_replay(name)
+    run.wait(8)
+    return run
+
+
+def fail_over_with_log_of_lagging_member() -> None:
+    run = lagging("n3")
+    run.cut("log", "n1", "n2")
+    assert commits_during(run, 1)
+    run.switch_off("n1")
+    run.promote("n2")
+    assert commits_during(run, 2)
+    assert summary(run, "n2").members[2].backlog
+    run.heal()
+    assert run.recover() == ""
+
+
+def fail_over_after_partial_record() -> None:
+    run = lagging("n3")
+    replica = run.site.servers["n3"]
+    while replica.data and replica.received == len(replica.data.log):
+        run.tick()
+    run.switch_off("n1")
+    run.promote("n2")
+    run.wait(2)
+    run.heal()
+    assert run.recover() == ""
+
+
+def fail_over_while_lagging_member_receives() -> None:
+    run = lagging("n3")
+    run.site.servers["n3"].reloads = False
+    for name in ("n2", "n3"):
+        run.cut("reports", name, "n1")
+    run.promote("n2")
+    run.wait(10)
+
+
+def test_lagging_member_is_reported_and_ranks_lower_for_a_while() -> None:
+    run = lagging("n2")
+    slow, current = member(run, "n2"), member(run, "n3")
+    assert slow.score(run.now).value < 0 < current.score(run.now).value
+    assert [each.node for each in summary(run, "n1").members if each.problem] == ["n2"]
+    run.heal()
+    run.wait(10)
+    assert not any(each.problem for each in summary(run, "n1").members)
+    assert 0 < slow.score(run.now).value < current.score(run.now).value
+    run.wait(60)
+    assert slow.score(run.now) == current.score(run.now)
+
+
+def test_lagging_candidate_gives_way_to_a_current_member() -> None:
+    run = lagging("n2")
+    run.switch_off("n1")
+    run.promote("n2")
+    run.wait(1)
+    assert member(run, "n2").failure
+    assert member(run, "n2").score(run.now).value < 0 < member(run, "n3").score(run.now).value
+
+
+def test_only_replica_reports_progress_while_it_replays() -> None:
+    run = lagging("n2", WITNESSED)
+    run.switch_off("n1")
+    run.promote("n2")
+    for replays in (True, False, True):
+        run.site.servers["n2"].replays, before = replays, member(run, "n2").progress
+        run.wait(10)
+        assert (member(run, "n2").progress > before) is replays
+        assert not summary(run, "n3").obstacle
+    assert commits_during(run, 90)
+
+
+def test_strict_mode_does_not_commit_without_the_lagging_replica() -> None:
+    run = lagging("n3", replace(THREE, mode=Mode.STRICT))
+    run.switch_off("n1")
+    run.promote("n2")
+    assert commits_during(run, 10) == 0
+    assert member(run, "n2").is_primary
+
+
 SCENARIOS: dict[str, Callable[[], object]] = {
     "resumed-on-earlier-reports": grant_to_replaced_primary,
     "resumed-without-majority": grant_to_replaced_primary,
@@ -721,6 +805,9 @@ SCENARIOS: dict[str, Callable[[], object]] = {
     "suspension-unbounded": replace_suspended_primary,
     "asynchronous-primary-suspended": lambda: replace_suspended_primary(Mode.ASYNCHRONOUS),
     "sync-set-shrunk-while-suspended": replace_suspended_primary,
+    "backlog-ignored": fail_over_with_log_of_lagging_member,
+    "partial-record-reported": fail_over_after_partial_record,
+    "end-read-while-receiving": fail_over_while_lagging_member_receives,
     "own-position-forgotten": promote_restored_replica,
     "positions-of-peers-forgotten": lambda: test_restored_machine_is_not_promoted(
         "n2", "n1", False
