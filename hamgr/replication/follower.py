@@ -1,6 +1,7 @@
 """Makes a replica follow the primary, after a rewind or from a new copy if needed (rule R8)."""
 
-from hamgr.model.types import SECOND, Duration, Instant
+from hamgr.model.retry import RetryPolicy
+from hamgr.model.types import SECOND, Instant
 from hamgr.replication import history
 from hamgr.replication.history import Relation
 from hamgr.replication.local import LocalState
@@ -18,8 +19,11 @@ from hamgr.replication.model import (
     Stop,
 )
 
-STALL_TIMEOUT: Duration = 15 * SECOND
-"""How long a replica may fail to stream from a reachable primary before it is cloned again."""
+REPAIR_RETRY = RetryPolicy(2 * SECOND, 300 * SECOND)
+"""The pauses between failed rewinds or clones from one primary."""
+START_FAILURES_MAX = 3
+"""How many failed starts show that waiting does not help. Rewound data is then cloned."""
+_AMBIGUOUS = "two promotions have used the same timeline number"
 _REINIT = "run `hamgr database reinit` to clone the primary"
 
 
@@ -29,14 +33,21 @@ class Follower:
     def __init__(self, local: LocalState) -> None:
         self.reinitialize = False
         """An operator has asked for a new copy."""
-        self.needs_clone = False
-        """The data cannot follow the primary, so it needs a new copy."""
+        self.error = ""
+        """Why the last rewind or clone failed, for as long as one is needed."""
+        self._clone_reason = ""
+        """The diagnosis that the data cannot follow the primary."""
+        self._failures = 0
+        self._retry_at: Instant = 0
+        self._ballot = local.stored.promised
+        """The ballot to which the diagnosis and the failures belong."""
+        self._failed_starts: int | None = None
+        """The failed starts since a rewind. None unless the last repair was a rewind."""
         self._local = local
         self._rebuild_from: Report | None = None
         """The primary that is the source of the rewind or copy in progress."""
         self._pending: Rewind | Install | None = None
         """The action to perform once the server has stopped."""
-        self._progress = 0, 0
 
     @property
     def is_streaming(self) -> bool:
@@ -53,6 +64,8 @@ class Follower:
         """Return why the local data must not be used or replaced without an operator, or ""."""
         local = self._local
         data, seen, expected = local.stored.data, local.seen, local.system(now)
+        if not seen.is_changed_by_rewind:
+            data = local.stored.before_rewind or data
         if not local.examined or data is Data.REBUILDING or not expected:
             return ""
         if not seen.system:
@@ -82,6 +95,27 @@ class Follower:
             )
         return ""
 
+    def request_clone(self) -> None:
+        """Clone the primary at once, at an operator's request."""
+        self.reinitialize, self._failures, self._retry_at = True, 0, 0
+
+    def observe(self, seen: Observation) -> None:
+        """Withdraw the decisions that an observation or a new ballot has made obsolete."""
+        local = self._local
+        if local.stored.before_rewind is not None and seen.is_changed_by_rewind is False:
+            local.store(data=local.stored.before_rewind, before_rewind=None)
+        if self._ballot != local.stored.promised or (self.is_streaming and not self.reinitialize):
+            self._ballot, self._failures, self._retry_at = local.stored.promised, 0, 0
+            self._clone_reason = self.error = ""
+
+    def note_exit(self) -> None:
+        """Record that the server has exited or has failed to start."""
+        local = self._local
+        if self._failed_starts is not None and local.stored.data is Data.UNVERIFIED:
+            self._failed_starts += not local.seen.problem
+            if self._failed_starts >= START_FAILURES_MAX:
+                self._clone_reason = "the rewound data does not start"
+
     def rebuild(self, now: Instant) -> Action | None:
         """Return the next action that replaces or rewinds the data, or None if none is due."""
         local, primary = self._local, self._local.primary(now)
@@ -91,26 +125,33 @@ class Follower:
                 return Stop(clean=isinstance(self._pending, Rewind))
             action, self._pending = self._pending, None
             local.final = False
-            local.store(data=Data.REBUILDING)
+            before = local.stored.data if isinstance(action, Rewind) else None
+            local.store(data=Data.REBUILDING, before_rewind=before)
             return action
         self._pending = None
-        if primary is None or not primary.serves_copies or not self._must_clone(primary, now):
+        if primary is None or not primary.serves_copies or now < self._retry_at:
+            return None
+        if not (reason := self._why_clone(primary, now)):
             return None
         # The copy must contain everything that this member has acknowledged.
         if local.seen.running and not local.detached:
             return local.detach()
         self._rebuild_from = primary
-        return Fetch(primary.node)
+        return Fetch(primary.node, reason, self._may_be_only_copy(primary.system, primary.history))
 
-    def _must_clone(self, primary: Report, now: Instant) -> bool:
+    def _why_clone(self, primary: Report, now: Instant) -> str:
         local = self._local
         if self.reinitialize:
-            return True
+            return "an operator has requested it"
         if self.data_problem(now):
-            return False
-        if self.needs_clone or local.stored.data is Data.REBUILDING or not local.seen.system:
-            return True
-        return local.seen.system != primary.system and local.final
+            return ""
+        if local.stored.before_rewind is not None:
+            return "a rewind was interrupted" if local.seen.is_changed_by_rewind else ""
+        if local.stored.data is Data.REBUILDING or not local.seen.system:
+            return "the node has no complete copy of the data"
+        if local.seen.system != primary.system and local.final:
+            return "the node has only an unused database"
+        return self._clone_reason
 
     def follow(self, now: Instant) -> Action | None:
         """Return the next action that connects the running server to the primary, if any."""
@@ -118,20 +159,20 @@ class Follower:
         seen = local.seen
         if local.source is not None and local.source[1] == local.stored.promised:
             if primary is not None and primary.node == local.source[0]:
-                self._watch(primary, now)
+                self._watch(now)
                 return None
             if seen.streaming and primary is None:
                 return None  # Only the reports are missing, and commits may depend on this replica.
         if not local.detached:
             return local.detach()
-        if primary is None or seen.system != primary.system or self.needs_clone:
+        if primary is None or seen.system != primary.system or self._clone_reason:
             return None
-        self._progress = seen.offset, now
         if local.stored.data is Data.UNVERIFIED and local.stored.history == primary.history:
             return local.follow(primary)
         if local.stored.data is Data.UNVERIFIED and not seen.ready:
-            self.needs_clone = history.is_ambiguous(local.stored.history, primary.history)
-            return None if self.needs_clone else local.follow(primary)
+            if history.is_ambiguous(local.stored.history, primary.history):
+                self._clone_reason = _AMBIGUOUS
+            return None if self._clone_reason else local.follow(primary)
         return self._join(primary, now) if local.final else None
 
     def _join(self, primary: Report, now: Instant) -> Action | None:
@@ -144,10 +185,17 @@ class Follower:
         if loss is not Loss.ACCEPTED and self._has_lost_commits(end, primary, now):
             local.store(is_protected=True)
             return None
-        # Copies of one machine image share a system identifier and a timeline, but not their logs.
-        is_unknown = not local.is_described or local.has_lost_data
-        if relation is Relation.AMBIGUOUS or loss is Loss.ACCEPTED or is_unknown:
-            self.needs_clone = True
+        if local.seen.problem or now < self._retry_at:
+            return None  # A local fault can falsify the observation, and would fail the repair.
+        if relation is Relation.AMBIGUOUS:
+            self._clone_reason = _AMBIGUOUS
+        elif loss is Loss.ACCEPTED:
+            self._clone_reason = "an operator has accepted a loss"
+        elif not local.is_described or local.has_lost_data:
+            # Copies of one image share a system identifier and a timeline, but not their logs.
+            self._clone_reason = "the history of the data is unknown"
+        elif local.seen.clone_reason:
+            self._clone_reason = local.seen.clone_reason
         elif primary.serves_copies:
             self._rebuild_from = primary
             self._pending = Rewind(primary.node, offset if loss else None)
@@ -160,26 +208,35 @@ class Follower:
             for peer in self._local.peers(now)
         )
 
-    def _watch(self, primary: Report, now: Instant) -> None:
+    def _watch(self, now: Instant) -> None:
         """Accept rebuilt data once it streams, and give up on data that cannot stream."""
         local = self._local
         seen = local.seen
         if self.is_streaming and seen.ready and local.stored.data is Data.UNVERIFIED:
             local.store(data=Data.VALID)
-        if self.is_streaming or seen.offset != self._progress[0] or not seen.source_reachable:
-            self._progress = seen.offset, now
-        elif now - self._progress[1] > STALL_TIMEOUT and primary.serves_copies:
-            self.needs_clone = True
+        if not (self.is_streaming or seen.problem) and now >= self._retry_at:
+            self._clone_reason = seen.clone_reason
 
-    def completed(self, action: Fetch | Rewind | Install) -> None:
+    def back_off(self, error: str, now: Instant) -> None:
+        """Delay the next rewind or clone, and require a new diagnosis for it."""
+        self._failures += 1
+        self._retry_at = now + REPAIR_RETRY.pause(self._failures)
+        self._clone_reason, self.error = "", error
+
+    def completed(self, action: Fetch | Rewind | Install, now: Instant) -> None:
         """Record that a step of a rebuild has succeeded."""
         source = self._rebuild_from
         assert source is not None
         if isinstance(action, Fetch):
             self._pending = Install(keep=self._may_be_only_copy(source.system, source.history))
         else:
-            self.reinitialize = self.needs_clone = False
-            self._local.store(data=Data.UNVERIFIED, history=source.history, is_protected=False)
+            # A repair that succeeds but does not help must not be repeated at once either.
+            self.back_off("", now)
+            self.reinitialize = False
+            self._failed_starts = 0 if isinstance(action, Rewind) else None
+            self._local.store(
+                data=Data.UNVERIFIED, history=source.history, is_protected=False, before_rewind=None
+            )
             self._local.seen = Observation(system=source.system)
 
     def _may_be_only_copy(self, system: str, primary_history: History) -> bool:

@@ -12,10 +12,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from hamgr.model.retry import RetryPolicy
 from hamgr.model.types import SECOND, Duration, Epoch, Instant, NodeName
 from hamgr.replication import election
 from hamgr.replication.flush import FlushMonitor
-from hamgr.replication.follower import Follower
+from hamgr.replication.follower import START_FAILURES_MAX, Follower
 from hamgr.replication.local import LocalState
 from hamgr.replication.model import (
     Action,
@@ -43,9 +44,10 @@ from hamgr.replication.promotion import Promotion
 from hamgr.replication.suspension import SUSPENDED, Suspension
 from hamgr.replication.sync_set import SyncSetManager
 
-RETRY: Duration = SECOND
-"""The pause after a failed action. It grows with each further failure, up to RETRY_MAX."""
-RETRY_MAX: Duration = 10 * SECOND
+RETRY = RetryPolicy(SECOND, 10 * SECOND)
+"""The pauses after failed actions. The first repetition has none."""
+REWIND_GRACE: Duration = 10 * SECOND
+"""How long a rewind may run before a stop interrupts it, which makes a clone necessary."""
 FORCE_LIFETIME: Duration = 120 * SECOND
 """How long an operator's acceptance of data loss remains valid."""
 CANDIDATE_LIFETIME: Duration = 30 * SECOND
@@ -53,8 +55,6 @@ CANDIDATE_LIFETIME: Duration = 30 * SECOND
 SAVE_INTERVAL: Duration = SECOND
 RECOVERY_WAIT: Duration = 30 * SECOND
 """How long a starting member may make no progress before the last primary no longer waits."""
-START_FAILURES_MAX = 3
-"""How often rewound data may fail to start before it is replaced by a new copy."""
 KILL_AFTER: Duration = SECOND // 2
 """How long a failover waits for an immediate shutdown before the server is killed."""
 _NOT_PROMOTED = (
@@ -121,7 +121,7 @@ class Member:
         self._retry_at: Instant = 0
         self._failures = 0
         self._unusable: set[NodeName] = set()
-        self._was_rewound = False
+        self._repair_began: Instant = 0
         self._recovery: tuple[int, Instant] | None = None
         """The highest offset since the server or this process started, and when it was reached."""
         self._has_recovered = False
@@ -185,7 +185,8 @@ class Member:
             return self.goal is not Goal.PRIMARY or self.is_suspended
         if isinstance(action, Fetch):
             return self.goal is not Goal.REPLICA or self.local.primary(now) is None
-        return isinstance(action, Rewind) and self.goal is Goal.STOPPED
+        is_stopping = self.goal is Goal.STOPPED and now >= self._repair_began + REWIND_GRACE
+        return isinstance(action, Rewind) and is_stopping
 
     def state(self) -> State:
         """Return what this node is doing."""
@@ -228,7 +229,8 @@ class Member:
     def problem(self, now: Instant) -> str:
         """Return the local fault that an operator should know of, or ""."""
         problem = self.disk_error or self.flush.problem or self._follower.data_problem(now)
-        problem = problem or self.local.seen.problem or self.error or self._follower.loss_problem()
+        problem = problem or self.local.seen.problem or self.error or self._follower.error
+        problem = problem or self._follower.loss_problem()
         if self._manager is None or self.stored.sync_set is None:
             return problem
         if self.is_suspended:
@@ -378,7 +380,8 @@ class Member:
             return f"{self.local.node} is not running as a replica"
         if self.local.primary(now) is None:
             return "there is no primary to copy from"
-        self._follower.reinitialize, self._retry_at = True, 0
+        self._follower.request_clone()
+        self._retry_at = 0
         return ""
 
     def restart(self) -> str:
@@ -455,6 +458,7 @@ class Member:
                 self._fail(seen.adoption_problem)
             return None
         self._watch_replay(seen, now)
+        self._follower.observe(seen)
         self.local.observe(seen)
         self._watch_recovery(seen, now)
         self.flush.observed(seen.offset if seen.primary and seen.ready else None, seen.awaits_flush)
@@ -462,8 +466,9 @@ class Member:
             self._may_be_primary = self._is_killed = False
             if was_running and self.goal is not Goal.STOPPED:
                 self._note_failure(self.error or "the server has exited", now)
+                self._follower.note_exit()
         elif self.state() in (State.PRIMARY, State.STREAMING) or self.local.final:
-            self._failures = 0 if now > self._retry_at + RETRY_MAX else self._failures
+            self._failures = 0 if now > self._retry_at + RETRY.longest else self._failures
             self.error = self.error if now < self._retry_at else ""
         self._review_suspension(now)
         if self.goal is not Goal.UNKNOWN and (not self.paused or self._is_held):
@@ -484,11 +489,7 @@ class Member:
         """Handle the end of the action in progress. `error` is empty if it succeeded."""
         action, self.action, local = self.action, None, self.local
         if error:
-            self._note_failure(error, now)
-            if isinstance(action, Promote | Start) and self._may_be_primary:
-                self._fail(error)
-            elif isinstance(action, Follow):
-                local.source = None
+            self._action_failed(action, error, now)
             return
         match action:
             case Start():
@@ -510,10 +511,21 @@ class Member:
             case SetSyncReplicas() if self._manager is not None:
                 self._manager.sync_replicas = action.sync_replicas
             case Fetch() | Rewind() | Install():
-                self._follower.completed(action)
-                self._was_rewound = isinstance(action, Rewind)
+                self._follower.completed(action, now)
                 if not isinstance(action, Fetch):  # The copy's installation may fail again.
                     self._failures, self.error = 0, ""
+
+    def _action_failed(self, action: Action | None, error: str, now: Instant) -> None:
+        if isinstance(action, Fetch | Rewind | Install):
+            self._follower.back_off(error, now)
+            return
+        self._note_failure(error, now)
+        if isinstance(action, Start) and not self.disk_error:
+            self._follower.note_exit()
+        if isinstance(action, Promote | Start) and self._may_be_primary:
+            self._fail(error)
+        elif isinstance(action, Follow):
+            self.local.source = None
 
     # Decisions
 
@@ -551,6 +563,7 @@ class Member:
         if promotion is None and self.flush.is_stalled and not seen.running:
             return None  # A start or a repair would hang or fail, and then count against the data.
         if promotion is None and may_retry and (action := follower.rebuild(now)):
+            self._repair_began = now
             return action
         problem = follower.data_problem(now)
         if local.stored.data is Data.REBUILDING or (local.system(now) and not seen.system):
@@ -626,9 +639,7 @@ class Member:
     def _note_failure(self, error: str, now: Instant) -> None:
         self.error = error
         self._failures += 1
-        self._retry_at = now + min(RETRY * (self._failures - 1), RETRY_MAX)
-        if self._was_rewound and self.stored.data is Data.UNVERIFIED:
-            self._follower.needs_clone |= self._failures >= START_FAILURES_MAX
+        self._retry_at = now + RETRY.pause(self._failures - 1)
 
     def _step_down(self, goal: Goal, clean: bool) -> None:
         self._stop_cleanly = clean

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from hamgr.model.retry import RetryPolicy
 from hamgr.model.types import SECOND, Duration, Instant, NodeName
 from hamgr.replication import transactions
 from hamgr.replication.model import State
@@ -25,8 +26,7 @@ CONSENT_TTL: Duration = 5 * SECOND
 """How long a consent binds a member. It exceeds PROPOSAL_TTL by more than any clock drift."""
 FORCE_TTL: Duration = 120 * SECOND
 """How long an operator's permission to bootstrap without some members lasts."""
-RETRY_MIN: Duration = SECOND
-RETRY_MAX: Duration = 30 * SECOND
+RETRY = RetryPolicy(SECOND, 30 * SECOND)
 """Bounds of the pause before an action is repeated. It doubles until the member works (M8)."""
 _SHOWN_MAX = 300
 
@@ -193,7 +193,7 @@ class Member:
         self._error = ""
         self._exit = ""
         """Why the server stopped, until it answers again."""
-        self._retries: dict[Action | None, tuple[Instant, Duration]] = {}
+        self._retries: dict[Action | None, tuple[Instant, int]] = {}
         """When each action may be repeated, and the pause that ends then."""
 
     @property
@@ -249,9 +249,8 @@ class Member:
         if action is self.operation and (action is Action.SET_ASIDE or not error):
             self.operation = None
         # Success proves nothing, because a server may exit or be expelled right afterwards.
-        _, pause = self._retries.get(action, (now, 0))
-        pause = min(2 * pause or RETRY_MIN, RETRY_MAX)
-        self._retries[action] = now + pause, pause
+        attempts = self._retries.get(action, (now, 0))[1] + 1
+        self._retries[action] = now + RETRY.pause(attempts), attempts
 
     def score(self, now: Instant) -> tuple[int, str]:
         """Return the promotion score and its reason. Only a working member can be the primary."""

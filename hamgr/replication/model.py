@@ -126,6 +126,8 @@ class Stored(Struct, frozen=True, kw_only=True):
     """The latest ballots under which this node has written a record, oldest first."""
     is_protected: bool = False
     """The data has commits that the primary has lost, so only an operator replaces it (R10)."""
+    before_rewind: Data | None = None
+    """During a rewind, the condition to which `data` returns if the files prove unchanged (R8)."""
 
 
 class Observation(Struct, frozen=True, kw_only=True):
@@ -156,8 +158,10 @@ class Observation(Struct, frozen=True, kw_only=True):
     """
     streaming: int = 0
     """The timeline that the replica is receiving, or 0."""
-    source_reachable: bool = False
-    """The replica is not streaming although its source accepts connections."""
+    clone_reason: str = ""
+    """The evidence that the data can never stream from its source, or never be rewound."""
+    is_changed_by_rewind: bool | None = None
+    """A rewind may have written to the data since the server last started. None if unknown."""
     unused: bool = False
     """Nobody has stored anything in the database since it was created."""
     flushed: dict[NodeName, int] = {}
@@ -293,6 +297,9 @@ class Fetch(Struct, frozen=True):
     """Copy the data of `source` to a staging area, without touching the local data."""
 
     source: NodeName
+    reason: str = ""
+    keep: bool = False
+    """The installation is expected to keep the old data, which may need further space."""
 
 
 class Install(Struct, frozen=True):
@@ -328,8 +335,8 @@ def describe(action: Action) -> str:
             phrase = f"following {source}"
         case Rewind(source):
             phrase = f"rewinding to the log of {source}"
-        case Fetch(source):
-            phrase = f"cloning {source}"
+        case Fetch(source, reason):
+            phrase = f"cloning {source} ({reason})"
         case Install():
             phrase = "installing the clone"
         case Detach():

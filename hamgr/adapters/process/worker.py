@@ -28,6 +28,8 @@ from msgspec import DecodeError, Raw, Struct, msgpack
 
 from hamgr.adapters.process import worker_protocol as protocol
 from hamgr.adapters.process.client import CommandResult, CommandRunner
+from hamgr.model.retry import RetryPolicy
+from hamgr.model.types import SECOND
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +38,7 @@ HANG_TIMEOUT_S = 10.0
 """Default time without an answer to pings after which a worker is replaced."""
 STARTUP_TIMEOUT_S = 60.0
 """Time that a new worker gets for its imports, which are slow on a busy machine."""
-RESTART_DELAY_MIN_S, RESTART_DELAY_MAX_S = 0.1, 10.0
+RESTART = RetryPolicy(SECOND // 10, 10 * SECOND)
 """Bounds of the delay before a restart. It doubles while workers keep failing early."""
 _PINGS_PER_TIMEOUT = 4
 
@@ -177,7 +179,7 @@ class Worker:
             await asyncio.wait([supervisor])
 
     async def _supervise(self) -> None:
-        delay_s = RESTART_DELAY_MIN_S
+        failures = 0
         while True:
             began, self._was_ready = time.monotonic(), False
             try:
@@ -194,10 +196,10 @@ class Worker:
                 for number in self._fail_fast:
                     self._answer(number, WorkerError(reason))
             self._notify(self._on_lost, reason)
-            if time.monotonic() - began > RESTART_DELAY_MAX_S:
-                delay_s = RESTART_DELAY_MIN_S
-            await asyncio.sleep(delay_s)
-            delay_s = min(2 * delay_s, RESTART_DELAY_MAX_S)
+            if time.monotonic() - began > RESTART.longest / SECOND:
+                failures = 0
+            failures += 1
+            await asyncio.sleep(RESTART.pause_s(failures))
 
     async def _run_process(self) -> str:
         """Run one process until it fails and has been killed. Return what happened to it."""

@@ -104,16 +104,6 @@ def _diagnose_data(service: Service, layout: Layout) -> Iterator[Diagnosis]:
     def warning(message: str, remedy: str) -> Diagnosis:
         return Diagnosis(service.key, "data_directory", message, remedy, is_error=False)
 
-    if any((data / "pg_tblspc").glob("*")):
-        yield warning(
-            "the database has tablespaces, which hamgr cannot clone over existing ones",
-            "empty the tablespace directories of a replica before it is cloned",
-        )
-    if (data / "pg_wal").is_symlink():
-        yield warning(
-            "pg_wal is a symbolic link, which a new copy does not preserve",
-            "move pg_wal again, in maintenance, after this node has been cloned",
-        )
     for kept in sorted(data.parent.glob(f"{data.name}.kept-*")):
         yield warning(
             f"{kept} contains data that the primary may lack",

@@ -38,7 +38,21 @@ class Layout(NamedTuple):
     @property
     def staging(self) -> Path:
         """The directory in which new data is prepared, on the same file system as `data`."""
-        return self.data.with_name(f"{self.data.name}.hamgr-new")
+        return self.beside("hamgr-new")
+
+    @property
+    def rewind_marker(self) -> Path:
+        """The file that exists from the first change of a rewind until the server's next start."""
+        return self.beside("hamgr-rewind")
+
+    @property
+    def opening_marker(self) -> Path:
+        """The file that exists while hamgr itself has removed standby.signal."""
+        return self.data / "hamgr.opening"
+
+    def beside(self, suffix: str) -> Path:
+        """Return a path next to the data directory, which a rewind or clone leaves alone."""
+        return self.data.with_name(f"{self.data.name}.{suffix}")
 
 
 def find_layout(settings: PostgresqlSettings) -> Layout:
@@ -118,6 +132,24 @@ def starts_at_boot(layout: Layout) -> bool:
 def is_adopted(layout: Layout) -> bool:
     """Return whether the data is marked as a replica's, as all data that hamgr has run is."""
     return (layout.data / "standby.signal").exists()
+
+
+def is_changed_by_rewind(layout: Layout) -> bool | None:
+    """Return whether the rewind marker exists; None if its disk may be missing. Raises OSError."""
+    has_data = (layout.data / "global/pg_control").exists()
+    try:
+        layout.rewind_marker.stat()
+    except FileNotFoundError:
+        return False if has_data else None
+    return True
+
+
+def is_opened_by_hamgr(layout: Layout) -> bool:
+    """Return whether hamgr has removed the mark, and nobody has started the server since."""
+    with suppress(FileNotFoundError):
+        started = (layout.data / "postmaster.opts").stat().st_mtime_ns
+        return layout.opening_marker.stat().st_mtime_ns >= started
+    return False
 
 
 def unlogged_problem(layout: Layout) -> tuple[str, str] | None:

@@ -2,22 +2,30 @@
 
 import asyncio
 import logging
+import shutil
 import time
 from contextlib import suppress
 
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.drivers.postgresql import diagnosis, volumes
+from hamgr.drivers.postgresql.archive import Archiver
 from hamgr.drivers.postgresql.configuration import REPLICATION_USER, Configuration, password
 from hamgr.drivers.postgresql.programs import LIMITS, format_lsn
 from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, Row, Session
 from hamgr.drivers.postgresql.settings import MANAGED_PARAMETERS, SAFE_COMMIT_LEVELS, replica_name
 from hamgr.drivers.replicated.system import ServerError, run
 from hamgr.model.types import NodeName
-from hamgr.replication.model import Mode
+from hamgr.replication.model import Mode, Observation
 
 log = logging.getLogger(__name__)
 
 CONNECTION_CHECK_S = 5.0
 CHECKPOINT_DELAY_ROUNDS = 8
 """For how many rounds a new primary's checkpoint waits for a replica to stream."""
+DIAGNOSIS_S = 2.0
+"""The time between two examinations of a replica that neither streams nor replays."""
+UNEXPLAINED_S = 15.0
+"""The time after which such a replica is reported if no cause has been found."""
 _REWIND_FUNCTIONS = (
     "pg_ls_dir(text, boolean, boolean)",
     "pg_stat_file(text, boolean)",
@@ -33,7 +41,11 @@ class PeriodicWork:
     def __init__(self, configuration: Configuration, local_conninfo: str) -> None:
         self.serves_copies = False
         """The primary has the replication user, and a checkpoint on its timeline."""
-        self.source_reachable = False
+        self.archiver = Archiver(configuration)
+        self.clone_reason = ""
+        """Why the replica can never stream from its source."""
+        self._stall: tuple[object, float] = None, 0.0
+        self._diagnosis_at = 0.0
         self.source_error = ""
         """Why the replica cannot connect to its source."""
         self.connection_error = ""
@@ -59,12 +71,13 @@ class PeriodicWork:
     def reset(self) -> None:
         """Forget what was known about a server that has stopped."""
         self._checkpoint_rounds = 0
-        self.serves_copies = self.source_reachable = False
+        self.serves_copies = False
+        self.forget_source()
         self.source_error = self.config_error = self.connection_error = self.reload_error = ""
         self.pending_restart, self._password_key, self.transactions = [], b"", 0
         self._session.close()
 
-    async def run(self, *, is_streaming: bool) -> None:
+    async def run(self, seen: Observation) -> None:
         """Do one round of work. Raises ServerError or OSError."""
         [(is_replica, self.transactions)] = await self._session.query(
             "SELECT pg_is_in_recovery(), "
@@ -77,12 +90,26 @@ class PeriodicWork:
         else:
             await self._end_unreachable_senders()
             await self._maintain_user()
-        await self.maintain_slots(is_replica=is_replica)
+        await self.check_source(seen)
+        await self.maintain_slots(seen, is_replica=is_replica)
         await self._read_settings()
-        if is_replica:
-            await self.check_source(is_streaming)
-        elif not self.serves_copies:
+        if not (is_replica or self.serves_copies):
             await self._checkpoint_new_timeline()
+        if not is_replica:
+            await self.archiver.check_primary(self._session)
+
+    async def fit_retention(self) -> None:
+        """Derive the WAL retention from the free space. Raises ServerError or OSError."""
+        configuration = self._configuration
+        [(used, max_wal_size)] = await self._session.query(
+            "SELECT sum(size)::bigint, pg_size_bytes(current_setting('max_wal_size')) "
+            "FROM pg_ls_waldir()"
+        )
+        disk = await run_blocking(lambda: shutil.disk_usage(configuration.layout.data / "pg_wal"))
+        retention = volumes.wal_retention(disk.free + used, max_wal_size)
+        # Each change reloads the server.
+        if abs(retention - configuration.wal_retention) > retention // 10:
+            configuration.wal_retention = retention
 
     async def checkpoint(self, *, switch_wal: bool = False) -> None:
         """Run CHECKPOINT, in a new WAL file if `switch_wal` is true. Raises ServerError."""
@@ -171,30 +198,43 @@ class PeriodicWork:
         self._password_key = self._configuration.primary_key = key
         self._verifier = verifier
 
-    async def maintain_slots(self, *, is_replica: bool) -> None:
-        """Keep a slot for each other member, on replicas too, because slots do not fail over."""
+    async def maintain_slots(self, seen: Observation, *, is_replica: bool) -> None:
+        """Keep a slot for each member, on replicas too, because slots do not fail over.
+
+        The member's own slot retains what its rewind would need: the WAL from the last checkpoint
+        that another member also has.
+        """
         service, query = self._configuration.service, self._session.query
-        wanted = {
-            replica_name(node): node for node in service.policy.members if node != service.node
-        }
+        others = [node for node in service.policy.members if node != service.node]
+        wanted = {replica_name(node): node for node in (*others, service.node) if others}
+        shared = seen.offset if seen.streaming else max(seen.flushed.values(), default=0)
         slots = await query(
             "SELECT slot_name, active, wal_status = 'lost' OR restart_lsn IS NULL, "
             "xmin IS NOT NULL, restart_lsn - '0/0', "
-            "(SELECT redo_lsn - '0/0' FROM pg_control_checkpoint()) FROM pg_replication_slots "
+            "redo_lsn - '0/0', checkpoint_lsn - '0/0' "
+            "FROM pg_replication_slots, pg_control_checkpoint() "
             r"WHERE slot_type = 'physical' AND slot_name LIKE 'hamgr\_%'"
         )
-        for name, active, is_lost, has_xmin, restart, redo in slots:
+        for name, active, is_lost, has_xmin, restart, redo, checkpoint in slots:
             if not active and (name not in wanted or is_lost or (is_replica and has_xmin)):
                 await query("SELECT pg_drop_replication_slot(%s)", [name])
                 continue
-            # A member that must be rewound needs the WAL from the last common checkpoint.
-            target = min(self.offsets.get(wanted.pop(name, ""), 0), int(redo))
-            if is_replica and not active and target > restart:
+            node = wanted.pop(name, "")
+            if node == service.node:
+                target = int(redo) if shared > checkpoint else 0
+            else:  # A member that must be rewound needs the WAL from the last common checkpoint.
+                target = min(self.offsets.get(node, 0), int(redo)) if is_replica else 0
+            if not active and target > restart:
                 await query(
                     "SELECT pg_replication_slot_advance(%s, %s::pg_lsn)", [name, format_lsn(target)]
                 )
-        for name in wanted:
-            await query("SELECT pg_create_physical_replication_slot(%s, true)", [name])
+        for name, node in wanted.items():
+            await query(  # The own slot must leave one free for a clone.
+                "SELECT pg_create_physical_replication_slot(%s, true) WHERE %s OR "
+                "current_setting('max_replication_slots')::int > "
+                "(SELECT count(*) + 1 FROM pg_replication_slots)",
+                [name, node != service.node],
+            )
 
     async def _read_settings(self) -> None:
         rows = await self._session.query(
@@ -260,17 +300,35 @@ class PeriodicWork:
         except ServerError as error:
             self.connection_error = f"the server accepts no connections: {error}"
 
-    async def check_source(self, is_streaming: bool) -> None:
-        """Find out whether a replica that does not stream can connect to its source."""
-        source = self._configuration.role.source
-        if is_streaming or source not in self._configuration.service.addresses:
-            self.source_reachable, self.source_error = False, ""
+    def forget_source(self) -> None:
+        """Discard the results of `check_source`, including those of a call in progress."""
+        self.clone_reason, self.source_error, self._stall = "", "", (None, 0.0)
+
+    async def check_source(self, seen: Observation) -> None:
+        """Find out why a replica does not stream. Raises OSError."""
+        configuration, now = self._configuration, time.monotonic()
+        source = configuration.role.source
+        if seen.streaming or source not in configuration.service.addresses:
+            self.forget_source()
             return
-        session = Session(self._configuration.conninfo(source, "hamgr"))
+        if self._stall[0] != seen.offset:
+            self._stall, self._diagnosis_at = (seen.offset, now), now + DIAGNOSIS_S
+            self.clone_reason = ""
+        stall, session = self._stall, Session(configuration.conninfo(source, "hamgr"))
         try:
             await session.reconnect()
-            self.source_reachable, self.source_error = True, ""
+            if now >= self._diagnosis_at:
+                self._diagnosis_at = now + DIAGNOSIS_S
+                reason = await diagnosis.why_unable_to_follow(configuration.layout, session, seen)
+                self.clone_reason = reason if stall is self._stall else ""
+            self.source_error = self.clone_reason
+            if not self.clone_reason and now - stall[1] > UNEXPLAINED_S:
+                self.source_error = (
+                    f"the replica does not stream, although {source} has the WAL that it needs; "
+                    f"see {configuration.log}, and run `hamgr database reinit` if the data is "
+                    "damaged"
+                )
         except ServerError as error:
-            self.source_reachable, self.source_error = False, str(error)
+            self.clone_reason, self.source_error = "", str(error)
         finally:
             session.close()

@@ -1,32 +1,37 @@
-"""Creates, copies and rewinds the data directory.
+"""Creates and clones the data directory.
 
 New data is prepared in a staging directory and then renamed, so the old data stays intact until its
-replacement is complete.
+replacement is complete. Each tablespace and a linked pg_wal is staged within its own location,
+because that may be a mount point.
 """
 
 import errno
 import logging
 import os
-import re
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.drivers.postgresql import programs
+from hamgr.drivers.postgresql import volumes
 from hamgr.drivers.postgresql.layout import Layout
-from hamgr.drivers.postgresql.programs import WAL_FILE, ControlData
+from hamgr.drivers.postgresql.transfer import transfer
+from hamgr.drivers.postgresql.volumes import WAL, Inventory
 from hamgr.drivers.replicated.system import ServerError, run
 from hamgr.files import make_directory, sync_directory, sync_tree
 
 log = logging.getLogger(__name__)
 
+_STAGED = "hamgr-new"
+
 
 async def create(layout: Layout, user: str) -> None:
     """Create an empty database cluster. Raises ServerError or OSError."""
-    await _prepare_staging(layout)
+    await run_blocking(lambda: _require_replaceable(layout))
+    await run_blocking(lambda: discard_staging(layout))
+    await run_blocking(lambda: make_directory(layout.staging))
     await run(
         layout.bin / "initdb",
         *("-D", layout.staging, "-U", user, "--data-checksums", "--encoding=UTF8"),
@@ -36,127 +41,157 @@ async def create(layout: Layout, user: str) -> None:
     sync_directory(layout.data.parent)
 
 
-async def fetch(layout: Layout, conninfo: str, on_progress: Callable[[str], None]) -> None:
-    """Copy the source's data to the staging directory. Raises ServerError or OSError."""
+def plan(layout: Layout, source: Inventory, keep: bool) -> dict[str, Path]:
+    """Return the location for each link of a clone.
 
-    def on_output(output: str) -> None:
-        if percentages := re.findall(r"\((\d+%)\)", output):
-            on_progress(percentages[-1])
+    Blocks. Raises OSError, or ServerError if the clone does not fit or could not be installed.
+    """
+    _require_replaceable(layout)
+    data, own = layout.data, volumes.linked(layout.data)
+    locations = {link: own.get(link, path.resolve()) for link, path in source.tablespaces.items()}
+    for link, path in locations.items():
+        if path.is_relative_to(data):
+            raise ServerError(f"the tablespace {path} is inside the data directory; move it")
+        if path not in own.values() and (found := volumes.contents(link, path, source.version)):
+            raise ServerError(f"{found[0]} does not belong to the data in {data}; move it away")
+    if WAL in own:
+        locations[WAL] = own[WAL]
+    for path in (data.parent, *locations.values()):
+        if not os.access(next(filter(Path.exists, (path, *path.parents))), os.W_OK):
+            raise ServerError(f"cannot write to {path}; mount it, or create it for the server")
+    needs = [(layout.staging, -volumes.size(layout.staging) + source.sizes[""])]
+    needs += [
+        (path, source.sizes.get(link, 0) - volumes.size(path / _STAGED))
+        for link, path in locations.items()
+    ]
+    for path in filter(Path.exists, own.values()) if keep else ():
+        if path.stat().st_dev != data.stat().st_dev:
+            needs.append((data, volumes.size(path)))
+    volumes.require_space("the clone", needs)
+    return locations
 
-    await _prepare_staging(layout)
-    await run(
-        layout.bin / "pg_basebackup",
-        *("-D", layout.staging, "-d", conninfo, "--no-password", "--progress"),
-        *("--wal-method=stream", "--checkpoint=fast", "--no-manifest"),
-        on_output=on_output,
-    )
+
+async def fetch(
+    layout: Layout, conninfo: str, keep: bool, on_progress: Callable[[str], None]
+) -> None:
+    """Copy the source's data to the staging directories. Raises ServerError or OSError."""
+    source = await volumes.read_inventory(conninfo)
+    locations = await run_blocking(lambda: plan(layout, source, keep))
+    options = [
+        f"--waldir={path / _STAGED}"
+        if link == WAL
+        else f"--tablespace-mapping={_escape(source.tablespaces[link])}={_escape(path / _STAGED)}"
+        for link, path in locations.items()
+    ]
+    await run_blocking(lambda: discard_staging(layout, locations.values()))
+    await run_blocking(lambda: make_directory(layout.staging))
+    try:
+        await transfer(
+            layout.bin / "pg_basebackup",
+            *("-D", layout.staging, "-d", conninfo, "--no-password", *options),
+            *("--wal-method=stream", "--checkpoint=fast", "--no-manifest"),
+            on_progress=on_progress,
+        )
+    except ServerError:  # After a cancellation, a failover may be waiting for this member.
+        await run_blocking(lambda: discard_staging(layout, locations.values()))
+        raise
 
 
-async def install(layout: Layout, keep: bool) -> None:
-    """Replace the data with the staging directory. Raises OSError."""
-    data = layout.data
-    old = _dated(data, "kept") if keep else data.with_name(f"{data.name}.hamgr-replaced")
-    await _remove(old)
+def discard_staging(layout: Layout, locations: Iterable[Path] = ()) -> None:
+    """Remove what an unfinished clone has left. Blocks, and raises OSError."""
+    for path in (*locations, *volumes.linked(layout.data).values()):
+        _remove(path / _STAGED)
+    _remove(layout.staging)
+
+
+def install(layout: Layout, keep: bool) -> None:
+    """Replace the data with the staged copy. Blocks, and raises OSError."""
+    data, staging = layout.data, layout.staging
+    old = dated(layout, "kept") if keep else layout.beside("hamgr-replaced")
+    _remove(old)
+    version = (staging / "PG_VERSION").read_text().strip()
+    # The data directory is replaced last, because a repetition needs its links.
+    kept = {}
+    for link, location in volumes.linked(data).items():
+        entries = volumes.contents(link, location, version)
+        if keep and entries:
+            kept[link] = old.with_name(f"{old.name}.{link.replace('/', '-')}")
+            make_directory(kept[link])
+            _move({entry: kept[link] / entry.name for entry in entries})
+        for entry in entries:
+            _remove(entry)
+    for link, staged in volumes.linked(staging).items():
+        if staged.name == _STAGED:
+            _move({entry: staged.parent / entry.name for entry in staged.iterdir()})
+            staged.rmdir()
+            _relink(staging / link, staged.parent)
     if data.exists() and os.listdir(data):
-        await run_blocking(lambda: _move(data, old))
+        _move({data: old})
         if keep:
             log.warning("kept the previous data in %s; remove it when you no longer need it", old)
-    layout.staging.rename(data)
+    staging.rename(data)
     sync_directory(data.parent)
+    for link, location in kept.items():
+        _relink(old / link, location)
     if not keep:
-        await _remove(old)
+        _remove(old)
 
 
-def _move(directory: Path, target: Path) -> None:
-    try:
-        directory.rename(target)
-    except OSError as error:
-        # overlayfs cannot rename a directory that is part of a container's image.
-        if error.errno != errno.EXDEV:
-            raise
-        try:
-            shutil.copytree(directory, target, symlinks=True)
-        except OSError:
-            shutil.rmtree(target, ignore_errors=True)  # Retries must not fill the disk.
-            raise
-        sync_tree(target)
-        sync_directory(target.parent)
-        shutil.rmtree(directory)
-
-
-async def rewind(layout: Layout, conninfo: str, keep_from: int | None) -> None:
-    """Run pg_rewind on the stopped server. Raises ServerError or OSError."""
-    control = await ControlData.read(layout.bin, layout.data)
-    if keep_from is not None:
-        await run_blocking(lambda: _keep_wal(layout.data, keep_from, control.segment_bytes))
-    if control.timeline != control.checkpoint_timeline:
-        # pg_rewind 15 takes the timeline from the checkpoint, and would overlook later changes.
-        raise ServerError("the data has no checkpoint on its last timeline, so it needs a new copy")
-    await run(
-        layout.bin / "pg_rewind",
-        *("-D", layout.data, "--source-server", conninfo, "--no-ensure-shutdown"),
-    )
-
-
-def _keep_wal(data: Path, offset: int, segment_bytes: int) -> None:
-    """Copy the WAL files that may contain commits which the rewind discards."""
-    files = [
-        file
-        for file in (data / "pg_wal").iterdir()
-        if file.suffix == ".history"
-        or (
-            WAL_FILE.fullmatch(file.name)
-            and programs.wal_file_offset(file.name, segment_bytes) + segment_bytes > offset
-            and _is_written(file, segment_bytes)
-        )
-    ]
-    log.warning("kept the WAL from %s in %s", programs.format_lsn(offset), _keep(data, files))
-
-
-async def keep_unarchived(data: Path, files: list[Path]) -> None:
-    """Copy WAL files that a rewind or a clone would remove before they are archived."""
-    target = await run_blocking(lambda: _keep(data, files))
-    log.warning("kept %d unarchived WAL files in %s; copy them to the archive", len(files), target)
-
-
-def _keep(data: Path, files: list[Path]) -> Path:
-    """Copy files to a new directory next to the data directory, and return it."""
-    target = _dated(data, "kept-wal")
-    make_directory(target)
-    try:
-        for file in files:
-            shutil.copy(file, target)
-        sync_tree(target)
-    except OSError:
-        shutil.rmtree(target, ignore_errors=True)  # Retries must not fill the disk.
-        raise
-    return target
-
-
-def _is_written(file: Path, segment_bytes: int) -> bool:
-    """Return whether a WAL file is in use. A recycled file has an old address in its header."""
-    with open(file, "rb") as segment:
-        address = memoryview(segment.read(16).ljust(16, b"\0")).cast("Q")[1]
-    return address == programs.wal_file_offset(file.name, segment_bytes)
-
-
-def _dated(data: Path, label: str) -> Path:
+def dated(layout: Layout, label: str) -> Path:
     """Return an unused name next to the data directory."""
-    path = data.with_name(f"{data.name}.{label}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}")
+    path = layout.beside(f"{label}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}")
     while path.exists():
         path = path.with_name(f"{path.name}+")
     return path
 
 
-async def _prepare_staging(layout: Layout) -> None:
-    if layout.data.is_mount():
-        raise ServerError(
-            f"{layout.data} is a mount point, so it cannot be replaced; use a subdirectory of it"
-        )
-    await _remove(layout.staging)
-    await run_blocking(lambda: make_directory(layout.staging))
+def _move(targets: dict[Path, Path]) -> None:
+    """Move files or directories durably, also to another file system."""
+    for path, target in targets.items():
+        try:
+            path.rename(target)
+        except OSError as error:
+            # overlayfs also cannot rename a directory that is part of a container's image.
+            if error.errno != errno.EXDEV:
+                raise
+            _copy(path, target)
+            _remove(path)
+    for directory in {target.parent for target in targets.values()}:
+        sync_directory(directory)
 
 
-async def _remove(directory: Path) -> None:
+def _copy(path: Path, target: Path) -> None:
+    try:
+        if path.is_dir():
+            sync_tree(shutil.copytree(path, target, symlinks=True))
+        else:
+            with open(shutil.copy(path, target), "rb") as file:
+                os.fsync(file.fileno())
+    except OSError:
+        _remove(target)  # Retries must not fill the disk.
+        raise
+    sync_directory(target.parent)
+
+
+def _relink(link: Path, target: Path) -> None:
+    link.unlink()
+    link.symlink_to(target)
+    sync_directory(link.parent)
+
+
+def _require_replaceable(layout: Layout) -> None:
+    for path, remedy in ((layout.data, "use a subdirectory of it"), (layout.data / WAL, "link it")):
+        if os.path.ismount(path):
+            raise ServerError(f"{path} is a mount point, so it cannot be replaced; {remedy}")
+
+
+def _escape(path: Path) -> str:
+    return str(path).replace("=", r"\=")
+
+
+def _remove(path: Path) -> None:
     with suppress(FileNotFoundError):
-        await run_blocking(lambda: shutil.rmtree(directory))
+        if path.is_dir():
+            shutil.rmtree(path)
+        elif os.path.lexists(path):
+            path.unlink()

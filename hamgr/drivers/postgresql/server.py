@@ -5,18 +5,25 @@ import logging
 import os
 import time
 from contextlib import suppress
-from typing import assert_never
 
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.drivers.postgresql import archive, listeners, programs, rebuild, reserves, wal
+from hamgr.drivers.postgresql import listeners, programs, reserves, wal
 from hamgr.drivers.postgresql.configuration import Configuration, Role
 from hamgr.drivers.postgresql.connections import observe_connections
-from hamgr.drivers.postgresql.layout import MINIMAL_WAL, Layout, is_adopted, unlogged_problem
+from hamgr.drivers.postgresql.layout import (
+    MINIMAL_WAL,
+    Layout,
+    is_adopted,
+    is_changed_by_rewind,
+    is_opened_by_hamgr,
+    unlogged_problem,
+)
 from hamgr.drivers.postgresql.periodic import PeriodicWork
 from hamgr.drivers.postgresql.postmaster import Postmaster, Process
 from hamgr.drivers.postgresql.programs import FIRST_USER_OID, LIMITS, ControlData
+from hamgr.drivers.postgresql.repairs import Repairs
 from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, SUPERUSER_OPTIONS, Session
 from hamgr.drivers.postgresql.settings import replica_name
 from hamgr.drivers.replicated.disk_check import DiskCheck
@@ -25,6 +32,7 @@ from hamgr.drivers.replicated.runtime import exit_if_failed
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.replicated.unit_client import UnitClient
 from hamgr.files import sync_directory
+from hamgr.model.types import NodeName
 from hamgr.replication import model
 from hamgr.replication.model import Action, Mode, Observation, Report, State, SyncReplicas
 from hamgr.replication.summary import ERROR, PENDING_RESTART, TRANSACTIONS
@@ -84,6 +92,8 @@ class PostgresServer:
         )
         self._session = Session(conninfo)
         self._periodic = PeriodicWork(files, conninfo)
+        self._repairs = Repairs(files, self._periodic.archiver)
+        self._archive_task: asyncio.Task[None] | None = None
         self._periodic_task: asyncio.Task[None] | None = None
         self._exit_task: asyncio.Task[None] | None = None
         self._control: tuple[str, ControlData] | None = None
@@ -98,7 +108,7 @@ class PostgresServer:
         self._adoption_check_at = 0.0
         self._is_waiting_enabled = False
         """Whether the checkpointer is known to have told the backends to wait for replicas."""
-        self._progress = self._error = self._periodic_error = ""
+        self._error = self._periodic_error = ""
 
     def configure(self, configure: Configure) -> None:
         """Use a new configuration. The next round of periodic work reloads the server."""
@@ -121,18 +131,19 @@ class PostgresServer:
         self._files.avoid(addresses)
 
     def details(self) -> dict[str, str]:
-        """Return the progress of a clone, statistics, pending restarts, and background errors."""
+        """Return the progress of a repair, statistics, pending restarts, and background errors."""
         periodic, files = self._periodic, self._files
         errors = (
             self._error,
             periodic.source_error,
+            periodic.archiver.problem,
             files.parameter_error,
             files.hba_error,
             periodic.config_error,
             self._periodic_error,
         )
         details = {
-            "clone_progress": self._progress,
+            **self._repairs.progress,
             TRANSACTIONS: str(periodic.transactions or ""),
             PENDING_RESTART: ", ".join(periodic.pending_restart),
             ERROR: next(filter(None, errors), ""),
@@ -145,10 +156,18 @@ class PostgresServer:
         is_synchronous = self._files.service.policy.mode is not Mode.ASYNCHRONOUS
         await self._periodic.checkpoint(switch_wal=is_synchronous)
 
+    async def check_clone(self, source: NodeName) -> None:
+        """Raise ServerError or OSError if a clone does not fit, or could not be installed."""
+        await self._repairs.check_clone(source)
+
     # Observation
 
     async def observe(self) -> Observation:
         """Return the server's state. Errors make it count as not ready."""
+        if self._archive_task is None:  # The constructor runs in another event loop.
+            archiving = self._periodic.archiver.run(lambda: self._periodic.serves_copies)
+            self._archive_task = asyncio.create_task(archiving)
+            self._archive_task.add_done_callback(exit_if_failed)
         process = self._postmaster.find()
         is_running = process is not None or bool(self._postmaster.processes())
         # Orphaned backends and servers that someone else started must be stopped, like a primary.
@@ -159,6 +178,7 @@ class PostgresServer:
         )
         try:
             await self._files.check_parameters()
+            seen = replace(seen, is_changed_by_rewind=is_changed_by_rewind(self._layout))
             seen = await self._observe_files(seen, process)
         except (ServerError, OSError) as error:
             seen = replace(seen, system=self._seen.system or "unreadable", problem=str(error))
@@ -173,7 +193,7 @@ class PostgresServer:
                     seen = replace(seen, activity=self._postmaster.recovery_activity(process.pid))
             except (ServerError, OSError) as error:
                 # A new copy would not help a server that does not answer.
-                seen, self._error = replace(seen, source_reachable=False), str(error)
+                seen, self._error = replace(seen, clone_reason=""), str(error)
         if not is_managed:
             await self._forget_server()
             if self._seen.running and not seen.running:
@@ -199,16 +219,14 @@ class PostgresServer:
         if process is not None and process.status != "ready":
             file = self._postmaster.recovering_file(process.pid)
             offset = programs.wal_file_offset(file, control.segment_bytes) if file else 0
-        # Before it replays WAL, a server may spend minutes syncing its files. That is no stall.
-        is_replaying = process is not None and (process.status == "ready" or offset > 0)
-        is_unmarked = not is_adopted(self._layout)
+        is_unmarked = not (is_adopted(self._layout) or is_opened_by_hamgr(self._layout))
         is_foreign = is_unmarked and not (process is not None and process.is_managed)
         return replace(
             seen,
             system=system,
             timeline=programs.newest_timeline(data, control.timeline),
             offset=offset,
-            source_reachable=self._periodic.source_reachable and is_replaying,
+            clone_reason=self._periodic.clone_reason or self._repairs.clone_reason,
             problem=self._find_problem(process),
             # `pg_ctl restart` repeats hamgr's options, so that such a server looks managed.
             may_have_been_opened=is_unmarked,
@@ -424,22 +442,26 @@ class PostgresServer:
                 await self._periodic.check_connection(self._seen.ready)
                 if self._files.service.paused:
                     if self._seen.ready:
-                        await self._periodic.maintain_slots(is_replica=not self._seen.primary)
+                        await self._periodic.maintain_slots(
+                            self._seen, is_replica=not self._seen.primary
+                        )
                     continue
                 if self._files.write():
                     self._postmaster.reload()
                     rounds = 0
                 if not self._seen.ready:
-                    await self._periodic.check_source(is_streaming=False)
+                    await self._periodic.check_source(self._seen)
                     continue
                 if self._seen.primary:
                     self._mark_as_replica()
-                await self._periodic.run(is_streaming=bool(self._seen.streaming))
+                await self._periodic.run(self._seen)
                 rounds += 1
                 if rounds % FILE_CHECK_ROUNDS == 1 and await self._periodic.check_files():
                     self._postmaster.reload()
-                if not self._seen.primary:
-                    await archive.archive(self._files, is_running=True)
+                if rounds % FILE_CHECK_ROUNDS == 1:
+                    await self._periodic.fit_retention()
+                    if self._seen.streaming or self._seen.primary:
+                        await self._repairs.discard_unfinished_clone()
                 self._periodic_error = ""
             except (ServerError, OSError) as error:
                 self._periodic_error = str(error)
@@ -450,6 +472,13 @@ class PostgresServer:
         if not signal_file.exists():
             signal_file.touch(0o600)
             sync_directory(self._layout.data)
+        if self._layout.opening_marker.exists():  # Any unlink waits for a frozen file system.
+            self._layout.opening_marker.unlink()
+
+    def _note_opening(self) -> None:
+        """Record that hamgr removes standby.signal. The removal also flushes this entry."""
+        with suppress(OSError):  # Without the marker, a crash only leads to a clone.
+            self._layout.opening_marker.touch(0o600)
 
     # Actions
 
@@ -464,62 +493,23 @@ class PostgresServer:
                 await self._set_role(Role())
                 await self._admit_members()
             case model.Follow():
+                self._repairs.forget()
                 self._write_role(Role(action.source))
             case model.Promote():
                 await self._promote(action.sync_replicas)
             case model.SetSyncReplicas():
                 await self._set_sync_replicas(action.sync_replicas)
             case _:
-                await self._rebuild(action)
-
-    async def _rebuild(
-        self, action: model.Create | model.Fetch | model.Install | model.Rewind
-    ) -> None:
-        layout, files = self._layout, self._files
-        files.write_passfile()
-        try:
-            match action:
-                case model.Create():
-                    await rebuild.create(layout, files.settings.user)
-                case model.Fetch():
-                    self._progress = "0%"
-                    conninfo = files.conninfo(action.source, "hamgr clone")
-                    await rebuild.fetch(layout, conninfo, self._show_progress)
-                case model.Install():
-                    await self._save_unarchived()
-                    await rebuild.install(layout, action.keep)
-                case model.Rewind():
-                    await self._save_unarchived()
-                    conninfo = files.conninfo(action.source, "hamgr rewind")
-                    await rebuild.rewind(layout, conninfo, action.keep_from)
-                case _:
-                    assert_never(action)
-        finally:
-            self._control, self._progress = None, ""
-
-    async def _save_unarchived(self) -> None:
-        """Archive or keep the pending WAL files, which a rewind or a clone would remove."""
-        data = self._layout.data
-        if not archive.pending_files(data):
-            return
-        try:
-            self._files.write()
-            if await self._files.read("archive_mode") == "off":
-                return
-            await archive.archive(self._files, is_running=False)
-        except (ServerError, OSError) as error:
-            log.warning("%s", error)
-        if files := archive.pending_files(data):
-            await rebuild.keep_unarchived(data, files)
-
-    def _show_progress(self, percentage: str) -> None:
-        self._progress = percentage
+                self._control = None
+                await self._repairs.perform(action)
 
     async def _start(self, sync_replicas: SyncReplicas | None) -> None:
         layout, files = self._layout, self._files
         if files.disable_autostart():
             log.info("set %s/start.conf to manual, because hamgr starts the server", layout.config)
         files.role, self._control = Role(sync_replicas=sync_replicas), None
+        if sync_replicas is None:
+            await self._repairs.prepare_replica()
         files.write()
         listen_addresses = await files.read("listen_addresses")
         options = []
@@ -527,8 +517,11 @@ class PostgresServer:
             self._mark_as_replica()
             options = await self._raised_limits()
         else:
+            self._note_opening()
             (layout.data / "standby.signal").unlink(missing_ok=True)
         await self._postmaster.start(options)
+        if sync_replicas is not None:
+            self._note_opening()
         await self._require_listeners(listen_addresses)
 
     async def _require_listeners(self, wanted: str) -> None:
@@ -579,7 +572,7 @@ class PostgresServer:
     def _write_role(self, role: Role) -> None:
         self._files.role = role
         self._end_finder.reset()
-        self._periodic.source_reachable, self._periodic.source_error = False, ""
+        self._periodic.forget_source()
         self._files.write()
         self._postmaster.reload()
 
@@ -622,6 +615,8 @@ class PostgresServer:
     async def _promote(self, sync_replicas: SyncReplicas) -> None:
         role = Role(sync_replicas=sync_replicas)
         self._is_waiting_enabled = sync_replicas.required
+        self._repairs.forget()
+        self._note_opening()
         if self._seen.ready:
             await self._set_role(role)
             await self._session.query("SELECT pg_promote(false)")
@@ -635,7 +630,7 @@ class PostgresServer:
             if not (await self._session.query("SELECT pg_is_in_recovery()"))[0][0]:
                 break
             await asyncio.sleep(_POLL_S)
-        # The promotion has removed the mark. Without it, a crash would lead to a clone (rule R3).
+        # The promotion has removed the mark. Without it, a start by hand would be writable.
         with suppress(OSError):  # The periodic work tries again, and reports the error.
             self._mark_as_replica()
         await self._restart_periodic()

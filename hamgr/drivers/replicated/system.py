@@ -17,10 +17,14 @@ class ServerError(Exception):
     """An action on the database server failed. The message is shown to operators."""
 
 
-async def run(*argv: object, on_output: Callable[[str], None] = lambda text: None) -> str:
+async def run(
+    *argv: object,
+    on_output: Callable[[str], None] = lambda text: None,
+    on_start: Callable[[int], None] = lambda pid: None,
+) -> str:
     """Run a program in the C locale and return the end of its output. Raises ServerError.
 
-    If the calling task is cancelled, the program is killed first.
+    `on_start` gets the process ID. If the calling task is cancelled, the program is killed first.
     """
     process = await asyncio.create_subprocess_exec(
         *map(str, argv),
@@ -30,6 +34,7 @@ async def run(*argv: object, on_output: Callable[[str], None] = lambda text: Non
         env={**os.environ, "LC_ALL": "C"},
     )
     assert process.stdout is not None
+    on_start(process.pid)
     output = ""
     try:
         while chunk := await process.stdout.read(_OUTPUT_MAX):

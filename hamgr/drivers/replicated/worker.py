@@ -34,6 +34,7 @@ POLL_MIN_S, POLL_MAX_S = 0.004, REPORT_INTERVAL / SECOND
 REPEAT_MIN_S = 0.03
 """The time after which a changed report is first repeated, in case it was lost."""
 
+CLONE_CHECK_S = 5.0
 REOPEN_S = 30.0
 """The time after which a worker without its state file exits. Only root can open the file."""
 _UNSAVED = (
@@ -71,6 +72,9 @@ class Server(Protocol):
 
     async def checkpoint(self) -> None:
         """Write modified data to disk. Raises ServerError."""
+
+    async def check_clone(self, source: NodeName) -> None:
+        """Raise ServerError or OSError if a copy of `source` cannot replace the data."""
 
     def details(self) -> dict[str, str]:
         """Return further values for `hamgr status`."""
@@ -168,7 +172,7 @@ class Runtime(BaseRuntime[Report, Server]):
             case Operation.ACCEPT_LOSS:
                 refusal = member.accept_loss(now)
             case Operation.REINITIALIZE:
-                refusal = member.reinitialize(now)
+                refusal = await self._reinitialize(self._server)
             case Operation.RESTART:
                 refusal = member.restart()
             case Operation.CHECKPOINT if member.flush.is_stalled:
@@ -183,6 +187,19 @@ class Runtime(BaseRuntime[Report, Server]):
         self._observe_soon()
         self._publish()
         return refusal
+
+    async def _reinitialize(self, server: Server) -> str:
+        """Request a clone, unless it is certain to fail. Return the refusal, or ""."""
+        primary = self._member.local.primary(time.monotonic_ns())
+        if primary is not None and primary.serves_copies:
+            try:
+                async with asyncio.timeout(CLONE_CHECK_S):
+                    await self._thread.run(server.check_clone(primary.node))
+            except TimeoutError:
+                pass  # The clone repeats the check.
+            except (ServerError, OSError) as error:
+                return str(error)
+        return self._member.reinitialize(time.monotonic_ns())
 
     def _observe_soon(self) -> None:
         self._changed_at = time.monotonic()

@@ -20,6 +20,8 @@ from dbus_fast.errors import DBusFastError
 
 from hamgr.drivers.systemd.diagnostics import BOOTED
 from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
+from hamgr.model.retry import RetryPolicy
+from hamgr.model.types import SECOND
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +29,7 @@ SYSTEMD, MANAGER_PATH = "org.freedesktop.systemd1", "/org/freedesktop/systemd1"
 MANAGER = "org.freedesktop.systemd1.Manager"
 PROPERTIES = "org.freedesktop.DBus.Properties"
 DAEMON, DAEMON_PATH = "org.freedesktop.DBus", "/org/freedesktop/DBus"
-RETRY_MIN_S, RETRY_MAX_S = 0.05, 1.0
+RETRY = RetryPolicy(SECOND // 20, SECOND)
 """Bounds of the reconnection delay, which doubles after each failed attempt."""
 CONNECT_TIMEOUT_S, SETUP_TIMEOUT_S = 5.0, 30.0
 """Timeouts for connecting and for `on_connect`. The second is long because systemd does not reply
@@ -174,14 +176,14 @@ class Bus:
         return self._bus
 
     async def _maintain(self) -> None:
-        delay = RETRY_MIN_S
+        failures = 0
         while True:
             try:
                 self._bus = await self._connect()
                 async with asyncio.timeout(SETUP_TIMEOUT_S):
                     await self._set_up()
                 self._set_error("", absent=False)
-                delay = RETRY_MIN_S
+                failures = 0
                 await self._serve(self._bus)
             except (
                 OSError,
@@ -193,8 +195,8 @@ class Bus:
                 self._set_error(self._describe(error), absent=isinstance(error, FileNotFoundError))
             finally:
                 self._tear_down()
-            await asyncio.sleep(delay)
-            delay = min(2 * delay, RETRY_MAX_S)
+            failures += 1
+            await asyncio.sleep(RETRY.pause_s(failures))
 
     async def _connect(self) -> MessageBus:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):

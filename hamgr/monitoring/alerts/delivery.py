@@ -21,14 +21,15 @@ from typing import NamedTuple, NoReturn
 import msgspec
 
 from hamgr.config.monitoring import AlertSettings
+from hamgr.model.retry import RetryPolicy
+from hamgr.model.types import SECOND
 from hamgr.monitoring.alerts.notices import Notice
 from hamgr.monitoring.integration import IntegrationError, read_credential
 
 log = logging.getLogger(__name__)
 
 ATTEMPT_TIMEOUT_S = 60.0
-RETRY_FIRST_S = 2.0
-RETRY_MAX_S = 120.0
+RETRY = RetryPolicy(2 * SECOND, 120 * SECOND)
 GIVE_UP_S = 3600.0
 QUEUE_MAX = 1000
 FAILING_AFTER_S = 30.0
@@ -118,7 +119,7 @@ class Outbox:
             self._has_work.clear()
 
     async def _deliver(self, queued: _Queued) -> None:
-        notice, pause_s, name = queued.notice, RETRY_FIRST_S, self._receiver.name
+        notice, failures, name = queued.notice, 0, self._receiver.name
         while queued.is_current():
             started = time.monotonic()
             if not (error := await self._receiver.send(notice)):
@@ -133,11 +134,12 @@ class Outbox:
             if self._failed_at >= queued.deadline:
                 self._log_dropped(notice)
                 return
+            failures += 1
+            pause_s = RETRY.pause_s(failures)
             log.warning(
                 "cannot send %s to %s: %s; retrying in %g s", notice.key, name, error, pause_s
             )
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, RETRY_MAX_S)
         log.info("not sending %s to %s, because the sender has changed", notice.key, name)
 
     def _log_dropped(self, notice: Notice) -> None:

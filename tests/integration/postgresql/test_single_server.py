@@ -376,17 +376,19 @@ def test_new_worker_promotes_although_superusers_have_all_connections(machine: M
 
 
 def test_replica_whose_source_refuses_it_is_never_streaming(machine: Machine) -> None:
-    machine.parameters["listen_addresses"] = "127.0.0.1"
+    # The only slot is that of n2, so the source has none for n1.
+    machine.parameters |= {"listen_addresses": "127.0.0.1", "max_replication_slots": 1}
 
     async def scenario() -> None:
         async with machine.running():
             await machine.promote(1)
             await machine.wait(lambda own: machine.sql(r"\du hamgr_replication"))
             assert (await machine.act("demote", 1)).ok
-            async with machine.receiving_from_primary():  # The source has no slot for n1.
+            async with machine.receiving_from_primary():
                 assert (await machine.act("monitor")).ok
-                await machine.wait(lambda own: own.state == "cloning")
-        assert all(each.summary.members[0].state != "streaming" for each in machine.statuses)
+                await machine.wait(lambda own: "reinit" in own.details.get(ERROR, ""))
+        states = {each.summary.members[0].state for each in machine.statuses}
+        assert not states & {State.STREAMING, State.CLONING}
 
     asyncio.run(scenario())
 
@@ -420,10 +422,6 @@ def test_replica_that_was_opened_by_hand_is_not_promoted(
 
 def test_replica_whose_source_accepts_it_is_streaming(machine: Machine) -> None:
     machine.parameters["listen_addresses"] = "127.0.0.1"
-    create_slot = (  # hamgr drops the slot again unless the WAL receiver takes it first.
-        "SELECT pg_create_physical_replication_slot('hamgr_n1', true) "
-        "WHERE 'hamgr_n1' NOT IN (SELECT slot_name FROM pg_replication_slots)"
-    )
 
     async def scenario() -> None:
         async with machine.running():
@@ -433,12 +431,7 @@ def test_replica_whose_source_accepts_it_is_streaming(machine: Machine) -> None:
             await machine.wait(lambda own: own.state == "waiting")
             async with machine.receiving_from_primary():
                 assert (await machine.act("monitor")).ok
-
-                def is_streaming(own: MemberSummary) -> bool:
-                    machine.sql(create_slot)
-                    return own.state == "streaming"
-
-                await machine.wait(is_streaming)
+                await machine.wait(lambda own: own.state == "streaming")
 
     asyncio.run(scenario())
 
@@ -541,7 +534,10 @@ def test_invalid_settings_do_not_prevent_a_change_of_role(machine: Machine) -> N
     asyncio.run(scenario())
 
 
-def test_primary_that_crashes_just_after_its_promotion_is_rewound(machine: Machine) -> None:
+@pytest.mark.parametrize("is_marked", [True, False])
+def test_primary_that_crashes_just_after_its_promotion_is_rewound(
+    machine: Machine, is_marked: bool
+) -> None:
     async def scenario() -> None:
         async with machine.running():
             await machine.promote(1)
@@ -549,9 +545,15 @@ def test_primary_that_crashes_just_after_its_promotion_is_rewound(machine: Machi
             fork = int(machine.sql("SELECT pg_current_wal_lsn() - '0/0'"))
             machine.sql("CREATE TABLE a (); CHECKPOINT")
             machine.crash()
+        if not is_marked:  # The state between the promotion and the new mark.
+            (machine.data / "standby.signal").unlink()
+            (machine.data / "hamgr.opening").touch()
+            with closing(StateFile(machine.state_file)) as file:
+                assert (record := file.stored.sync_set) is not None
+                file.write(replace(file.stored, sync_set=replace(record, primary="n2")))
         async with machine.running(), machine.receiving_from_primary(Branch(Ballot(2, 1), fork, 3)):
             assert (await machine.act("start")).ok
-            await machine.wait(lambda own: "pg_rewind" in own.problem or "backup" in own.problem)
+            await machine.wait(lambda own: "connection" in own.problem)
         assert State.REWINDING in {
             each.summary.members[0].state for each in machine.statuses if each.summary.members
         }
@@ -580,9 +582,9 @@ def test_pending_wal_is_archived_or_kept_before_a_rewind(
             shutil.chown(archive, "postgres")
         async with machine.running(), machine.receiving_from_primary(Branch(Ballot(2, 1), fork, 3)):
             assert (await machine.act("start")).ok
-            await machine.wait(lambda own: "pg_rewind" in own.problem or "backup" in own.problem)
-        saved = machine.base.glob("archive/*" if archive_works else "main.kept-wal-*/*")
-        assert pending <= {file.name for file in saved}
+            await machine.wait(lambda own: "connection" in own.problem)
+            saved = archive if archive_works else machine.base / "main.unarchived"
+            await machine.wait(lambda own: pending <= {file.name for file in saved.iterdir()})
 
     asyncio.run(scenario())
 

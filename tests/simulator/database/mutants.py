@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from hamgr.model.types import NEVER, NodeName
 from hamgr.replication import election, history, suspension, sync_set
+from hamgr.replication.follower import Follower
 from hamgr.replication.local import LocalState
 from hamgr.replication.member import Member
 from hamgr.replication.model import (
@@ -123,6 +124,27 @@ def ambiguous_timeline_rewound(stack: ExitStack) -> None:
     stack.enter_context(patch.object(history, "is_ambiguous", lambda *_: False))
 
 
+def interrupted_rewind_trusted(stack: ExitStack) -> None:
+    """A member uses its data after a failed rewind, without evidence that it is unchanged."""
+    observe = Follower.observe
+
+    def mutated(self: Follower, seen: Observation) -> None:
+        observe(self, replace(seen, is_changed_by_rewind=False))
+
+    stack.enter_context(patch.object(Follower, "observe", mutated))
+
+
+def cloned_without_diagnosis(stack: ExitStack) -> None:
+    """A replica is cloned only because it does not stream."""
+    observe = LocalState.observe
+
+    def mutated(self: LocalState, seen: Observation) -> None:
+        is_stalled = self.source and self.position and not seen.streaming
+        observe(self, replace(seen, clone_reason="no streaming") if is_stalled else seen)
+
+    stack.enter_context(patch.object(LocalState, "observe", mutated))
+
+
 def own_position_forgotten(stack: ExitStack) -> None:
     """A member does not compare its log with the position that it once had."""
     stack.enter_context(patch.object(LocalState, "recall", lambda *_: None))
@@ -224,6 +246,8 @@ MUTANTS: dict[str, Callable[[ExitStack], None]] = {
         sync_set_read_from_minority,
         sync_set_used_before_commit,
         ambiguous_timeline_rewound,
+        interrupted_rewind_trusted,
+        cloned_without_diagnosis,
         own_position_forgotten,
         positions_of_peers_forgotten,
         positions_of_replicas_ignored,

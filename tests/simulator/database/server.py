@@ -38,6 +38,9 @@ class Data:
     """A replica answers no query before it has replayed this far, but it can be promoted."""
     is_unmarked: bool = False
     """An operator has removed the mark of a replica. The next start restores it."""
+    is_changed_by_rewind: bool = False
+    first: int = 0
+    """The log before this offset has been removed, so no replica can receive it."""
 
     def copy(self) -> "Data":
         return Data(self.system, list(self.log), self.timeline, len(self.log))
@@ -96,6 +99,12 @@ class Server:
         self.replay_rate = 50
         """The records that the replica replays in one step."""
         self.problem = self.adoption_problem = ""
+        self.refuses_streaming = False
+        """Whether the server has no WAL sender left."""
+        self.repair_error = ""
+        """Why rewinds and clones fail before they change anything."""
+        self.repairs: list[model.Fetch | model.Rewind] = []
+        self._can_rewind = False
         self._servers, self._ledger, self._rng = servers, ledger, rng
         self._is_connected = is_connected
         self._staging: Data | None = None
@@ -150,7 +159,8 @@ class Server:
             and self.running
             and self._replayed == len(data.log) >= data.consistent_at,
             streaming=self._streaming,
-            source_reachable=self._reaches(self._source) and not (self._streaming or self.lags),
+            clone_reason=self._diagnose(data),
+            is_changed_by_rewind=data.is_changed_by_rewind,
             unused=len(data.log) == 1,
             flushed=dict(self._flushed),
             serves_copies=self.primary,
@@ -166,6 +176,16 @@ class Server:
 
     def find_end(self) -> int | None:
         return None if self._source or self.data is None else len(self.data.log)
+
+    def _diagnose(self, data: Data) -> str:
+        if self._streaming or not self._reaches(self._source):
+            return ""
+        source, end = self._servers[self._source], len(data.log)
+        if (theirs := source.data) is None or not source.primary:
+            return ""
+        if theirs.timeline < data.timeline or theirs.log[end - 1 : end] != data.log[-1:]:
+            return "the logs have diverged"
+        return "the log has been removed" if end < theirs.first else ""
 
     def tick(self) -> None:
         data = self.data
@@ -214,6 +234,8 @@ class Server:
         assert theirs is not None
         if theirs.system != data.system or theirs.timeline < data.timeline:
             return
+        if source.refuses_streaming or end < theirs.first:
+            return
         data.timeline = theirs.timeline
         if end > len(theirs.log) or theirs.log[end - 1].timeline != data.log[-1].timeline:
             return
@@ -229,8 +251,12 @@ class Server:
 
     def begin(self, action: Action) -> None:
         """Apply the part of an action that remains if it is interrupted."""
+        if isinstance(action, model.Fetch | model.Rewind):
+            self.repairs.append(action)
         if isinstance(action, model.Rewind) and self.data is not None:
-            self.data.is_damaged = True
+            self._can_rewind = self._reaches(action.source) and not self.repair_error
+            if self._can_rewind:
+                self.data.is_damaged = self.data.is_changed_by_rewind = True
         elif isinstance(action, model.Install) and self._rng.random() < 0.5:
             self.data = None
 
@@ -255,7 +281,7 @@ class Server:
         assert self.data is not None and not self.running
         if self.data.is_damaged:
             raise Violation("damaged data", f"{self.node} starts after an interrupted rewind")
-        self.data.is_unmarked = False
+        self.data.is_unmarked = self.data.is_changed_by_rewind = False
         self.running, self._replayed = True, max(1, len(self.data.log) - 100)
         self.data.consistent_at = max(self.data.consistent_at, self._replayed + 1) - 1
         if sync_replicas is not None:
@@ -273,6 +299,8 @@ class Server:
         theirs = self._servers[action.source].data
         if theirs is None or not self._reaches(action.source):
             return "cannot connect"
+        if self.repair_error or (isinstance(action, model.Rewind) and not self._can_rewind):
+            return self.repair_error or "cannot connect"
         if isinstance(action, model.Fetch):
             self._staging = theirs.copy()
             return ""
@@ -283,6 +311,7 @@ class Server:
         if theirs.log[:common] != data.log[:common]:
             raise Violation("damaged data", f"{self.node} is rewound across an ambiguous timeline")
         self.data = Data(data.system, data.log[:common], theirs.timeline, len(theirs.log))
+        self.data.is_changed_by_rewind = True
         return ""
 
     def _reconfigure(

@@ -11,6 +11,8 @@ from aiosmtpd.handlers import Mailbox
 from aiosmtpd.smtp import SMTP
 
 from hamgr.config.monitoring import AlertSettings
+from hamgr.model.retry import RetryPolicy
+from hamgr.model.types import SECOND
 from hamgr.monitoring.alerts import delivery
 from hamgr.monitoring.alerts.notices import Notice
 from hamgr.options.values import Command
@@ -67,7 +69,7 @@ def test_command_that_hangs_is_killed_and_repeated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(delivery, "ATTEMPT_TIMEOUT_S", 1.0)
-    monkeypatch.setattr(delivery, "RETRY_FIRST_S", 0.01)
+    monkeypatch.setattr(delivery, "RETRY", RetryPolicy(SECOND // 100, SECOND))
     script = f"if mkdir {tmp_path}/first; then sleep 600; fi"
     asyncio.run(deliver(AlertSettings(command=Command(["/bin/sh", "-c", script])), 1))
 
@@ -83,7 +85,7 @@ def test_error_does_not_reveal_the_password(tmp_path: Path) -> None:
 def test_unreachable_receiver_is_reported_and_an_obsolete_notice_is_discarded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(delivery, "RETRY_FIRST_S", 0.01)
+    monkeypatch.setattr(delivery, "RETRY", RetryPolicy(SECOND // 100, SECOND))
     monkeypatch.setattr(delivery, "FAILING_AFTER_S", 0.02)
     error, delivered = "no route to host", []
 

@@ -10,6 +10,7 @@ from hamgr.model.types import SECOND
 from hamgr.replication.member import RECOVERY_WAIT, SAVE_INTERVAL, Member, Score
 from hamgr.replication.model import (
     Data,
+    Fetch,
     Install,
     Loss,
     Mode,
@@ -68,6 +69,78 @@ def summary(run: Adversary, name: str) -> Summary:
     own = member(run, name)
     reports = {each.node: each for each in (*own.local.peers(run.now), own.report(run.now))}
     return summarize(run.site.policy, reports, {})
+
+
+def clones(run: Adversary, name: str) -> int:
+    """Return the number of clones that a member has begun since the last call."""
+    repairs, run.site.servers[name].repairs = run.site.servers[name].repairs, []
+    return sum(isinstance(each, Fetch) for each in repairs)
+
+
+def rewinding(error: str = "") -> Adversary:
+    """Return a database whose former primary n1 has just begun a rewind."""
+    run = started()
+    run.site.servers["n1"].repair_error = error
+    isolate(run, "n1")
+    run.promote("n2")
+    assert commits_during(run, 5)
+    run.heal()
+    for _ in range(200):
+        run.tick()
+        if member(run, "n1").state() is State.REWINDING:
+            return run
+    raise AssertionError("n1 is not rewound")
+
+
+def cut_power_during_rewind() -> None:
+    run = rewinding()
+    run.site.power_off("n1")
+    assert run.recover() == ""
+    assert clones(run, "n1") == 1
+
+
+def refuse_streaming_for_a_while() -> None:
+    run = started()
+    clones(run, "n2")
+    run.site.servers["n1"].refuses_streaming = True
+    run.wait(40)
+    run.site.servers["n1"].refuses_streaming = False
+    assert run.recover() == ""
+    if clones(run, "n2"):
+        raise Violation("needless clone", "n2 could have streamed")
+
+
+@pytest.mark.parametrize("loses_power", [False, True])
+def test_rewind_that_changed_nothing_is_repeated_with_growing_pauses(loses_power: bool) -> None:
+    run = rewinding("no space")
+    if loses_power:
+        run.site.power_off("n1")
+    run.wait(45)
+    assert 3 <= len(run.site.servers["n1"].repairs) <= 6
+    assert member(run, "n1").problem(run.now) == "no space"
+    assert member(run, "n1").local.position
+    run.site.servers["n1"].repair_error = ""
+    assert run.recover() == ""
+    assert clones(run, "n1") == 0
+
+
+@pytest.mark.parametrize("log_returns", [False, True])
+def test_replica_tries_streaming_between_failed_clones(log_returns: bool) -> None:
+    run = started()
+    clones(run, "n2")
+    run.cut("log", "n1", "n2")
+    run.wait(2)
+    data, replica = run.site.servers["n1"].data, run.site.servers["n2"]
+    assert data is not None
+    data.first, replica.repair_error = len(data.log) - 10, "no space"
+    run.heal()
+    run.wait(45)
+    assert 3 <= clones(run, "n2") <= 5
+    data.first, replica.repair_error = 0 if log_returns else data.first, ""
+    assert run.recover() == ""
+    run.wait(1)
+    assert clones(run, "n2") == (not log_returns)
+    assert member(run, "n2").problem(run.now) == ""
 
 
 def test_lagging_successor_catches_up_before_its_promotion() -> None:
@@ -821,6 +894,8 @@ SCENARIOS: dict[str, Callable[[], object]] = {
     "superseded-primary-believed": fail_over_while_superseded_primary_reports,
     "kill-trusted-during-start": demote_while_restart_hangs,
     "barrier-skipped": lose_primary_while_replica_joins,
+    "interrupted-rewind-trusted": cut_power_during_rewind,
+    "cloned-without-diagnosis": refuse_streaming_for_a_while,
     "sync-set-read-from-minority": promote_replica_that_missed_a_change,
 }
 

@@ -1,0 +1,115 @@
+"""The directories that make up a database, and the space on their file systems.
+
+The functions that are not coroutines block, and raise OSError.
+"""
+
+import os
+import shutil
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from hamgr.drivers.postgresql import segments
+from hamgr.drivers.postgresql.session import Session
+from hamgr.drivers.replicated.system import ServerError
+
+WAL = "pg_wal"
+MB = 1 << 20
+RESERVE = 64 * MB
+"""The space that a rewind or clone must leave free on each file system."""
+RETENTION_MIN, RETENTION_MAX = 128 * MB, 10240 * MB
+_LISTING_TIMEOUT_S = 120.0
+_SIZES = """
+WITH RECURSIVE files (path, size, isdir) AS (
+    SELECT '.' COLLATE "C", 0::bigint, true
+    UNION ALL
+    SELECT path || '/' || name, file.size, file.isdir
+    FROM (SELECT path FROM files WHERE isdir OFFSET 0) AS parent,
+        pg_ls_dir(path, true, false) AS name, pg_stat_file(path || '/' || name, true) AS file
+    WHERE name NOT IN ('lost+found', 'pgsql_tmp')
+)
+SELECT coalesce(substring(path FROM '^./(pg_wal/[^/]+|pg_tblspc/[^/]+)'), ''), sum(size)::bigint
+FROM files WHERE NOT isdir GROUP BY 1
+"""
+
+
+class Inventory(NamedTuple):
+    """What a source has."""
+
+    sizes: dict[str, int]
+    """The bytes in each "pg_tblspc/OID" and "pg_wal/FILE", and under "" those of all the rest."""
+    tablespaces: dict[str, Path]
+    """The location of each "pg_tblspc/OID"."""
+    version: int
+
+
+async def read_inventory(conninfo: str) -> Inventory:
+    """Ask a source for its inventory, with the privileges of pg_rewind. Raises ServerError."""
+    session = Session(f"{conninfo} options='-c statement_timeout=0 -c jit=off'")
+    try:
+        [(version,)] = await session.query("SHOW server_version_num")
+        sizes = await session.query(_SIZES, timeout_s=_LISTING_TIMEOUT_S)
+        rows = await session.query("SELECT oid, pg_tablespace_location(oid) FROM pg_tablespace")
+    finally:
+        session.close()
+    tablespaces = {f"pg_tblspc/{oid}": Path(path) for oid, path in rows if path.startswith("/")}
+    return Inventory({part: size for part, size in sizes}, tablespaces, int(version) // 10000)
+
+
+def linked(data: Path) -> dict[str, Path]:
+    """Return the targets of the links "pg_wal" and "pg_tblspc/OID" that leave a data directory."""
+    links = (data / WAL, *data.glob("pg_tblspc/*"))
+    targets = {str(link.relative_to(data)): link.resolve() for link in links if link.is_symlink()}
+    return {link: path for link, path in targets.items() if not path.is_relative_to(data)}
+
+
+def contents(link: str, location: Path, version: object) -> list[Path]:
+    """Return the entries of a linked directory that belong to a database of a major version."""
+    if link != WAL:
+        return list(location.glob(f"PG_{version}_" + "[0-9]" * 9))
+    directories = (location / "archive_status", location / "summaries")
+    return [*segments.archivable(location), *filter(Path.exists, directories)]
+
+
+def walk(directory: Path) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the path and status of everything below a directory, without following links."""
+    try:
+        entries = list(os.scandir(directory))
+    except (FileNotFoundError, PermissionError):
+        return
+    for entry in entries:
+        try:
+            yield entry.path, entry.stat(follow_symlinks=False)
+        except FileNotFoundError:
+            continue
+        if entry.is_dir(follow_symlinks=False):
+            yield from walk(Path(entry.path))
+
+
+def size(path: Path) -> int:
+    """Return the bytes in a file or directory, or 0 if it is missing."""
+    return path.stat().st_size if path.is_file() else sum(each.st_size for _, each in walk(path))
+
+
+def require_space(purpose: str, needs: Iterable[tuple[Path, int]]) -> None:
+    """Raise ServerError unless all the directories can grow by their numbers of bytes."""
+    first: dict[int, Path] = {}
+    totals: Counter[Path] = Counter()
+    for path, needed in needs:
+        existing = next(each for each in (path, *path.parents) if each.is_dir())
+        totals[first.setdefault(existing.stat().st_dev, existing)] += max(0, needed)
+    for path, needed in totals.items():
+        if (free := shutil.disk_usage(path).free) < needed + RESERVE:
+            raise ServerError(
+                f"{purpose} needs {(needed + RESERVE) // MB} MB on the disk of {path}, but only "
+                f"{free // MB} MB are free; free some space"
+            )
+
+
+def wal_retention(room: int, max_wal_size: int) -> int:
+    """Return the bytes that slots may retain, if pg_wal can grow to `room` bytes.
+
+    PostgreSQL applies the limit only at checkpoints, so pg_wal can exceed it by `max_wal_size`.
+    """
+    return max(RETENTION_MIN, min(room // 2, room - max_wal_size - RESERVE, RETENTION_MAX))
