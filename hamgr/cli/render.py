@@ -7,6 +7,7 @@ from rich.text import Text
 from hamgr.cli import overview
 from hamgr.cli.layout import printable, styled_table, wrap
 from hamgr.model.types import CheckState, InstanceState, Maintenance
+from hamgr.replication.summary import LAST_FLUSH
 from hamgr.status.formatting import format_duration
 from hamgr.status.model import (
     ClusterStatus,
@@ -247,7 +248,11 @@ def _service_row(group: GroupRow, row: ServiceRow) -> Cells:
         if row.state in (InstanceState.FAILED, InstanceState.BLOCKED)
         else "yellow"
     )
-    details = [f"{name}={value}" for name, value in row.details.items() if value is not None]
+    details = [
+        f"{name}={value}"
+        for name, value in row.details.items()
+        if value is not None and name != LAST_FLUSH
+    ]
     return [
         group.name,
         row.name,

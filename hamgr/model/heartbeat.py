@@ -101,6 +101,8 @@ class GroupReport(Struct, frozen=True, array_like=True, gc=False):
     """The sender asks the self-electing service to make its member the primary (rule 30.5)."""
     stray: Stray = Stray.NONE
     """Whether a service may run on the sender although the group is not active there (31.5)."""
+    resumable: bool = False
+    """The sender has a suspended primary, which a new grant would resume (rule 32.4)."""
 
 
 class Relay(NamedTuple):
@@ -335,7 +337,7 @@ def _key(fragment: Heartbeat) -> tuple[int, int, int]:
 
 BODY_MAX = 1171
 """The maximum size of an encoded heartbeat: `codec.DATAGRAM_MAX` less the header and MAC."""
-ROOM_MIN = 269
+ROOM_MIN = 270
 """Bytes that the fixed fields must leave for the largest group report and an attribute update."""
 ATTRIBUTE_BYTES = 97
 """Bytes reserved in every heartbeat for an attribute update with a promotion score."""

@@ -62,6 +62,13 @@ def has_every_commit(record: SyncSet, nodes: Collection[NodeName]) -> bool:
     return record.primary in nodes or present >= max(1, len(record.members) - 1)
 
 
+def has_successor(policy: Policy, record: SyncSet, peers: Iterable[Report]) -> bool:
+    """Return whether the peers without a local fault could replace the primary (rule R12)."""
+    nodes = {peer.node for peer in peers if peer.position and not peer.is_impaired}
+    nodes -= {record.primary, *policy.never_promote}
+    return bool(nodes) and (policy.mode is Mode.ASYNCHRONOUS or has_every_commit(record, nodes))
+
+
 def rank(report: Report) -> Position:
     """Return a key that is greater for the member with the newer data."""
     return report.position or NO_POSITION
@@ -78,7 +85,8 @@ def awaited_members(own: Report, peers: Sequence[Report]) -> list[NodeName]:
     record = newest_sync_set((own, *peers))
     replicas = {*record.members} - {record.primary} if record else set()
     reports = [peer for peer in peers if peer.node in replicas]
-    if own.node in replicas or any(peer.position and not peer.is_recovering for peer in reports):
+    known = (peer.position and (peer.final or not peer.is_recovering) for peer in reports)
+    if own.node in replicas or any(known):
         return []
     return sorted(peer.node for peer in reports if peer.is_recovering)
 
@@ -140,6 +148,25 @@ def evaluate(
     return Evaluation(source=source, loss=Loss.ACCEPTED) if forced else Evaluation(obstacle)
 
 
+def quicker_member(policy: Policy, own: Report, peers: Sequence[Report]) -> NodeName:
+    """Return a member that could serve sooner than the lagging one that reports `own`, or ""."""
+    if not own.is_lagging or own.sync_set is None:
+        return ""
+    others = [peer for peer in peers if not is_superseded(peer, own.promised)]
+    listed = policy.members if policy.mode is Mode.ASYNCHRONOUS else own.sync_set.members
+    for peer in others:
+        rest = [own, *(other for other in others if other is not peer)]
+        if (
+            peer.node in listed
+            and peer.state in (State.STREAMING, State.WAITING)
+            and not (peer.problem or peer.is_lagging or peer.node in policy.never_promote)
+            and peer.offset >= own.offset + own.backlog // 2
+            and not evaluate(policy, peer, rest, final=False).obstacle
+        ):
+            return peer.node
+    return ""
+
+
 def _can_follow(own: Report, peer: Report) -> bool:
     return peer.ready and relation(own.history, own.position, peer.history) is Relation.PREFIX
 
@@ -151,7 +178,7 @@ def _is_lag_acceptable(
     lost = max(report.primary_position for report in reports)
     return (
         lost.ballot == record.ballot == rank(best).ballot
-        and lost.offset - best.offset <= policy.maximum_lag
+        and lost.offset - best.offset - best.backlog <= policy.maximum_lag
     )
 
 

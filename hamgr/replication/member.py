@@ -12,9 +12,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from hamgr.model.retry import RetryPolicy
 from hamgr.model.types import SECOND, Duration, Epoch, Instant, NodeName
 from hamgr.replication import election
-from hamgr.replication.follower import Follower
+from hamgr.replication.flush import FlushMonitor
+from hamgr.replication.follower import START_FAILURES_MAX, Follower
 from hamgr.replication.local import LocalState
 from hamgr.replication.model import (
     Action,
@@ -39,11 +41,13 @@ from hamgr.replication.model import (
     SyncSet,
 )
 from hamgr.replication.promotion import Promotion
+from hamgr.replication.suspension import SUSPENDED, Suspension
 from hamgr.replication.sync_set import SyncSetManager
 
-RETRY: Duration = SECOND
-"""The pause after a failed action. It grows with each further failure, up to RETRY_MAX."""
-RETRY_MAX: Duration = 10 * SECOND
+RETRY = RetryPolicy(SECOND, 10 * SECOND)
+"""The pauses after failed actions. The first repetition has none."""
+REWIND_GRACE: Duration = 10 * SECOND
+"""How long a rewind may run before a stop interrupts it, which makes a clone necessary."""
 FORCE_LIFETIME: Duration = 120 * SECOND
 """How long an operator's acceptance of data loss remains valid."""
 CANDIDATE_LIFETIME: Duration = 30 * SECOND
@@ -51,15 +55,13 @@ CANDIDATE_LIFETIME: Duration = 30 * SECOND
 SAVE_INTERVAL: Duration = SECOND
 RECOVERY_WAIT: Duration = 30 * SECOND
 """How long a starting member may make no progress before the last primary no longer waits."""
-START_FAILURES_MAX = 3
-"""How often rewound data may fail to start before it is replaced by a new copy."""
+KILL_AFTER: Duration = SECOND // 2
+"""How long a failover waits for an immediate shutdown before the server is killed."""
 _NOT_PROMOTED = (
     "the server is not the primary that hamgr promoted, so it is demoted; do not start or promote "
     "it by hand"
 )
 FULL_SCORE = 100
-LAG_STEP = 64 << 20
-"""A replica loses a point of its score for each this many bytes that it has yet to replay."""
 
 
 class Goal(Enum):
@@ -95,9 +97,20 @@ class Member:
         """The error of the last action, until the server works again."""
         self.action: Action | None = None
         """The action in progress."""
+        self.flush = FlushMonitor()
+        self._is_killed = False
+        """The server runs no more code, although its processes may still wait for a disk."""
+        self._stopping_since: Instant | None = None
+        self.progress = 0
+        """Grows whenever a replay advances that a promotion of this node may be waiting for."""
         self._follower = Follower(self.local)
         self._promotion: Promotion | None = None
         self._manager: SyncSetManager | None = None
+        self._suspension: Suspension | None = None
+        self.suspension_failure = ""
+        """Why the last suspension was refused or has ended with a stop, for the log."""
+        self._is_held = False
+        """The server has been suspended, and has neither resumed nor stopped since."""
         self._ballot = stored.promised
         """The ballot of `_promotion` or `_manager`."""
         self._may_be_primary = False
@@ -108,7 +121,7 @@ class Member:
         self._retry_at: Instant = 0
         self._failures = 0
         self._unusable: set[NodeName] = set()
-        self._was_rewound = False
+        self._repair_began: Instant = 0
         self._recovery: tuple[int, Instant] | None = None
         """The highest offset since the server or this process started, and when it was reached."""
         self._has_recovered = False
@@ -139,25 +152,41 @@ class Member:
     @property
     def is_demoted(self) -> bool:
         """Whether the server is certain not to be a primary."""
+        if self._is_killed:
+            return True
         return self.local.examined and not (self._may_be_primary or self.local.seen.primary)
 
     @property
     def is_stopped(self) -> bool:
         """Whether the server is certain not to run."""
+        if self._is_killed:
+            return True
         return self.is_demoted and not self.local.seen.running and self.action is None
 
     @property
     def is_serving(self) -> bool:
         """Whether clients may be admitted. Their commits wait until a replica has connected."""
-        return self._manager is not None and self.local.seen.ready and self.local.seen.primary
+        seen = self.local.seen
+        return self.is_primary and not self.is_suspended and seen.ready and seen.primary
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the server is a primary that waits for a new grant or the voters (rule R11)."""
+        return self._suspension is not None
+
+    @property
+    def admits_clients(self) -> bool:
+        """Whether the driver may end a hold of the clients."""
+        return (self.is_primary and not self.is_suspended) or self.is_demoted
 
     def is_obsolete(self, action: Action, now: Instant) -> bool:
         """Return whether the action in progress should be aborted."""
         if isinstance(action, Promote | SetSyncReplicas):
-            return self.goal is not Goal.PRIMARY
+            return self.goal is not Goal.PRIMARY or self.is_suspended
         if isinstance(action, Fetch):
             return self.goal is not Goal.REPLICA or self.local.primary(now) is None
-        return isinstance(action, Rewind) and self.goal is Goal.STOPPED
+        is_stopping = self.goal is Goal.STOPPED and now >= self._repair_began + REWIND_GRACE
+        return isinstance(action, Rewind) and is_stopping
 
     def state(self) -> State:
         """Return what this node is doing."""
@@ -172,6 +201,8 @@ class Member:
             return State.REWINDING
         if self._promotion is not None:
             return State.PROMOTING
+        if self._is_killed:
+            return State.STOPPED
         if not local.is_recovered:
             return State.STARTING if local.seen.running else State.STOPPED
         return State.STREAMING if self._follower.is_streaming else State.WAITING
@@ -184,14 +215,26 @@ class Member:
             and self.stored.data is Data.VALID
             and (self._recovery is None or now - self._recovery[1] < RECOVERY_WAIT)
         )
-        return self.local.report(self.state(), problem, is_recovering=is_recovering)
+        report = self.local.report(self.state(), problem, is_recovering=is_recovering)
+        # A candidate must not expect a server that is about to stop to acknowledge its commits.
+        if self._is_held and not self.is_primary:
+            report = replace(report, position=None)
+        if self._is_killed:  # The last observation is outdated, and the next one may hang.
+            report = replace(report, ready=False, position=None)
+        if self.flush.is_stalled:
+            moves = self.flush.should_move
+            report = replace(report, is_impaired=True, serves_copies=False, should_move=moves)
+        return report
 
     def problem(self, now: Instant) -> str:
         """Return the local fault that an operator should know of, or ""."""
-        problem = self.disk_error or self._follower.data_problem(now)
-        problem = problem or self.local.seen.problem or self.error or self._follower.loss_problem()
+        problem = self.disk_error or self.flush.problem or self._follower.data_problem(now)
+        problem = problem or self.local.seen.problem or self.error or self._follower.error
+        problem = problem or self._follower.loss_problem()
         if self._manager is None or self.stored.sync_set is None:
             return problem
+        if self.is_suspended:
+            return "; ".join(filter(None, (problem, SUSPENDED)))
         waiting = self._manager.problem(self.local.policy, self.stored.sync_set, now)
         return "; ".join(filter(None, (problem, waiting)))
 
@@ -200,6 +243,10 @@ class Member:
         local, state = self.local, self.state()
         if problem := self.disk_error or local.seen.problem:
             return Score(-1, problem)
+        if self.flush.should_move or (self.flush.is_stalled and state is not State.PRIMARY):
+            return Score(-1, self.flush.problem)
+        if self._is_killed:
+            return Score(-1, "the killed server has not exited yet")
         if state is State.PRIMARY:
             return Score(FULL_SCORE)
         forced = now < self._forced_until
@@ -214,6 +261,8 @@ class Member:
             return Score(-1, problem)
         own = local.report(state)
         peers = [p for p in local.peers(now) if not election.is_superseded(p, own.promised)]
+        if not forced and (quicker := election.quicker_member(local.policy, own, peers)):
+            return Score(-1, f"the replay lags, so {quicker} can take over sooner")
         if primary := next((peer for peer in peers if peer.state is State.PRIMARY), None):
             return self._score_as_successor(own, primary)
         evaluation = election.evaluate(
@@ -221,7 +270,8 @@ class Member:
         )
         if not forced and (awaited := election.awaited_members(own, peers)):
             return Score(-1, f"waiting for {' or '.join(awaited)} to recover, to compare the data")
-        return Score(-1, evaluation.obstacle) if evaluation.obstacle else Score(FULL_SCORE)
+        value = FULL_SCORE if local.final else max(1, FULL_SCORE - local.replay.penalty)
+        return Score(-1, evaluation.obstacle) if evaluation.obstacle else Score(value)
 
     def _score_as_successor(self, own: Report, primary: Report) -> Score:
         policy, lag = self.local.policy, max(0, primary.offset - own.offset)
@@ -234,7 +284,7 @@ class Member:
                 return Score(-1, "not in the sync set")
         elif lag > policy.maximum_lag:
             return Score(-1, "the lag exceeds maximum_lag")
-        return Score(max(1, FULL_SCORE - lag // LAG_STEP))
+        return Score(max(1, FULL_SCORE - self.local.replay.penalty))
 
     # Commands
 
@@ -243,6 +293,22 @@ class Member:
         self.failure = ""
         self._step_down(Goal.REPLICA, clean)
 
+    def suspend(self, now: Instant) -> None:
+        """Keep a working primary whose clients the driver holds. Demote any other server."""
+        if self._suspension is None and (not self.is_serving or self._restart):
+            self.run_as_replica()
+            return
+        self._suspension = self._suspension or Suspension(self.local, now)
+        self._suspension.is_resuming, self._is_held, self.suspension_failure = False, True, ""
+        self._review_suspension(now)
+
+    def abort_promotion(self) -> None:
+        """Return to the state before `promote`."""
+        if self._suspension is not None:
+            self._suspension.is_resuming = False
+        else:
+            self.run_as_replica()
+
     def stop(self) -> None:
         """Stop the server."""
         self._step_down(Goal.STOPPED, clean=False)
@@ -250,6 +316,10 @@ class Member:
     def promote(self, epoch: Epoch, now: Instant) -> None:
         """Begin a promotion. It ends when `is_serving` is true or `failure` is set."""
         promised = self.stored.promised
+        self._review_suspension(now)
+        if self._suspension is not None and epoch > promised.epoch:
+            self._suspension.resume()
+            return
         self._step_down(Goal.REPLICA, clean=False)
         if epoch < promised.epoch:
             self.failure = (
@@ -310,21 +380,67 @@ class Member:
             return f"{self.local.node} is not running as a replica"
         if self.local.primary(now) is None:
             return "there is no primary to copy from"
-        self._follower.reinitialize, self._retry_at = True, 0
+        self._follower.request_clone()
+        self._retry_at = 0
         return ""
 
     def restart(self) -> str:
         """Restart the server in its current role. Return a refusal, or ""."""
         if self.state() not in (State.PRIMARY, State.STREAMING, State.WAITING):
             return f"the database on {self.local.node} is {self.state()}"
+        if self.is_suspended:
+            return SUSPENDED
         self._restart = self._stop_cleanly = True
         return ""
 
     # Events
 
+    def supervise(self, now: Instant) -> bool:
+        """Apply rules R12 and R13. Call this often, also while an observation or action hangs.
+
+        If the result is true, the caller should kill the server and then call `killed`.
+        """
+        local, record = self.local, self.stored.sync_set
+        peers = local.peers(now) if self.is_primary else []
+        self.flush.advance(
+            now,
+            local.policy.flush_timeout,
+            is_primary=self.is_primary,
+            has_successor=bool(record and election.has_successor(local.policy, record, peers)),
+        )
+        if self.flush.is_suspect:
+            self._review_suspension(now)
+        is_managed = local.examined and (self._is_held or not self.paused)
+        is_awaited = (self.goal is Goal.REPLICA and not self.is_demoted) or (
+            self.goal is Goal.STOPPED and not self.is_stopped
+        )
+        if not (is_awaited and is_managed) or self._may_start_server():
+            self._stopping_since = None
+            return False
+        if self._stopping_since is None:
+            self._stopping_since = now
+        if self.is_demoted or self._stop_cleanly:
+            return self.flush.has_failed  # The checkpoint of a clean stop can saturate a disk.
+        return self.flush.is_stalled or now - self._stopping_since >= KILL_AFTER
+
+    def _may_start_server(self) -> bool:
+        """Return whether the action in progress can create a process that a kill would miss."""
+        return isinstance(self.action, Start)
+
+    def killed(self) -> None:
+        """Record that no process of the server can run again (rule R13)."""
+        self._is_killed = True
+
     def receive(self, report: Report, now: Instant) -> None:
         """Handle a peer's report."""
+        if self._promotion is not None and (self.local.final or self.local.source):
+            self.progress += (report.is_recovering or report.is_replaying) and any(
+                peer.node == report.node and peer.offset < report.offset
+                for peer in self.local.peers(now)
+            )
         self.local.receive(report, now)
+        if report.should_move:
+            self.flush.primary_moves()
         self._recovery = self._recovery or (0, now)  # The first observation may hang.
         if self.goal is Goal.PRIMARY and self.stored.promised > self._ballot:
             self._fail(f"superseded by a promotion under epoch {self.stored.promised.epoch}")
@@ -341,16 +457,21 @@ class Member:
             if self.goal is Goal.PRIMARY:
                 self._fail(seen.adoption_problem)
             return None
+        self._watch_replay(seen, now)
+        self._follower.observe(seen)
         self.local.observe(seen)
         self._watch_recovery(seen, now)
+        self.flush.observed(seen.offset if seen.primary and seen.ready else None, seen.awaits_flush)
         if not seen.running:
-            self._may_be_primary = False
+            self._may_be_primary = self._is_killed = False
             if was_running and self.goal is not Goal.STOPPED:
                 self._note_failure(self.error or "the server has exited", now)
+                self._follower.note_exit()
         elif self.state() in (State.PRIMARY, State.STREAMING) or self.local.final:
-            self._failures = 0 if now > self._retry_at + RETRY_MAX else self._failures
+            self._failures = 0 if now > self._retry_at + RETRY.longest else self._failures
             self.error = self.error if now < self._retry_at else ""
-        if self.goal is not Goal.UNKNOWN and not self.paused:
+        self._review_suspension(now)
+        if self.goal is not Goal.UNKNOWN and (not self.paused or self._is_held):
             self.action = self._next_action(now)
         elif self._manager is not None and not self.disk_error:
             self.action = self._maintain_sync_set(self._manager, now)
@@ -368,11 +489,7 @@ class Member:
         """Handle the end of the action in progress. `error` is empty if it succeeded."""
         action, self.action, local = self.action, None, self.local
         if error:
-            self._note_failure(error, now)
-            if isinstance(action, Promote | Start) and self._may_be_primary:
-                self._fail(error)
-            elif isinstance(action, Follow):
-                local.source = None
+            self._action_failed(action, error, now)
             return
         match action:
             case Start():
@@ -381,7 +498,7 @@ class Member:
                 local.detached = action.sync_replicas is None
                 self._restart = self._restart and self.is_primary
             case Stop():
-                self._may_be_primary = self._stop_cleanly = False
+                self._may_be_primary = self._stop_cleanly = self._is_killed = False
                 local.observe_stopped()
             case Detach():
                 local.source, local.detached = None, True
@@ -394,12 +511,34 @@ class Member:
             case SetSyncReplicas() if self._manager is not None:
                 self._manager.sync_replicas = action.sync_replicas
             case Fetch() | Rewind() | Install():
-                self._follower.completed(action)
-                self._was_rewound = isinstance(action, Rewind)
+                self._follower.completed(action, now)
                 if not isinstance(action, Fetch):  # The copy's installation may fail again.
                     self._failures, self.error = 0, ""
 
+    def _action_failed(self, action: Action | None, error: str, now: Instant) -> None:
+        if isinstance(action, Fetch | Rewind | Install):
+            self._follower.back_off(error, now)
+            return
+        self._note_failure(error, now)
+        if isinstance(action, Start) and not self.disk_error:
+            self._follower.note_exit()
+        if isinstance(action, Promote | Start) and self._may_be_primary:
+            self._fail(error)
+        elif isinstance(action, Follow):
+            self.local.source = None
+
     # Decisions
+
+    def _review_suspension(self, now: Instant) -> None:
+        """End a suspension that must not continue, or that the voters allow to end (rule R11)."""
+        suspension, manager = self._suspension, self._manager
+        if suspension is not None and manager is not None:
+            if obstacle := suspension.obstacle(now):
+                self._fail(obstacle)
+            elif suspension.is_confirmed(now) and not self.disk_error:
+                # With a new manager, the interruption does not count towards `replica_timeout`.
+                self._suspension, self._manager = None, SyncSetManager(manager.sync_replicas)
+        self._is_held &= not self.admits_clients
 
     def _next_action(self, now: Instant) -> Action | None:
         seen = self.local.seen
@@ -409,6 +548,8 @@ class Member:
             action = self._act_as_primary(self._manager, now)
             if self._manager is not None:
                 return action
+        if self._is_killed:
+            return Stop(clean=False)
         if seen.running and (seen.primary or self._may_be_primary):
             # A database that is being adopted is still in use, and has no successor to wait for.
             return Stop(clean=self._stop_cleanly or self.stored.data is Data.NEW)
@@ -419,7 +560,10 @@ class Member:
     def _act_as_replica(self, now: Instant) -> Action | None:
         local, follower, promotion = self.local, self._follower, self._promotion
         seen, may_retry = local.seen, now >= self._retry_at
+        if promotion is None and self.flush.is_stalled and not seen.running:
+            return None  # A start or a repair would hang or fail, and then count against the data.
         if promotion is None and may_retry and (action := follower.rebuild(now)):
+            self._repair_began = now
             return action
         problem = follower.data_problem(now)
         if local.stored.data is Data.REBUILDING or (local.system(now) and not seen.system):
@@ -461,15 +605,30 @@ class Member:
         local = self.local
         seen, record = local.seen, self.stored.sync_set
         assert record is not None
-        if not (seen.ready and seen.primary and local.position):
+        if not (self.is_serving and local.position):
             return None
         local.primary_position = Position(self._ballot, seen.offset)
         reports = {report.node: report for report in (*local.peers(now), self.report(now))}
-        step = manager.decide(local.policy, record, seen, reports, now)
+        policy = local.policy
+        if self.flush.is_suspect and policy.mode is Mode.SYNCHRONOUS and len(record.members) > 1:
+            # Alone in the sync set, this primary could neither commit nor be replaced (rule R12).
+            policy = replace(policy, mode=Mode.STRICT)
+        step = manager.decide(policy, record, seen, reports, now)
         if isinstance(step, SyncSet):
             local.store(sync_set=step)
             return None
         return step if now >= self._retry_at else None
+
+    def _watch_replay(self, seen: Observation, now: Instant) -> None:
+        before, primary = self.local.seen, self.local.primary(now)
+        self.local.replay.observe(seen, primary.offset if primary else 0, now)
+        if self._failures >= START_FAILURES_MAX:
+            return  # A server that keeps exiting repeats its work.
+        is_active = 0 != before.activity != seen.activity != 0
+        if is_active and self._recovery is not None:
+            self._recovery = self._recovery[0], now
+        if self._promotion is not None and (is_active or 0 < before.offset < seen.offset):
+            self.progress += 1
 
     def _watch_recovery(self, seen: Observation, now: Instant) -> None:
         if self.local.final or seen.streaming or seen.primary:
@@ -480,15 +639,18 @@ class Member:
     def _note_failure(self, error: str, now: Instant) -> None:
         self.error = error
         self._failures += 1
-        self._retry_at = now + min(RETRY * (self._failures - 1), RETRY_MAX)
-        if self._was_rewound and self.stored.data is Data.UNVERIFIED:
-            self._follower.needs_clone |= self._failures >= START_FAILURES_MAX
+        self._retry_at = now + RETRY.pause(self._failures - 1)
 
     def _step_down(self, goal: Goal, clean: bool) -> None:
         self._stop_cleanly = clean
+        self._suspension = None
         self.goal, self._promotion, self._manager, self._restart = goal, None, None, False
 
     def _fail(self, reason: str) -> None:
         self.failure = reason
+        if self._suspension is not None:
+            self.suspension_failure = reason
+            if not self._suspension.is_resuming:
+                self.failure = ""  # For the engine, the service is already a replica.
         if self.goal is not Goal.STOPPED:
             self._step_down(Goal.REPLICA, clean=False)

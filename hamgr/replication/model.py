@@ -32,6 +32,8 @@ class Policy(Struct, frozen=True, kw_only=True):
     """In asynchronous mode, the number of log bytes that a failover may lose."""
     replica_timeout: Duration = 5 * SECOND
     """How long a replica may fail to replicate before it leaves the sync set."""
+    flush_timeout: Duration = 8 * SECOND
+    """How long a primary may be unable to flush its log before it moves."""
 
 
 class Ballot(NamedTuple):
@@ -124,6 +126,8 @@ class Stored(Struct, frozen=True, kw_only=True):
     """The latest ballots under which this node has written a record, oldest first."""
     is_protected: bool = False
     """The data has commits that the primary has lost, so only an operator replaces it (R10)."""
+    before_rewind: Data | None = None
+    """During a rewind, the condition to which `data` returns if the files prove unchanged (R8)."""
 
 
 class Observation(Struct, frozen=True, kw_only=True):
@@ -141,6 +145,12 @@ class Observation(Struct, frozen=True, kw_only=True):
     """The newest timeline that the data knows of."""
     offset: int = 0
     """The end of the log that a primary has flushed, or that a replica has replayed."""
+    backlog: int = 0
+    """The bytes that a replica is known to have flushed and not yet replayed."""
+    end: int | None = None
+    """The end of the last complete log record, if the replica can no longer receive (rule R2)."""
+    activity: int = 0
+    """A value that changes while a recovery does work that `offset` does not show."""
     settled: bool = False
     """The replica has no source, cannot reconnect to one, and has replayed all of its log.
 
@@ -148,12 +158,20 @@ class Observation(Struct, frozen=True, kw_only=True):
     """
     streaming: int = 0
     """The timeline that the replica is receiving, or 0."""
-    source_reachable: bool = False
-    """The replica is not streaming although its source accepts connections."""
+    clone_reason: str = ""
+    """The evidence that the data can never stream from its source, or never be rewound."""
+    is_changed_by_rewind: bool | None = None
+    """A rewind may have written to the data since the server last started. None if unknown."""
     unused: bool = False
     """Nobody has stored anything in the database since it was created."""
     flushed: dict[NodeName, int] = {}
     """On a primary, the offset that each streaming replica has flushed."""
+    replica_connections: tuple[tuple[str, int], ...] = ()
+    """On a primary, the remote address and TCP port of each connection of another member."""
+    has_local_clients: bool = False
+    """The primary has clients whose traffic cannot be held, because they do not use TCP."""
+    awaits_flush: bool = False
+    """A process of the primary waits for the local log to be written, as opposed to a replica."""
     serves_copies: bool = False
     """The primary can be the source of a rewind or a copy."""
     problem: str = ""
@@ -195,7 +213,7 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     position: Position | None = None
     """None if the data cannot be trusted to contain what the member has acknowledged."""
     final: bool = False
-    """The member is detached, so `offset` grows only under `promised` or a later ballot."""
+    """The member is detached, so `position` grows only under `promised` or a later ballot."""
     examined: bool = False
     """`system` is known. It is not before the first observation."""
     serves_copies: bool = False
@@ -203,7 +221,7 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     """The highest position that any primary is known to have reached."""
     problem: str = ""
     is_impaired: bool = False
-    """The member has an `Observation.problem`, so it may be unable to take part in a failover."""
+    """The member has a local fault, so it may be unable to take part in a failover."""
     authored: tuple[Ballot, ...] = ()
     has_lost_data: bool = False
     """The log ends before a position that the member once had (rule R10)."""
@@ -211,6 +229,13 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     """The member is starting, and expects to report a final position."""
     reached: dict[NodeName, Position] = {}
     """The highest position that each member is known to have had on disk (rule R10)."""
+    should_move: bool = False
+    """The primary gives up its role because it cannot flush its log (rule R12)."""
+    backlog: int = 0
+    is_replaying: bool = False
+    """The position is final, but the member cannot follow a source until it has replayed to it."""
+    is_lagging: bool = False
+    """The member's replay would delay its promotion (rule R9)."""
 
 
 class SyncReplicas(NamedTuple):
@@ -272,6 +297,9 @@ class Fetch(Struct, frozen=True):
     """Copy the data of `source` to a staging area, without touching the local data."""
 
     source: NodeName
+    reason: str = ""
+    keep: bool = False
+    """The installation is expected to keep the old data, which may need further space."""
 
 
 class Install(Struct, frozen=True):
@@ -307,8 +335,8 @@ def describe(action: Action) -> str:
             phrase = f"following {source}"
         case Rewind(source):
             phrase = f"rewinding to the log of {source}"
-        case Fetch(source):
-            phrase = f"cloning {source}"
+        case Fetch(source, reason):
+            phrase = f"cloning {source} ({reason})"
         case Install():
             phrase = "installing the clone"
         case Detach():

@@ -7,6 +7,7 @@ the socket directory, normally a tmpfs, so a full data disk cannot prevent a cha
 import hmac
 import logging
 import re
+import time
 import zlib
 from collections.abc import Mapping
 from contextlib import suppress
@@ -23,6 +24,7 @@ from hamgr.drivers.postgresql.settings import (
     PostgresqlSettings,
     replica_name,
 )
+from hamgr.drivers.postgresql.volumes import MB, RETENTION_MAX
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.system import ServerError, run
 from hamgr.drivers.replicated.unit_client import log_command
@@ -36,7 +38,6 @@ REPLICATION_USER = "hamgr_replication"
 NOBODY = "hamgr-no-replica"
 """A replica name that never connects. While it is the only one listed, commits wait."""
 DEFAULTS = {
-    "max_slot_wal_keep_size": "10GB",
     "wal_keep_size": "128MB",
     "wal_receiver_timeout": "10s",
     "wal_sender_timeout": "10s",
@@ -47,6 +48,10 @@ _END = "# END hamgr"
 _BLOCK = re.compile(f"(?ms)^# BEGIN hamgr.*?^{_END}\n")
 _LAST_RULE = f"host replication,all {REPLICATION_USER} all reject"
 """The last of hamgr's own rules. The lines of the key `pg_hba` follow it."""
+_PASSFILE = "passfile-worker"
+_RECEIVER_PASSFILE = "passfile"
+"""Empty unless the server has a source. A startup process that has yet to reload can still start a
+WAL receiver for the former source, which must not be able to log in (rule R2)."""
 _RECOVERY_TARGETS = ("", "_lsn", "_name", "_time", "_xid")
 
 
@@ -89,6 +94,13 @@ class Configuration:
         self._checked: Mapping[str, object] = {}
         self._previous_hba: list[str] | None = None
         """The lines of `pg_hba` to restore if the server rejects the new ones."""
+        self.silent_addresses: frozenset[str] = frozenset()
+        """The peers' addresses on rings that have failed."""
+        self._failed_at: dict[str, float] = {}
+        self.wal_retention = RETENTION_MAX
+        """The default of `max_slot_wal_keep_size`, in bytes."""
+        self.has_linked_wal = True
+        """The archive's spool may have hard links to WAL files, which must not be overwritten."""
         self.primary_key = configure.keys[0]
         """The key from which the last known primary derived the replication password."""
         try:
@@ -139,16 +151,22 @@ class Configuration:
         output = await run(program, "-C", name, "-D", data, f"--config-file={self.file}")
         return "".join(output.splitlines()[-1:])
 
-    def conninfo(self, node: NodeName, application: str) -> str:
+    def avoid(self, addresses: frozenset[str]) -> None:
+        """Put these addresses last in `conninfo`. They stay there, because a change reconnects."""
+        self.silent_addresses = addresses
+        self._failed_at = self._failed_at | dict.fromkeys(addresses, time.monotonic())
+
+    def conninfo(self, node: NodeName, application: str, passfile: str = _PASSFILE) -> str:
         """Return the connection string for replication from another member."""
         tls = self.settings.tls
+        addresses = sorted(self.service.addresses[node], key=lambda a: self._failed_at.get(a, 0))
         values = {
-            "host": node,
-            "hostaddr": self.service.addresses[node][0],
+            "host": ",".join(node for _ in addresses),
+            "hostaddr": ",".join(addresses),
             "port": self.settings.port,
             "user": REPLICATION_USER,
             "dbname": "postgres",
-            "passfile": self.directory / "passfile",
+            "passfile": self.directory / passfile,
             "application_name": application,
             "connect_timeout": 5,
             "tcp_user_timeout": 5000,
@@ -169,7 +187,9 @@ class Configuration:
         is_following = source in self.service.addresses
         return {
             "synchronous_standby_names": sync_replica_names(self.role.sync_replicas),
-            "primary_conninfo": self.conninfo(source, name) if is_following else "",
+            "primary_conninfo": self.conninfo(source, name, _RECEIVER_PASSFILE)
+            if is_following
+            else "",
             "primary_slot_name": name if is_following else "",
             "wal_retrieve_retry_interval": "100ms" if is_following else "5s",
         }
@@ -189,7 +209,8 @@ class Configuration:
         """Store the replication password for libpq. Raises OSError."""
         self.directory.mkdir(mode=0o700, exist_ok=True)
         line = f"*:*:*:{REPLICATION_USER}:{password(self.primary_key)}\n"
-        _update(self.directory / "passfile", line)
+        _update(self.directory / _PASSFILE, line)
+        _update(self.directory / _RECEIVER_PASSFILE, line if self.role.source else "")
 
     def disable_autostart(self) -> bool:
         """Keep Debian from starting the server at boot. Return whether it would have."""
@@ -221,11 +242,13 @@ class Configuration:
             **{f"recovery_target{kind}": "" for kind in _RECOVERY_TARGETS},
             **self.role_parameters(),
         }
+        if self.has_linked_wal:
+            managed["wal_recycle"] = "off"
         if tls is None and not default_tls.is_enabled(layout, self._parameters):
             managed |= default_tls.issue(self.directory, self.service)
         return (
             "# Generated by hamgr. Edit the included file, or the service's parameters.\n"
-            + _lines(DEFAULTS)
+            + _lines({**DEFAULTS, "max_slot_wal_keep_size": f"{self.wal_retention // MB}MB"})
             + _lines({"include": layout.config / "postgresql.conf"})
             + _lines({**preferred, **self._parameters, **managed})
         )

@@ -14,7 +14,7 @@ from hamgr.drivers.postgresql.configuration import Configuration
 from hamgr.drivers.postgresql.programs import WAL_FILE
 from hamgr.drivers.replicated.system import ServerError, last_lines
 from hamgr.drivers.replicated.unit_client import UnitClient
-from hamgr.drivers.units.processes import children, find_member, members, send_signal
+from hamgr.drivers.units.processes import children, find_member, members, send_signal, survivors
 
 CLEAN_STOP_S = 20.0
 """The time after which a fast shutdown becomes an immediate one."""
@@ -24,6 +24,8 @@ IMMEDIATE_STOP_S = 2.0
 """The time after which the processes that survive an immediate shutdown are killed."""
 START_S = 25.0
 _POLL_S = 0.003
+_CLIENT_TITLE = re.compile(r"postgres: (?!(\S+: )?walsender ).* (\[local\]|\S+\(\d+\))( |$)")
+_STARTUP_TITLE = re.compile(r"postgres: (\S+: )?startup( |$)")
 _APPEND_OUTPUT = 'exec "$@" >>"$0" 2>&1'
 """systemd would open the log as root, and follow a link that the database's user has made."""
 
@@ -44,7 +46,10 @@ class Postmaster:
     def __init__(self, files: Configuration, unit: UnitClient) -> None:
         self._layout, self._log, self._unit = files.layout, files.log, unit
         self._cgroup, self._former_cgroup = files.service.cgroup, files.service.former_cgroup
+        self._socket = files.layout.sockets / f".s.PGSQL.{files.settings.port}"
         self._option = f"--config-file={files.file}"
+        self._is_in_unit = False
+        """Whether the last postmaster that was found belonged to the unit."""
 
     def find(self) -> Process | None:
         """Return the postmaster that postmaster.pid names, even if it runs outside the unit."""
@@ -53,6 +58,7 @@ class Postmaster:
             member = find_member(self._cgroup, int(lines[0]))
             pid = member or int(lines[0])
             if member or _is_server(pid, self._layout.data):
+                self._is_in_unit = bool(member)
                 status = lines[7].strip() if len(lines) > 7 else ""
                 return Process(pid, status, bool(member) or self._option in _arguments(pid))
         return None
@@ -70,6 +76,48 @@ class Postmaster:
                 if match := WAL_FILE.search(" ".join(_arguments(pid))):
                     return match[0]
         return ""
+
+    def clients(self) -> list[int]:
+        """Return the backends of clients: first the idle ones, and among those the newest."""
+        process = self.find()
+        titles = {pid: _title(pid) for pid in reversed(children(process.pid))} if process else {}
+        clients = [pid for pid, title in titles.items() if _CLIENT_TITLE.match(title)]
+        return sorted(clients, key=lambda pid: not titles[pid].endswith(" idle"))
+
+    def recovery_activity(self, postmaster: int) -> int:
+        """Return a hash of the data files that the startup process has open, or 0.
+
+        It changes while the process syncs the data directory or copies a database.
+        """
+        for pid in children(postmaster):
+            if _STARTUP_TITLE.match(_title(pid)):
+                with suppress(OSError):
+                    files = map(os.readlink, Path(f"/proc/{pid}/fd").iterdir())
+                    return hash(
+                        frozenset(file for file in files if Path(file).parent.name.isdigit())
+                    )
+        return 0
+
+    def terminate(self, own_pid: int) -> None:
+        """End a child of the postmaster, given the process ID that the server shows for it."""
+        pid = find_member(self._cgroup, own_pid) or own_pid
+        if (process := self.find()) and pid in children(process.pid):
+            send_signal([pid], signal.SIGTERM)
+
+    async def wait_for_reload(self, within_s: float) -> None:
+        """Wait until the postmaster has passed on an earlier `reload`. Raises ServerError, OSError.
+
+        It signals its children before it accepts another connection. A connection that sends
+        nothing needs no slot and no lock, and is closed without a log message.
+        """
+        reader, writer = await asyncio.open_unix_connection(self._socket)
+        try:
+            writer.write_eof()
+            await asyncio.wait_for(reader.read(), within_s)
+        except TimeoutError:
+            raise ServerError(f"the postmaster did not answer in {within_s:g} s") from None
+        finally:
+            writer.close()
 
     async def start(self, options: Sequence[str]) -> None:
         """Start the postmaster, and wait until it handles signals. Raises ServerError, OSError."""
@@ -133,6 +181,14 @@ class Postmaster:
             await self._has_exited(IMMEDIATE_STOP_S)
         await self._kill_all()
 
+    def kill(self) -> bool:
+        """Kill the unit's processes without any disk access. Return whether none can run again."""
+        with suppress(OSError):
+            if self._is_in_unit:
+                send_signal(members(self._cgroup), signal.SIGKILL)
+                return not survivors(self._cgroup)
+        return False
+
     async def _has_exited(self, within_s: float) -> bool:
         deadline = time.monotonic() + within_s
         while members(self._cgroup) or self.find() is not None:
@@ -167,6 +223,12 @@ def _is_server(pid: int, data: Path) -> bool:
         return Path(os.readlink(f"/proc/{pid}/exe")).name.startswith("postgres")
     except OSError:
         return False
+
+
+def _title(pid: int) -> str:
+    with suppress(OSError):
+        return _arguments(pid)[0].strip()
+    return ""
 
 
 def _arguments(pid: int) -> list[str]:

@@ -5,24 +5,34 @@ import logging
 import os
 import time
 from contextlib import suppress
-from typing import assert_never
 
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.drivers.postgresql import archive, listeners, programs, rebuild, wal
+from hamgr.drivers.postgresql import listeners, programs, reserves, wal
 from hamgr.drivers.postgresql.configuration import Configuration, Role
-from hamgr.drivers.postgresql.layout import MINIMAL_WAL, Layout, is_adopted, unlogged_problem
+from hamgr.drivers.postgresql.connections import observe_connections
+from hamgr.drivers.postgresql.layout import (
+    MINIMAL_WAL,
+    Layout,
+    is_adopted,
+    is_changed_by_rewind,
+    is_opened_by_hamgr,
+    unlogged_problem,
+)
 from hamgr.drivers.postgresql.periodic import PeriodicWork
 from hamgr.drivers.postgresql.postmaster import Postmaster, Process
 from hamgr.drivers.postgresql.programs import FIRST_USER_OID, LIMITS, ControlData
-from hamgr.drivers.postgresql.session import SUPERUSER_OPTIONS, Session
+from hamgr.drivers.postgresql.repairs import Repairs
+from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, SUPERUSER_OPTIONS, Session
 from hamgr.drivers.postgresql.settings import replica_name
+from hamgr.drivers.replicated.disk_check import DiskCheck
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.runtime import exit_if_failed
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.replicated.unit_client import UnitClient
 from hamgr.files import sync_directory
+from hamgr.model.types import NodeName
 from hamgr.replication import model
 from hamgr.replication.model import Action, Mode, Observation, Report, State, SyncReplicas
 from hamgr.replication.summary import ERROR, PENDING_RESTART, TRANSACTIONS
@@ -45,9 +55,13 @@ SILENT_STREAMING_S = 3.0
 """The same for a WAL receiver that has not received any message."""
 STALLED_RECOVERY_S = 2.0
 """The time in one WAL file after which a server that has not opened may have reached the end."""
+BACKLOG_MIN = 1 << 20
+"""Less WAL than this between the replayed and the received offset may be an incomplete record."""
 _IDLE = "RecoveryRetrieveRetryInterval"
 """The wait event of a startup process that has no WAL receiver. It reloads before it starts one."""
 _POLL_S = 0.003
+_CHECK_FILE = "pgsql_tmp.hamgr"
+"""pg_basebackup, pg_rewind and pg_checksums skip files with this prefix."""
 
 
 class _Age:
@@ -71,12 +85,15 @@ class PostgresServer:
         self._layout = layout
         self._files = files = Configuration(layout, configure)
         self._postmaster = Postmaster(files, unit)
+        self.disk_check = DiskCheck(layout.data / d / _CHECK_FILE for d in ("pg_wal", "global"))
         conninfo = (
             f"host='{layout.sockets}' port={files.settings.port} user={files.settings.user} "
             f"dbname=postgres application_name=hamgr options='{SUPERUSER_OPTIONS}'"
         )
         self._session = Session(conninfo)
         self._periodic = PeriodicWork(files, conninfo)
+        self._repairs = Repairs(files, self._periodic.archiver)
+        self._archive_task: asyncio.Task[None] | None = None
         self._periodic_task: asyncio.Task[None] | None = None
         self._exit_task: asyncio.Task[None] | None = None
         self._control: tuple[str, ControlData] | None = None
@@ -86,10 +103,12 @@ class PostgresServer:
         self._receiver_age, self._recovery_age = _Age(), _Age()
         self._wal_end: tuple[object, int | None] = None, None
         """The result of `wal.find_end`, after the postmaster and the file that it is valid for."""
+        self._end_finder, self._start_age = wal.EndFinder(layout), _Age()
+        self._peer_states: dict[str, State] = {}
         self._adoption_check_at = 0.0
         self._is_waiting_enabled = False
         """Whether the checkpointer is known to have told the backends to wait for replicas."""
-        self._progress = self._error = self._periodic_error = ""
+        self._error = self._periodic_error = ""
 
     def configure(self, configure: Configure) -> None:
         """Use a new configuration. The next round of periodic work reloads the server."""
@@ -97,24 +116,34 @@ class PostgresServer:
 
     def receive(self, report: Report, key: bytes) -> None:
         """Note how far a member has come, and from which key a primary derives the password."""
+        self._peer_states[report.node] = report.state
         if report.position is not None:
             self._periodic.offsets[report.node] = report.offset
         if report.state is State.PRIMARY:
             self._files.primary_key = key
 
+    def kill(self) -> bool:
+        """Kill the server without waiting. Return whether it is certain never to run again."""
+        return self._postmaster.kill()
+
+    def avoid(self, addresses: frozenset[str]) -> None:
+        """Have the next round of periodic work move replication away from these addresses."""
+        self._files.avoid(addresses)
+
     def details(self) -> dict[str, str]:
-        """Return the progress of a clone, statistics, pending restarts, and background errors."""
+        """Return the progress of a repair, statistics, pending restarts, and background errors."""
         periodic, files = self._periodic, self._files
         errors = (
             self._error,
             periodic.source_error,
+            periodic.archiver.problem,
             files.parameter_error,
             files.hba_error,
             periodic.config_error,
             self._periodic_error,
         )
         details = {
-            "clone_progress": self._progress,
+            **self._repairs.progress,
             TRANSACTIONS: str(periodic.transactions or ""),
             PENDING_RESTART: ", ".join(periodic.pending_restart),
             ERROR: next(filter(None, errors), ""),
@@ -127,10 +156,18 @@ class PostgresServer:
         is_synchronous = self._files.service.policy.mode is not Mode.ASYNCHRONOUS
         await self._periodic.checkpoint(switch_wal=is_synchronous)
 
+    async def check_clone(self, source: NodeName) -> None:
+        """Raise ServerError or OSError if a clone does not fit, or could not be installed."""
+        await self._repairs.check_clone(source)
+
     # Observation
 
     async def observe(self) -> Observation:
         """Return the server's state. Errors make it count as not ready."""
+        if self._archive_task is None:  # The constructor runs in another event loop.
+            archiving = self._periodic.archiver.run(lambda: self._periodic.serves_copies)
+            self._archive_task = asyncio.create_task(archiving)
+            self._archive_task.add_done_callback(exit_if_failed)
         process = self._postmaster.find()
         is_running = process is not None or bool(self._postmaster.processes())
         # Orphaned backends and servers that someone else started must be stopped, like a primary.
@@ -141,6 +178,7 @@ class PostgresServer:
         )
         try:
             await self._files.check_parameters()
+            seen = replace(seen, is_changed_by_rewind=is_changed_by_rewind(self._layout))
             seen = await self._observe_files(seen, process)
         except (ServerError, OSError) as error:
             seen = replace(seen, system=self._seen.system or "unreadable", problem=str(error))
@@ -151,9 +189,11 @@ class PostgresServer:
                     seen = await self._observe_server(seen)
                 else:
                     seen = await self._observe_recovery(seen, process)
+                if self._files.role == Role() and not seen.settled:
+                    seen = replace(seen, activity=self._postmaster.recovery_activity(process.pid))
             except (ServerError, OSError) as error:
                 # A new copy would not help a server that does not answer.
-                seen, self._error = replace(seen, source_reachable=False), str(error)
+                seen, self._error = replace(seen, clone_reason=""), str(error)
         if not is_managed:
             await self._forget_server()
             if self._seen.running and not seen.running:
@@ -179,16 +219,14 @@ class PostgresServer:
         if process is not None and process.status != "ready":
             file = self._postmaster.recovering_file(process.pid)
             offset = programs.wal_file_offset(file, control.segment_bytes) if file else 0
-        # Before it replays WAL, a server may spend minutes syncing its files. That is no stall.
-        is_replaying = process is not None and (process.status == "ready" or offset > 0)
-        is_unmarked = not is_adopted(self._layout)
+        is_unmarked = not (is_adopted(self._layout) or is_opened_by_hamgr(self._layout))
         is_foreign = is_unmarked and not (process is not None and process.is_managed)
         return replace(
             seen,
             system=system,
             timeline=programs.newest_timeline(data, control.timeline),
             offset=offset,
-            source_reachable=self._periodic.source_reachable and is_replaying,
+            clone_reason=self._periodic.clone_reason or self._repairs.clone_reason,
             problem=self._find_problem(process),
             # `pg_ctl restart` repeats hamgr's options, so that such a server looks managed.
             may_have_been_opened=is_unmarked,
@@ -234,27 +272,46 @@ class PostgresServer:
         file = self._postmaster.recovering_file(process.pid)
         key = process.pid, file, self._files.role
         is_stalled = self._recovery_age.seconds(key) > STALLED_RECOVERY_S
-        if not (is_stalled and file and self._files.role == Role()):
+        is_detached = self._files.role == Role()
+        is_long = self._start_age.seconds(process.pid) > STALLED_RECOVERY_S
+        size = self._control[1].segment_bytes if self._control else 0
+        if is_detached and is_long and seen.offset:
+            end = await self._end_finder.find(seen.offset, None, size)
+            seen = replace(seen, end=end, backlog=end - seen.offset if end else 0)
+        if not (is_stalled and file and is_detached) or seen.backlog > size:
             self._wal_end = None, None
             return seen
         if self._wal_end[0] != key:
             self._wal_end = key, await wal.find_end(self._layout, file)
         end = self._wal_end[1]
-        return seen if end is None else replace(seen, offset=end, settled=True)
+        return seen if end is None else replace(seen, offset=end, backlog=0, settled=True)
+
+    async def _connect(self) -> None:
+        """Open the session if there is none. If clients have all connections, make room for it."""
+        if not self._session.is_connected:
+            try:
+                await self._session.reconnect()
+            except ServerError:
+                await reserves.free_connection(self._files, self._postmaster)
+                await asyncio.sleep(10 * _POLL_S)
+                await self._session.reconnect()
 
     async def _observe_server(self, seen: Observation) -> Observation:
         if self._periodic.connection_error:
             raise ServerError(self._periodic.connection_error)
+        await self._connect()
         query = self._session.query
-        [(is_replica, wait_type, wait_event, receiver)] = await query(
+        [(is_replica, wait_type, wait_event, receiver_pid, receiver)] = await query(
             "SELECT pg_is_in_recovery(), max(wait_event_type), max(wait_event), "
+            # Unlike pg_stat_wal_receiver, this includes a process that is still connecting.
+            "(SELECT max(pid) FROM pg_stat_get_activity(NULL) WHERE backend_type = 'walreceiver'), "
             # A new WAL receiver sets both times to the same value.
             "(SELECT ARRAY[pid, received_tli, (last_msg_send_time <> last_msg_receipt_time)::int] "
             "FROM pg_stat_wal_receiver WHERE status = 'streaming') "
             "FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup'"
         )
         if not is_replica:
-            return await self._observe_primary(seen)
+            return await self._observe_primary(await observe_connections(self._session, seen))
         # The offsets are read after the wait event, so that they cannot be outdated by it.
         [(replayed, received)] = await query(
             "SELECT pg_last_wal_replay_lsn() - '0/0', pg_last_wal_receive_lsn() - '0/0'"
@@ -263,16 +320,28 @@ class PostgresServer:
         pid, streaming, has_received = receiver or (0, 0, 0)
         if self._receiver_age.seconds(pid) < (STREAMING_S if has_received else SILENT_STREAMING_S):
             streaming = 0
-        if not self._files.role.source:
-            settled = wait_event == _IDLE and await self._has_replayed_all(offset, received)
-            if not settled and not self._files.service.paused:
-                await self._unblock_replay(wait_type, wait_event or "")
         assert self._control is not None
+        source, end, received = self._files.role.source, None, received and int(received)
+        backlog = received - offset if received and received - offset >= BACKLOG_MIN else 0
+        if not (source or receiver_pid):
+            settled = wait_event == _IDLE and await self._has_replayed_all(offset, received)
+            size = self._control[1].segment_bytes
+            end = offset if settled else await self._end_finder.find(offset, received, size)
+        # Only a candidate follows a member that is not the primary.
+        is_urgent = not source or (
+            self._peer_states.get(source) is State.WAITING and wait_event != _IDLE
+        )
+        if is_urgent and not (settled or self._files.service.paused):
+            if receiver_pid and not source:  # The startup process may be too slow to end it.
+                self._postmaster.terminate(receiver_pid)
+            await self._unblock_replay(wait_type, wait_event or "")
         return replace(
             seen,
             ready=True,
             timeline=programs.newest_timeline(self._layout.data, seen.timeline),
             offset=offset,
+            backlog=end - offset if end else backlog,
+            end=end,
             settled=settled,
             streaming=streaming or 0,
             unused=await self._is_unused(self._control[1]),
@@ -288,6 +357,10 @@ class PostgresServer:
             "FROM (SELECT) AS one LEFT JOIN pg_stat_replication "
             "ON state IN ('streaming', 'stopping') AND flush_lsn IS NOT NULL"
         )
+        [(awaits_flush,)] = await self._session.query(
+            "SELECT count(*) > 0 FROM pg_stat_get_activity(NULL) WHERE lower(wait_event) IN "
+            "('walwrite', 'walsync', 'walinitwrite', 'walinitsync', 'walinsert')"
+        )
         nodes = {replica_name(node): node for node in self._files.service.policy.members}
         return replace(
             seen,
@@ -297,6 +370,7 @@ class PostgresServer:
             offset=int(rows[0][0]),
             flushed={nodes[name]: int(flushed) for _, name, flushed in rows if name in nodes},
             serves_copies=self._periodic.serves_copies,
+            awaits_flush=awaits_flush,
         )
 
     async def _has_replayed_all(self, replayed: int, received: int | None) -> bool:
@@ -343,6 +417,7 @@ class PostgresServer:
 
     async def _forget_server(self) -> None:
         self._session.close()
+        self._end_finder.reset()
         self._unused = None
         await self._stop_periodic()
         self._periodic.reset()
@@ -367,22 +442,26 @@ class PostgresServer:
                 await self._periodic.check_connection(self._seen.ready)
                 if self._files.service.paused:
                     if self._seen.ready:
-                        await self._periodic.maintain_slots(is_replica=not self._seen.primary)
+                        await self._periodic.maintain_slots(
+                            self._seen, is_replica=not self._seen.primary
+                        )
                     continue
                 if self._files.write():
                     self._postmaster.reload()
                     rounds = 0
                 if not self._seen.ready:
-                    await self._periodic.check_source(is_streaming=False)
+                    await self._periodic.check_source(self._seen)
                     continue
                 if self._seen.primary:
                     self._mark_as_replica()
-                await self._periodic.run(is_streaming=bool(self._seen.streaming))
+                await self._periodic.run(self._seen)
                 rounds += 1
                 if rounds % FILE_CHECK_ROUNDS == 1 and await self._periodic.check_files():
                     self._postmaster.reload()
-                if not self._seen.primary:
-                    await archive.archive(self._files, is_running=True)
+                if rounds % FILE_CHECK_ROUNDS == 1:
+                    await self._periodic.fit_retention()
+                    if self._seen.streaming or self._seen.primary:
+                        await self._repairs.discard_unfinished_clone()
                 self._periodic_error = ""
             except (ServerError, OSError) as error:
                 self._periodic_error = str(error)
@@ -393,6 +472,13 @@ class PostgresServer:
         if not signal_file.exists():
             signal_file.touch(0o600)
             sync_directory(self._layout.data)
+        if self._layout.opening_marker.exists():  # Any unlink waits for a frozen file system.
+            self._layout.opening_marker.unlink()
+
+    def _note_opening(self) -> None:
+        """Record that hamgr removes standby.signal. The removal also flushes this entry."""
+        with suppress(OSError):  # Without the marker, a crash only leads to a clone.
+            self._layout.opening_marker.touch(0o600)
 
     # Actions
 
@@ -405,63 +491,25 @@ class PostgresServer:
                 await self._stop(action.clean)
             case model.Detach():
                 await self._set_role(Role())
+                await self._admit_members()
             case model.Follow():
+                self._repairs.forget()
                 self._write_role(Role(action.source))
             case model.Promote():
                 await self._promote(action.sync_replicas)
             case model.SetSyncReplicas():
                 await self._set_sync_replicas(action.sync_replicas)
             case _:
-                await self._rebuild(action)
-
-    async def _rebuild(
-        self, action: model.Create | model.Fetch | model.Install | model.Rewind
-    ) -> None:
-        layout, files = self._layout, self._files
-        files.write_passfile()
-        try:
-            match action:
-                case model.Create():
-                    await rebuild.create(layout, files.settings.user)
-                case model.Fetch():
-                    self._progress = "0%"
-                    conninfo = files.conninfo(action.source, "hamgr clone")
-                    await rebuild.fetch(layout, conninfo, self._show_progress)
-                case model.Install():
-                    await self._save_unarchived()
-                    await rebuild.install(layout, action.keep)
-                case model.Rewind():
-                    await self._save_unarchived()
-                    conninfo = files.conninfo(action.source, "hamgr rewind")
-                    await rebuild.rewind(layout, conninfo, action.keep_from)
-                case _:
-                    assert_never(action)
-        finally:
-            self._control, self._progress = None, ""
-
-    async def _save_unarchived(self) -> None:
-        """Archive or keep the pending WAL files, which a rewind or a clone would remove."""
-        data = self._layout.data
-        if not archive.pending_files(data):
-            return
-        try:
-            self._files.write()
-            if await self._files.read("archive_mode") == "off":
-                return
-            await archive.archive(self._files, is_running=False)
-        except (ServerError, OSError) as error:
-            log.warning("%s", error)
-        if files := archive.pending_files(data):
-            await rebuild.keep_unarchived(data, files)
-
-    def _show_progress(self, percentage: str) -> None:
-        self._progress = percentage
+                self._control = None
+                await self._repairs.perform(action)
 
     async def _start(self, sync_replicas: SyncReplicas | None) -> None:
         layout, files = self._layout, self._files
         if files.disable_autostart():
             log.info("set %s/start.conf to manual, because hamgr starts the server", layout.config)
         files.role, self._control = Role(sync_replicas=sync_replicas), None
+        if sync_replicas is None:
+            await self._repairs.prepare_replica()
         files.write()
         listen_addresses = await files.read("listen_addresses")
         options = []
@@ -469,8 +517,11 @@ class PostgresServer:
             self._mark_as_replica()
             options = await self._raised_limits()
         else:
+            self._note_opening()
             (layout.data / "standby.signal").unlink(missing_ok=True)
         await self._postmaster.start(options)
+        if sync_replicas is not None:
+            self._note_opening()
         await self._require_listeners(listen_addresses)
 
     async def _require_listeners(self, wanted: str) -> None:
@@ -520,23 +571,30 @@ class PostgresServer:
 
     def _write_role(self, role: Role) -> None:
         self._files.role = role
-        self._periodic.source_reachable, self._periodic.source_error = False, ""
+        self._end_finder.reset()
+        self._periodic.forget_source()
         self._files.write()
         self._postmaster.reload()
 
-    async def _set_role(self, role: Role) -> None:
-        """Change the configuration, and wait until every server process has been signalled.
+    async def _admit_members(self) -> None:
+        """Prepare a detached replica to supply WAL, to a candidate or as the next primary."""
+        count = len(self._files.service.policy.members) - 1
+        try:
+            await reserves.admit_members(self._session, self._postmaster, count)
+        except (ServerError, OSError) as error:
+            log.warning("cannot check that the other members can connect: %s", error)
 
-        The postmaster signals its children before it accepts another connection.
-        """
+    async def _set_role(self, role: Role) -> None:
+        """Change the configuration, and wait until every server process has been signalled."""
         self._write_role(role)
         wanted = self._files.role_parameters()
         names = ["primary_conninfo", "synchronous_standby_names"]
         deadline = time.monotonic() + RELOAD_TIMEOUT_S
         while True:
             try:
-                await self._session.reconnect()
-            except ServerError:
+                await self._postmaster.wait_for_reload(CONNECT_TIMEOUT_S)
+                await self._connect()
+            except (ServerError, OSError):
                 if role.sync_replicas is None and not self._seen.ready:
                     # No session can confirm the change, but a server that is down has no source.
                     await self._stop(clean=False)
@@ -557,9 +615,12 @@ class PostgresServer:
     async def _promote(self, sync_replicas: SyncReplicas) -> None:
         role = Role(sync_replicas=sync_replicas)
         self._is_waiting_enabled = sync_replicas.required
+        self._repairs.forget()
+        self._note_opening()
         if self._seen.ready:
             await self._set_role(role)
             await self._session.query("SELECT pg_promote(false)")
+            await self._admit_members()
         else:
             # Until the server has reloaded, it has a replica's setting, which admits no commit.
             self._write_role(role)
@@ -569,7 +630,7 @@ class PostgresServer:
             if not (await self._session.query("SELECT pg_is_in_recovery()"))[0][0]:
                 break
             await asyncio.sleep(_POLL_S)
-        # The promotion has removed the mark. Without it, a crash would lead to a clone (rule R3).
+        # The promotion has removed the mark. Without it, a start by hand would be writable.
         with suppress(OSError):  # The periodic work tries again, and reports the error.
             self._mark_as_replica()
         await self._restart_periodic()

@@ -10,7 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -31,7 +31,7 @@ from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
 from hamgr.replication.model import Ballot, Branch, Policy, Report, State
-from hamgr.replication.summary import ERROR, OPERATION, PENDING_RESTART, MemberSummary
+from hamgr.replication.summary import ERROR, LAST_FLUSH, OPERATION, PENDING_RESTART, MemberSummary
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, WAIT_S, programs
 from tests.support.netns import eventually
 from tests.support.server_units import unit_of
@@ -214,7 +214,9 @@ def test_database_is_created_promoted_restarted_and_never_starts_writable(machin
             assert machine.sql("SHOW work_mem") == "7MB"
             assert await machine.worker.call(Operate(Operation.RESTART, "n1"), str, WAIT_S) == ""
             await machine.wait(lambda own: OPERATION in own.details)
-            await machine.wait(lambda own: own.state == "primary" and not own.details)
+            await machine.wait(
+                lambda own: own.state == "primary" and {*own.details} <= {LAST_FLUSH}
+            )
             assert machine.sql("SHOW max_connections") == "50"
 
             machine.parameters["max_connections"] = 40
@@ -347,18 +349,46 @@ def test_server_that_cannot_open_after_a_crash_is_promoted(machine: Machine, las
     asyncio.run(scenario())
 
 
+def test_new_worker_promotes_although_superusers_have_all_connections(machine: Machine) -> None:
+    machine.parameters |= {"listen_addresses": "127.0.0.1", "max_connections": 8}
+    machine.pg_hba = ("host all postgres 127.0.0.1/32 trust",)
+    conninfo = f"host=127.0.0.1 port={machine.port} user=postgres"
+    clients = []
+
+    def is_full() -> bool:
+        with suppress(psycopg.OperationalError):
+            clients.append(psycopg.connect(conninfo))
+        return len(clients) == 8
+
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            assert (await machine.act("demote", 1)).ok
+            await machine.wait(lambda own: own.state == "waiting")
+        eventually(is_full, within_s=WAIT_S)
+        async with machine.running():
+            await machine.promote(2)
+
+    asyncio.run(scenario())
+    assert clients[0].execute(b"SELECT pg_is_in_recovery()").fetchone() == (False,)
+    for client in clients:
+        client.close()
+
+
 def test_replica_whose_source_refuses_it_is_never_streaming(machine: Machine) -> None:
-    machine.parameters["listen_addresses"] = "127.0.0.1"
+    # The only slot is that of n2, so the source has none for n1.
+    machine.parameters |= {"listen_addresses": "127.0.0.1", "max_replication_slots": 1}
 
     async def scenario() -> None:
         async with machine.running():
             await machine.promote(1)
             await machine.wait(lambda own: machine.sql(r"\du hamgr_replication"))
             assert (await machine.act("demote", 1)).ok
-            async with machine.receiving_from_primary():  # The source has no slot for n1.
+            async with machine.receiving_from_primary():
                 assert (await machine.act("monitor")).ok
-                await machine.wait(lambda own: own.state == "cloning")
-        assert all(each.summary.members[0].state != "streaming" for each in machine.statuses)
+                await machine.wait(lambda own: "reinit" in own.details.get(ERROR, ""))
+        states = {each.summary.members[0].state for each in machine.statuses}
+        assert not states & {State.STREAMING, State.CLONING}
 
     asyncio.run(scenario())
 
@@ -392,10 +422,6 @@ def test_replica_that_was_opened_by_hand_is_not_promoted(
 
 def test_replica_whose_source_accepts_it_is_streaming(machine: Machine) -> None:
     machine.parameters["listen_addresses"] = "127.0.0.1"
-    create_slot = (  # hamgr drops the slot again unless the WAL receiver takes it first.
-        "SELECT pg_create_physical_replication_slot('hamgr_n1', true) "
-        "WHERE 'hamgr_n1' NOT IN (SELECT slot_name FROM pg_replication_slots)"
-    )
 
     async def scenario() -> None:
         async with machine.running():
@@ -405,12 +431,7 @@ def test_replica_whose_source_accepts_it_is_streaming(machine: Machine) -> None:
             await machine.wait(lambda own: own.state == "waiting")
             async with machine.receiving_from_primary():
                 assert (await machine.act("monitor")).ok
-
-                def is_streaming(own: MemberSummary) -> bool:
-                    machine.sql(create_slot)
-                    return own.state == "streaming"
-
-                await machine.wait(is_streaming)
+                await machine.wait(lambda own: own.state == "streaming")
 
     asyncio.run(scenario())
 
@@ -513,7 +534,10 @@ def test_invalid_settings_do_not_prevent_a_change_of_role(machine: Machine) -> N
     asyncio.run(scenario())
 
 
-def test_primary_that_crashes_just_after_its_promotion_is_rewound(machine: Machine) -> None:
+@pytest.mark.parametrize("is_marked", [True, False])
+def test_primary_that_crashes_just_after_its_promotion_is_rewound(
+    machine: Machine, is_marked: bool
+) -> None:
     async def scenario() -> None:
         async with machine.running():
             await machine.promote(1)
@@ -521,9 +545,15 @@ def test_primary_that_crashes_just_after_its_promotion_is_rewound(machine: Machi
             fork = int(machine.sql("SELECT pg_current_wal_lsn() - '0/0'"))
             machine.sql("CREATE TABLE a (); CHECKPOINT")
             machine.crash()
+        if not is_marked:  # The state between the promotion and the new mark.
+            (machine.data / "standby.signal").unlink()
+            (machine.data / "hamgr.opening").touch()
+            with closing(StateFile(machine.state_file)) as file:
+                assert (record := file.stored.sync_set) is not None
+                file.write(replace(file.stored, sync_set=replace(record, primary="n2")))
         async with machine.running(), machine.receiving_from_primary(Branch(Ballot(2, 1), fork, 3)):
             assert (await machine.act("start")).ok
-            await machine.wait(lambda own: "pg_rewind" in own.problem or "backup" in own.problem)
+            await machine.wait(lambda own: "connection" in own.problem)
         assert State.REWINDING in {
             each.summary.members[0].state for each in machine.statuses if each.summary.members
         }
@@ -552,9 +582,9 @@ def test_pending_wal_is_archived_or_kept_before_a_rewind(
             shutil.chown(archive, "postgres")
         async with machine.running(), machine.receiving_from_primary(Branch(Ballot(2, 1), fork, 3)):
             assert (await machine.act("start")).ok
-            await machine.wait(lambda own: "pg_rewind" in own.problem or "backup" in own.problem)
-        saved = machine.base.glob("archive/*" if archive_works else "main.kept-wal-*/*")
-        assert pending <= {file.name for file in saved}
+            await machine.wait(lambda own: "connection" in own.problem)
+            saved = archive if archive_works else machine.base / "main.unarchived"
+            await machine.wait(lambda own: pending <= {file.name for file in saved.iterdir()})
 
     asyncio.run(scenario())
 

@@ -3,7 +3,8 @@
 The adversary promotes any member at any time, does not tell the former holder, and breaks links
 between reports and replication independently. No commit may be lost all the same. Afterwards it
 behaves like the real engine, and the database must recover without an operator. It then restores
-one member's data or whole machine from a snapshot, and does the same again.
+one member's data or whole machine from a snapshot, and does the same again. Finally it lets
+leases expire, and gives suspended primaries new grants even if they have been replaced.
 """
 
 import itertools
@@ -63,6 +64,8 @@ class Adversary:
             self._restore(self.rng.choice(snapshots))
             if obstacle := self._attack(FAULT_TICKS // 6):
                 return "no recovery", obstacle
+            if obstacle := self.interrupt():
+                return "no recovery", obstacle
         except Violation as violation:
             return violation.args[0], violation.args[1]
         return "", ""
@@ -79,6 +82,28 @@ class Adversary:
         self.heal()
         return self.recover()
 
+    def interrupt(self) -> str:
+        """Let leases expire amid other faults, and then recover. Return the obstacle, or ""."""
+        rng = self.rng
+        for _ in range(3):
+            holders = [name for name, server in self.site.servers.items() if server.primary]
+            for name in holders:
+                self.suspend(name)
+            for _ in range(rng.randrange(4)):
+                self._inject()
+            self.wait(rng.choice((0.1, 0.5, 1.5, 3, 11)))
+            for name in holders:
+                self.promote(name)
+            self.wait(rng.choice((0.1, 2)))
+        self.heal()
+        return self.recover()
+
+    def suspend(self, name: NodeName) -> None:
+        if (member := self.site.nodes[name].member) is not None:
+            self.trace.append(f"{self.now / SECOND:.2f} suspend {name}")
+            self.site.hold_clients(name)
+            member.suspend(self.now)
+
     def _restore(self, snapshot: Snapshot) -> None:
         """Restore a member. Some nodes lose power at that moment, and boot in any order."""
         self.trace.append(f"{self.now / SECOND:.2f} restore {snapshot.node}")
@@ -92,9 +117,16 @@ class Adversary:
         """Break the channel "reports" or "log" between two nodes until `heal`."""
         self._until[channel, sender, receiver] = NEVER
 
+    def slow_replay(self, name: NodeName) -> None:
+        """Let a member replay about two records a second until `heal`."""
+        self._until["slow replay", name] = NEVER
+
     def switch_off(self, name: NodeName) -> None:
         self._until["off", name] = NEVER
         self.site.power_off(name)
+
+    def hang_disk(self, name: NodeName, until: int = NEVER) -> None:
+        self._until["hung disk", name] = until
 
     def heal(self) -> None:
         self._until.clear()
@@ -115,6 +147,9 @@ class Adversary:
                 self._start_worker(name)
             if node.server is not None:
                 node.server.lags = self._has("lag", name)
+                node.server.hangs = self._has("hung disk", name)
+                is_slow = self._has("slow replay", name)
+                node.server.replay_rate = self.now // TICK % 8 == 0 if is_slow else 50
             self.site.tick(name, self.now, worker=not self._has("frozen", name))
 
     def _start_worker(self, name: NodeName) -> None:
@@ -122,7 +157,7 @@ class Adversary:
         if server is None:
             return
         member.decide(server.observe(), self.now)
-        if server.primary and self.rng.random() < 0.7:
+        if server.primary and not self.site.nodes[name].hold and self.rng.random() < 0.7:
             member.resume_as_primary()
         else:
             member.run_as_replica()
@@ -150,6 +185,7 @@ class Adversary:
         if member and name in self.site.servers and name not in self.site.policy.never_promote:
             self._epoch += 1
             self.trace.append(f"{self.now / SECOND:.2f} promote {name} epoch {self._epoch}")
+            self.site.note_grant(name)
             member.promote(self._epoch, self.now)
 
     def _inject(self) -> None:
@@ -160,7 +196,8 @@ class Adversary:
         until = self.now + int(rng.choice((0.2, 1, 3, 8)) * rng.uniform(0.5, 1.5) * SECOND)
         kind = rng.choice(
             ("off", "no worker", "frozen", "lag", "lag", "log", "reports", "isolate", "deaf")
-            + ("promote", "promote", "kill", "operate", "failover", "failover")
+            + ("promote", "promote", "kill", "operate", "failover", "failover", "hung disk")
+            + ("slow replay", "slow replay")
         )
         self.trace.append(f"{self.now / SECOND:.2f} {kind} {name} until {until / SECOND:.2f}")
         faults: list[tuple[str, ...]] = [(kind, name)]

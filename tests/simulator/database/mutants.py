@@ -7,9 +7,11 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from hamgr.model.types import NodeName
-from hamgr.replication import election, history, sync_set
+from hamgr.model.types import NEVER, NodeName
+from hamgr.replication import election, history, suspension, sync_set
+from hamgr.replication.follower import Follower
 from hamgr.replication.local import LocalState
+from hamgr.replication.member import Member
 from hamgr.replication.model import (
     NO_BALLOT,
     NO_POSITION,
@@ -19,6 +21,8 @@ from hamgr.replication.model import (
     Stored,
     SyncSet,
 )
+from hamgr.replication.suspension import Suspension
+from tests.simulator.database.server import Server
 
 UNSAFE = ("lost commit", "two primaries", "damaged data")
 
@@ -31,6 +35,27 @@ def position_read_before_detach(stack: ExitStack) -> None:
         observe(self, replace(seen, settled=True))
 
     stack.enter_context(patch.object(LocalState, "observe", mutated))
+
+
+def end_read_while_receiving(stack: ExitStack) -> None:
+    """A lagging member reports the end of its log before its receiver has stopped."""
+    stack.enter_context(patch.object(Server, "find_end", lambda self: len(self.data.log)))
+
+
+def backlog_ignored(stack: ExitStack) -> None:
+    """A lagging member reports what it has replayed as its final position."""
+    observe = LocalState.observe
+
+    def mutated(self: LocalState, seen: Observation) -> None:
+        observe(self, replace(seen, end=seen.end and seen.offset))
+
+    stack.enter_context(patch.object(LocalState, "observe", mutated))
+
+
+def partial_record_reported(stack: ExitStack) -> None:
+    """A lagging member reports its flushed offset, which no replay can reach."""
+    find_end = Server.find_end
+    stack.enter_context(patch.object(Server, "find_end", lambda s: find_end(s) and s.received))
 
 
 def detach_forgotten_at_restart(stack: ExitStack) -> None:
@@ -99,6 +124,27 @@ def ambiguous_timeline_rewound(stack: ExitStack) -> None:
     stack.enter_context(patch.object(history, "is_ambiguous", lambda *_: False))
 
 
+def interrupted_rewind_trusted(stack: ExitStack) -> None:
+    """A member uses its data after a failed rewind, without evidence that it is unchanged."""
+    observe = Follower.observe
+
+    def mutated(self: Follower, seen: Observation) -> None:
+        observe(self, replace(seen, is_changed_by_rewind=False))
+
+    stack.enter_context(patch.object(Follower, "observe", mutated))
+
+
+def cloned_without_diagnosis(stack: ExitStack) -> None:
+    """A replica is cloned only because it does not stream."""
+    observe = LocalState.observe
+
+    def mutated(self: LocalState, seen: Observation) -> None:
+        is_stalled = self.source and self.position and not seen.streaming
+        observe(self, replace(seen, clone_reason="no streaming") if is_stalled else seen)
+
+    stack.enter_context(patch.object(LocalState, "observe", mutated))
+
+
 def own_position_forgotten(stack: ExitStack) -> None:
     """A member does not compare its log with the position that it once had."""
     stack.enter_context(patch.object(LocalState, "recall", lambda *_: None))
@@ -138,10 +184,59 @@ def partial_record_remembered(stack: ExitStack) -> None:
     stack.enter_context(patch.object(LocalState, "_durable_position", mutated))
 
 
+def resumed_on_earlier_reports(stack: ExitStack) -> None:
+    """A suspended primary takes reports from before its new grant as the voters' confirmation."""
+
+    def mutated(self: Suspension) -> None:
+        self.is_resuming = True
+
+    stack.enter_context(patch.object(Suspension, "resume", mutated))
+
+
+def resumed_without_majority(stack: ExitStack) -> None:
+    """A new grant alone resumes a suspended primary."""
+    stack.enter_context(patch.object(suspension, "is_committed", lambda *_: True))
+
+
+def resumed_without_grant(stack: ExitStack) -> None:
+    """A suspended primary resumes as soon as the voters answer."""
+    is_confirmed = Suspension.is_confirmed
+
+    def mutated(self: Suspension, now: int) -> bool:
+        if not self.is_resuming:
+            self.resume()
+        return is_confirmed(self, now)
+
+    stack.enter_context(patch.object(Suspension, "is_confirmed", mutated))
+
+
+def suspension_unbounded(stack: ExitStack) -> None:
+    """A suspended primary still runs when the hold of its clients ends."""
+    stack.enter_context(patch.object(suspension, "SUSPENSION_MAX", NEVER))
+
+
+def asynchronous_primary_suspended(stack: ExitStack) -> None:
+    """A primary that commits alone keeps running while it is replaced."""
+    stack.enter_context(patch.object(Suspension, "obstacle", lambda *_: ""))
+
+
+def sync_set_shrunk_while_suspended(stack: ExitStack) -> None:
+    """A suspended primary removes the replicas that it cannot reach."""
+    stack.enter_context(patch.object(Member, "is_serving", Member.is_primary))
+
+
+def kill_trusted_during_start(stack: ExitStack) -> None:
+    """A kill confirms a demotion although a restart of the primary is waiting for the disk."""
+    stack.enter_context(patch.object(Member, "_may_start_server", lambda _: False))
+
+
 MUTANTS: dict[str, Callable[[ExitStack], None]] = {
     mutant.__name__.replace("_", "-"): mutant
     for mutant in (
         position_read_before_detach,
+        end_read_while_receiving,
+        backlog_ignored,
+        partial_record_reported,
         detach_forgotten_at_restart,
         offset_compared_without_epoch,
         sync_set_changed_in_wrong_order,
@@ -151,11 +246,20 @@ MUTANTS: dict[str, Callable[[ExitStack], None]] = {
         sync_set_read_from_minority,
         sync_set_used_before_commit,
         ambiguous_timeline_rewound,
+        interrupted_rewind_trusted,
+        cloned_without_diagnosis,
         own_position_forgotten,
         positions_of_peers_forgotten,
         positions_of_replicas_ignored,
         starting_members_not_awaited,
         intact_copy_rewound,
         partial_record_remembered,
+        resumed_on_earlier_reports,
+        resumed_without_majority,
+        resumed_without_grant,
+        suspension_unbounded,
+        asynchronous_primary_suspended,
+        sync_set_shrunk_while_suspended,
+        kill_trusted_during_start,
     )
 }

@@ -2,7 +2,8 @@
 
 Like PostgreSQL, it knows timelines only by number, applies a new source or setting with a delay,
 replays later than it flushes, serves its log to other replicas, and is unusable after an
-interrupted rewind. An offset is a number of log records.
+interrupted rewind. A replica connects to a source only when it has replayed its log, and may have
+received a part of a record. An offset is a number of log records.
 """
 
 import random
@@ -37,6 +38,9 @@ class Data:
     """A replica answers no query before it has replayed this far, but it can be promoted."""
     is_unmarked: bool = False
     """An operator has removed the mark of a replica. The next start restores it."""
+    is_changed_by_rewind: bool = False
+    first: int = 0
+    """The log before this offset has been removed, so no replica can receive it."""
 
     def copy(self) -> "Data":
         return Data(self.system, list(self.log), self.timeline, len(self.log))
@@ -86,7 +90,21 @@ class Server:
         """Whether the replica receives nothing for now."""
         self.replays = True
         """Whether the replica makes progress in its log."""
+        self.hangs = False
+        """Whether the disk completes no write. Observations and actions then hang too."""
+        self.reloads = True
+        """Whether the removal of the replica's source takes effect."""
+        self.finds_end = True
+        """Whether a detached replica can tell the end of its log before it has replayed it."""
+        self.replay_rate = 50
+        """The records that the replica replays in one step."""
         self.problem = self.adoption_problem = ""
+        self.refuses_streaming = False
+        """Whether the server has no WAL sender left."""
+        self.repair_error = ""
+        """Why rewinds and clones fail before they change anything."""
+        self.repairs: list[model.Fetch | model.Rewind] = []
+        self._can_rewind = False
         self._servers, self._ledger, self._rng = servers, ledger, rng
         self._is_connected = is_connected
         self._staging: Data | None = None
@@ -98,6 +116,7 @@ class Server:
         self._source = self._configured_source = ""
         self._standbys = SyncReplicas(())
         self._replayed = self._streaming = 0
+        self._has_streamed = self._has_partial_record = False
         self._waiting: list[int] = []
         self._flushed: dict[NodeName, int] = {}
 
@@ -118,6 +137,11 @@ class Server:
             return False
         return self.primary or self._replayed >= max(data.consistent_at, data.opens_at)
 
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the server runs as a primary although another has been promoted since."""
+        return self.primary and self._promotion != self._ledger.promotions
+
     def observe(self) -> Observation:
         data = self.data
         if data is None:
@@ -129,11 +153,14 @@ class Server:
             primary=self.primary,
             timeline=data.timeline,
             offset=self._replayed,
+            backlog=len(data.log) - self._replayed if self.running else 0,
+            end=self.find_end() if self.running and self.finds_end and not self.primary else None,
             settled=not (self._source or self.primary)
             and self.running
             and self._replayed == len(data.log) >= data.consistent_at,
             streaming=self._streaming,
-            source_reachable=self._reaches(self._source) and not (self._streaming or self.lags),
+            clone_reason=self._diagnose(data),
+            is_changed_by_rewind=data.is_changed_by_rewind,
             unused=len(data.log) == 1,
             flushed=dict(self._flushed),
             serves_copies=self.primary,
@@ -142,6 +169,24 @@ class Server:
             adoption_problem=self.adoption_problem,
         )
 
+    @property
+    def received(self) -> int:
+        """The flushed offset, which can lie within a record."""
+        return len(self.data.log) + self._has_partial_record if self.data else 0
+
+    def find_end(self) -> int | None:
+        return None if self._source or self.data is None else len(self.data.log)
+
+    def _diagnose(self, data: Data) -> str:
+        if self._streaming or not self._reaches(self._source):
+            return ""
+        source, end = self._servers[self._source], len(data.log)
+        if (theirs := source.data) is None or not source.primary:
+            return ""
+        if theirs.timeline < data.timeline or theirs.log[end - 1 : end] != data.log[-1:]:
+            return "the logs have diverged"
+        return "the log has been removed" if end < theirs.first else ""
+
     def tick(self) -> None:
         data = self.data
         if not self.running or data is None:
@@ -149,14 +194,14 @@ class Server:
         if self.primary:
             self._commit(data)
             return
-        if self._rng.random() < 0.4:
+        if self._rng.random() < 0.4 and self.reloads:
             self._source = self._configured_source
         self._receive(data)
         if self._rng.random() < 0.7 and self.replays:
-            self._replayed = min(len(data.log), self._replayed + 50)
+            self._replayed = min(len(data.log), self._replayed + self.replay_rate)
 
     def _commit(self, data: Data) -> None:
-        if len(self._waiting) < 200:
+        if len(self._waiting) < 200 and not self.hangs:
             self._append(data)
             self._waiting.append(len(data.log))
         self._flushed = {
@@ -181,29 +226,37 @@ class Server:
         return bool(node) and self._servers[node].ready and self._is_connected(self.node, node)
 
     def _receive(self, data: Data) -> None:
-        self._streaming = 0
-        if not self._reaches(self._source):
+        may_stream, self._streaming = self._streaming or self._replayed == len(data.log), 0
+        if not (may_stream and self._reaches(self._source)):
             return
         source = self._servers[self._source]
         theirs, end = source.data, len(data.log)
         assert theirs is not None
         if theirs.system != data.system or theirs.timeline < data.timeline:
             return
+        if source.refuses_streaming or end < theirs.first:
+            return
         data.timeline = theirs.timeline
         if end > len(theirs.log) or theirs.log[end - 1].timeline != data.log[-1].timeline:
             return
         if theirs.log[end - 1] != data.log[-1]:
             return  # The next record's link to its predecessor does not match.
-        if not self.lags:
-            data.log += theirs.log[end : end + self._rng.randint(0, 40)]
+        if not (self.lags or self.hangs):
+            available = len(theirs.log) if source._has_streamed else source._replayed
+            data.log += theirs.log[end : min(available, end + self._rng.randint(0, 40))]
+        self._has_streamed, self._has_partial_record = True, len(data.log) < len(theirs.log)
         self._streaming = data.log[-1].timeline
         if source.primary:
             source._flushed[self.node] = len(data.log)
 
     def begin(self, action: Action) -> None:
         """Apply the part of an action that remains if it is interrupted."""
+        if isinstance(action, model.Fetch | model.Rewind):
+            self.repairs.append(action)
         if isinstance(action, model.Rewind) and self.data is not None:
-            self.data.is_damaged = True
+            self._can_rewind = self._reaches(action.source) and not self.repair_error
+            if self._can_rewind:
+                self.data.is_damaged = self.data.is_changed_by_rewind = True
         elif isinstance(action, model.Install) and self._rng.random() < 0.5:
             self.data = None
 
@@ -228,7 +281,7 @@ class Server:
         assert self.data is not None and not self.running
         if self.data.is_damaged:
             raise Violation("damaged data", f"{self.node} starts after an interrupted rewind")
-        self.data.is_unmarked = False
+        self.data.is_unmarked = self.data.is_changed_by_rewind = False
         self.running, self._replayed = True, max(1, len(self.data.log) - 100)
         self.data.consistent_at = max(self.data.consistent_at, self._replayed + 1) - 1
         if sync_replicas is not None:
@@ -246,6 +299,8 @@ class Server:
         theirs = self._servers[action.source].data
         if theirs is None or not self._reaches(action.source):
             return "cannot connect"
+        if self.repair_error or (isinstance(action, model.Rewind) and not self._can_rewind):
+            return self.repair_error or "cannot connect"
         if isinstance(action, model.Fetch):
             self._staging = theirs.copy()
             return ""
@@ -256,6 +311,7 @@ class Server:
         if theirs.log[:common] != data.log[:common]:
             raise Violation("damaged data", f"{self.node} is rewound across an ambiguous timeline")
         self.data = Data(data.system, data.log[:common], theirs.timeline, len(theirs.log))
+        self.data.is_changed_by_rewind = True
         return ""
 
     def _reconfigure(

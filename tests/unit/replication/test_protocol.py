@@ -10,6 +10,7 @@ from hamgr.model.types import SECOND
 from hamgr.replication.member import RECOVERY_WAIT, SAVE_INTERVAL, Member, Score
 from hamgr.replication.model import (
     Data,
+    Fetch,
     Install,
     Loss,
     Mode,
@@ -68,6 +69,78 @@ def summary(run: Adversary, name: str) -> Summary:
     own = member(run, name)
     reports = {each.node: each for each in (*own.local.peers(run.now), own.report(run.now))}
     return summarize(run.site.policy, reports, {})
+
+
+def clones(run: Adversary, name: str) -> int:
+    """Return the number of clones that a member has begun since the last call."""
+    repairs, run.site.servers[name].repairs = run.site.servers[name].repairs, []
+    return sum(isinstance(each, Fetch) for each in repairs)
+
+
+def rewinding(error: str = "") -> Adversary:
+    """Return a database whose former primary n1 has just begun a rewind."""
+    run = started()
+    run.site.servers["n1"].repair_error = error
+    isolate(run, "n1")
+    run.promote("n2")
+    assert commits_during(run, 5)
+    run.heal()
+    for _ in range(200):
+        run.tick()
+        if member(run, "n1").state() is State.REWINDING:
+            return run
+    raise AssertionError("n1 is not rewound")
+
+
+def cut_power_during_rewind() -> None:
+    run = rewinding()
+    run.site.power_off("n1")
+    assert run.recover() == ""
+    assert clones(run, "n1") == 1
+
+
+def refuse_streaming_for_a_while() -> None:
+    run = started()
+    clones(run, "n2")
+    run.site.servers["n1"].refuses_streaming = True
+    run.wait(40)
+    run.site.servers["n1"].refuses_streaming = False
+    assert run.recover() == ""
+    if clones(run, "n2"):
+        raise Violation("needless clone", "n2 could have streamed")
+
+
+@pytest.mark.parametrize("loses_power", [False, True])
+def test_rewind_that_changed_nothing_is_repeated_with_growing_pauses(loses_power: bool) -> None:
+    run = rewinding("no space")
+    if loses_power:
+        run.site.power_off("n1")
+    run.wait(45)
+    assert 3 <= len(run.site.servers["n1"].repairs) <= 6
+    assert member(run, "n1").problem(run.now) == "no space"
+    assert member(run, "n1").local.position
+    run.site.servers["n1"].repair_error = ""
+    assert run.recover() == ""
+    assert clones(run, "n1") == 0
+
+
+@pytest.mark.parametrize("log_returns", [False, True])
+def test_replica_tries_streaming_between_failed_clones(log_returns: bool) -> None:
+    run = started()
+    clones(run, "n2")
+    run.cut("log", "n1", "n2")
+    run.wait(2)
+    data, replica = run.site.servers["n1"].data, run.site.servers["n2"]
+    assert data is not None
+    data.first, replica.repair_error = len(data.log) - 10, "no space"
+    run.heal()
+    run.wait(45)
+    assert 3 <= clones(run, "n2") <= 5
+    data.first, replica.repair_error = 0 if log_returns else data.first, ""
+    assert run.recover() == ""
+    run.wait(1)
+    assert clones(run, "n2") == (not log_returns)
+    assert member(run, "n2").problem(run.now) == ""
 
 
 def test_lagging_successor_catches_up_before_its_promotion() -> None:
@@ -387,6 +460,7 @@ def promote_restored_machine_while_replicas_start() -> None:
         run.site.power_off(each.node)
         assert each.data is not None
         each.replays, each.data.consistent_at = False, len(each.data.log)
+        each.finds_end = False
     assert not try_promotion(run, "n1")
     for each in replicas:
         each.replays = True
@@ -506,7 +580,7 @@ def test_restored_holder_is_advised_and_accepted_between_two_promotions() -> Non
 
 def test_last_primary_does_not_wait_forever_for_a_hung_replica() -> None:
     run = started(WITNESSED)
-    run.site.servers["n2"].replays = False
+    run.site.servers["n2"].replays = run.site.servers["n2"].finds_end = False
     for name in run.site.nodes:
         run.site.power_off(name)
     run.wait(5)
@@ -533,7 +607,7 @@ def test_replica_that_was_stopped_for_long_is_awaited(
         patch.setattr(
             run.site.servers["n2"],
             "observe",
-            lambda: replace(observe(), offset=0, ready=False, settled=False),
+            lambda: replace(observe(), offset=0, ready=False, settled=False, end=None),
         )
         member(run, "n2").run_as_replica()
         run.heal()
@@ -632,7 +706,181 @@ def test_remembered_positions_block_no_failover_without_a_restore(event: str, mo
         assert commits_during(run, 2 + (LOSS_WAIT / SECOND if mode is Mode.ASYNCHRONOUS else 0))
 
 
+def grant_to_replaced_primary() -> None:
+    run = started()
+    run.wait(1)
+    isolate(run, "n1")
+    run.suspend("n1")
+    run.promote("n2")
+    run.wait(1.2)
+    assert member(run, "n2").is_primary
+    run.promote("n1")
+    run.wait(1)
+
+
+def replace_suspended_primary(mode: Mode = Mode.SYNCHRONOUS) -> None:
+    run = started(replace(THREE, mode=mode))
+    run.site.ledger.tolerates_loss = mode is Mode.ASYNCHRONOUS
+    run.wait(1)
+    isolate(run, "n1")
+    run.suspend("n1")
+    run.wait(0.5)
+    run.promote("n2")
+    run.wait(8 if mode is Mode.ASYNCHRONOUS else 16)
+    assert member(run, "n1").is_demoted
+    assert member(run, "n2").is_primary
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_suspended_primary_resumes_with_its_sync_set(is_alone: bool) -> None:
+    run = started(WITNESSED)
+    run.cut("log", "n1", "n2")
+    run.wait(8 if is_alone else 0)
+    run.suspend("n1")
+    run.wait(8)
+    run.promote("n1")
+    run.wait(1)
+    record = member(run, "n1").stored.sync_set
+    assert record is not None and record.members == (("n1",) if is_alone else ("n1", "n2"))
+    assert member(run, "n1").is_serving
+    assert run.site.ledger.promotions == 1
+
+
+def test_suspension_ends_in_maintenance() -> None:
+    run = started()
+    run.suspend("n1")
+    member(run, "n1").paused = True
+    run.wait(11)
+    assert not run.site.servers["n1"].primary
+
+
+def test_successor_does_not_wait_for_a_suspended_primary_to_replicate() -> None:
+    run = started(WITNESSED)
+    run.suspend("n1")
+    run.cut("log", "n1", "n2")
+    run.promote("n2")
+    run.wait(1.5)
+    assert commits_during(run, 0.5)
+
+
+@pytest.mark.parametrize(("seed", "seconds"), [(1, 0.5), (2, 0.5), (3, 3), (4, 3)])
+def test_former_holder_resumes_when_the_network_returns(seed: int, seconds: float) -> None:
+    failover = Fault(at=8 * SECOND, kind="isolate", target="holder", duration=SECOND, amount=1)
+    cut = replace(failover, at=18 * SECOND, duration=int(seconds * SECOND))
+    faults = (failover, *(replace(cut, target=name) for name in THREE.members))
+    world = DatabaseWorld(
+        Scenario(seed=seed, groups=("replicas",), settle=8 * SECOND, faults=faults)
+    )
+    assert world.run().violations == ()
+    assert (world.site.ledger.promotions, world.site.resumptions) == (2, 1)
+
+
+def demote_while_restart_hangs() -> None:
+    run = started()
+    primary = member(run, "n1")
+    primary.restart()
+    while not isinstance(primary.action, Start):
+        run.tick()
+    run.hang_disk("n1")
+    primary.run_as_replica()
+    run.wait(6)
+    run.heal()
+    assert run.recover() == ""
+
+
+def lagging(name: str, policy: Policy = THREE) -> Adversary:
+    """Return a database in which one replica needs more than a minute for its replay."""
+    run = started(policy)
+    run.slow_replay(name)
+    run.wait(8)
+    return run
+
+
+def fail_over_with_log_of_lagging_member() -> None:
+    run = lagging("n3")
+    run.cut("log", "n1", "n2")
+    assert commits_during(run, 1)
+    run.switch_off("n1")
+    run.promote("n2")
+    assert commits_during(run, 2)
+    assert summary(run, "n2").members[2].backlog
+    run.heal()
+    assert run.recover() == ""
+
+
+def fail_over_after_partial_record() -> None:
+    run = lagging("n3")
+    replica = run.site.servers["n3"]
+    while replica.data and replica.received == len(replica.data.log):
+        run.tick()
+    run.switch_off("n1")
+    run.promote("n2")
+    run.wait(2)
+    run.heal()
+    assert run.recover() == ""
+
+
+def fail_over_while_lagging_member_receives() -> None:
+    run = lagging("n3")
+    run.site.servers["n3"].reloads = False
+    for name in ("n2", "n3"):
+        run.cut("reports", name, "n1")
+    run.promote("n2")
+    run.wait(10)
+
+
+def test_lagging_member_is_reported_and_ranks_lower_for_a_while() -> None:
+    run = lagging("n2")
+    slow, current = member(run, "n2"), member(run, "n3")
+    assert slow.score(run.now).value < 0 < current.score(run.now).value
+    assert [each.node for each in summary(run, "n1").members if each.problem] == ["n2"]
+    run.heal()
+    run.wait(10)
+    assert not any(each.problem for each in summary(run, "n1").members)
+    assert 0 < slow.score(run.now).value < current.score(run.now).value
+    run.wait(60)
+    assert slow.score(run.now) == current.score(run.now)
+
+
+def test_lagging_candidate_gives_way_to_a_current_member() -> None:
+    run = lagging("n2")
+    run.switch_off("n1")
+    run.promote("n2")
+    run.wait(1)
+    assert member(run, "n2").failure
+    assert member(run, "n2").score(run.now).value < 0 < member(run, "n3").score(run.now).value
+
+
+def test_only_replica_reports_progress_while_it_replays() -> None:
+    run = lagging("n2", WITNESSED)
+    run.switch_off("n1")
+    run.promote("n2")
+    for replays in (True, False, True):
+        run.site.servers["n2"].replays, before = replays, member(run, "n2").progress
+        run.wait(10)
+        assert (member(run, "n2").progress > before) is replays
+        assert not summary(run, "n3").obstacle
+    assert commits_during(run, 90)
+
+
+def test_strict_mode_does_not_commit_without_the_lagging_replica() -> None:
+    run = lagging("n3", replace(THREE, mode=Mode.STRICT))
+    run.switch_off("n1")
+    run.promote("n2")
+    assert commits_during(run, 10) == 0
+    assert member(run, "n2").is_primary
+
+
 SCENARIOS: dict[str, Callable[[], object]] = {
+    "resumed-on-earlier-reports": grant_to_replaced_primary,
+    "resumed-without-majority": grant_to_replaced_primary,
+    "resumed-without-grant": lambda: test_suspended_primary_resumes_with_its_sync_set(False),
+    "suspension-unbounded": replace_suspended_primary,
+    "asynchronous-primary-suspended": lambda: replace_suspended_primary(Mode.ASYNCHRONOUS),
+    "sync-set-shrunk-while-suspended": replace_suspended_primary,
+    "backlog-ignored": fail_over_with_log_of_lagging_member,
+    "partial-record-reported": fail_over_after_partial_record,
+    "end-read-while-receiving": fail_over_while_lagging_member_receives,
     "own-position-forgotten": promote_restored_replica,
     "positions-of-peers-forgotten": lambda: test_restored_machine_is_not_promoted(
         "n2", "n1", False
@@ -644,7 +892,10 @@ SCENARIOS: dict[str, Callable[[], object]] = {
     "detach-forgotten-at-restart": restart_detached_member,
     "offset-compared-without-epoch": promote_longer_abandoned_branch,
     "superseded-primary-believed": fail_over_while_superseded_primary_reports,
+    "kill-trusted-during-start": demote_while_restart_hangs,
     "barrier-skipped": lose_primary_while_replica_joins,
+    "interrupted-rewind-trusted": cut_power_during_rewind,
+    "cloned-without-diagnosis": refuse_streaming_for_a_while,
     "sync-set-read-from-minority": promote_replica_that_missed_a_change,
 }
 
