@@ -184,7 +184,11 @@ class DriverManager:
                     # A value that cannot be encoded must fail here, where the error is contained.
                     valid = msgspec.json.decode(msgspec.json.encode(details), type=ServiceDetails)
                     problem = self._secrets.mask(valid.problem)
-                    result.setdefault(group, {})[service] = replace(valid, problem=problem)
+                    result.setdefault(group, {})[service] = replace(
+                        valid,
+                        problem=problem,
+                        archive_error=self._secrets.mask(valid.archive_error),
+                    )
                 for (group, service), error in driver.installation_errors().items():
                     known = result.setdefault(group, {}).get(service, ServiceDetails())
                     result[group][service] = replace(known, installation_error=str(error))

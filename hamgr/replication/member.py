@@ -226,6 +226,12 @@ class Member:
             report = replace(report, is_impaired=True, serves_copies=False, should_move=moves)
         return report
 
+    @property
+    def can_commit(self) -> bool:
+        """Whether a flush has just been proven, and commits do not wait for a missing replica."""
+        is_waiting = self._manager is not None and self._manager.is_waiting
+        return self.local.seen.ready and not self.flush.age and not is_waiting
+
     def problem(self, now: Instant) -> str:
         """Return the local fault that an operator should know of, or ""."""
         problem = self.disk_error or self.flush.problem or self._follower.data_problem(now)

@@ -375,6 +375,12 @@ def _has_no_lag(report: Report, details: Mapping[str, str]) -> bool:
     return report.server.phase is Phase.REPLICA and lags == ["0"]
 
 
+def _lags_far(details: Mapping[str, str]) -> bool:
+    """Return whether the lag is twice the default at which the database throttles its primary."""
+    limits = {"lag_s": 20, "lag_transactions": 50000}
+    return any(int(details.get(name, 0)) > limit for name, limit in limits.items())
+
+
 def summarize(member: Member, details: Mapping[NodeName, dict[str, str]], now: Instant) -> Summary:
     """Describe all members, as `member` sees them."""
     reports = {**member.peers(now), member.report.node: member.report}
@@ -384,6 +390,7 @@ def summarize(member: Member, details: Mapping[NodeName, dict[str, str]], now: I
             state=display_state(report),
             timeline=report.server.term,
             lag=0 if _has_no_lag(report, details.get(node, {})) else None,
+            is_candidate=not _lags_far(details.get(node, {})),
             in_sync_set=report.server.phase in WORKING,
             problem=report.problem,
             details=details.get(node, {}),

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from hamgr.model.types import NodeName
 from hamgr.replication import election, history
-from hamgr.replication.model import NO_BALLOT, NO_POSITION, Policy, Position, Report, State
+from hamgr.replication.model import NO_BALLOT, NO_POSITION, Mode, Policy, Position, Report, State
 
 ERROR = "error"
 """The detail that holds an error of the driver's background work."""
@@ -16,7 +16,12 @@ PENDING_RESTART = "pending_restart"
 TRANSACTIONS = "transactions"
 """The detail that counts the finished transactions, for the throughput in `hamgr report`."""
 LAST_FLUSH = "last_flush"
-"""The detail that holds the Unix time, in seconds, of the last proven flush (rule R12)."""
+"""The detail that holds the Unix time, in seconds, of the last proven flush (rule R12). It does
+not advance while commits wait for a missing replica."""
+ARCHIVE_ERROR = "archive_error"
+"""The detail that says why the log is not archived."""
+CRASHES = "crashes"
+"""The detail that counts the recent crashes of a server that its worker restarts."""
 OPERATION = "operation"
 """The detail that names a restart or reinitialization that has been ordered and not finished."""
 _INCOMPATIBLE = "its worker runs an incompatible version of hamgr; upgrade all nodes"
@@ -34,6 +39,8 @@ class MemberSummary(Struct, frozen=True, kw_only=True):
     backlog: int = 0
     """The bytes of its own log that a replica has yet to replay. It is known without a primary."""
     in_sync_set: bool = False
+    is_candidate: bool = True
+    """Neither the configuration, the sync set nor its lag keeps it from taking over promptly."""
     problem: str = ""
     """Why the member does not work or does not replicate, or ""."""
     details: dict[str, str] = {}
@@ -117,6 +124,9 @@ def summarize(
             if primary and report and report is not primary and report.position
             else None,
             in_sync_set=record is not None and node in record.members,
+            is_candidate=node not in policy.never_promote
+            and not (report and report.is_lagging)
+            and (policy.mode is Mode.ASYNCHRONOUS or bool(record and node in record.members)),
             backlog=report.backlog if report else 0,
             problem=report.problem or _replay_problem(policy, report) if report else "",
             details=details.get(node, {}) if report else {},

@@ -77,6 +77,11 @@ class SyncSetManager:
         self._waiting_since: Instant | None = None
         """Since when no replica that commits wait for has been streaming."""
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether commits wait, because no synchronous replica is streaming."""
+        return self._waiting_since is not None
+
     def problem(self, policy: Policy, record: SyncSet, now: Instant) -> str:
         """Return a message if commits have waited for longer than the sync set takes to shrink."""
         if self._waiting_since is None or now - self._waiting_since < (

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from hamgr.control import AgentStatus
 from hamgr.model.types import GroupName
 from hamgr.replication.model import State
-from hamgr.replication.summary import Summary
+from hamgr.replication.summary import LAST_FLUSH, Summary
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import (
     GroupRow,
@@ -23,7 +23,6 @@ from hamgr.status.model import (
 )
 
 FLUSH_AGE_MAX_S = 6
-LAST_FLUSH = "last_flush"
 
 
 def database_problems(agent: AgentStatus, group: GroupName) -> Iterator[Problem]:
@@ -81,7 +80,7 @@ def _commits(
 
 
 def _has_ready_replica(subject: str, summary: Summary) -> Requirement:
-    if any(each.state is State.STREAMING and not each.problem for each in summary.members):
+    if any(each.state is State.STREAMING and each.is_candidate for each in summary.members):
         return met(ProblemCode.NO_READY_REPLICA, subject)
     text = f"{subject} has no replica that could take over promptly"
     return degraded(ProblemCode.NO_READY_REPLICA, subject, text)

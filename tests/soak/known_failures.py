@@ -4,7 +4,7 @@ The soak test prints them, and leaves them out unless --kinds or --all-kinds ask
 also in docs/reference/limitations.md. Remove an entry in the commit that fixes it.
 """
 
-_NOT_DETECTED = "commits wait, no failover occurs, and the status stays healthy"
+_NOT_DETECTED = "commits wait, and no failover occurs"
 
 KNOWN_FAILURES: dict[str, dict[str, str]] = {
     "postgresql": {},

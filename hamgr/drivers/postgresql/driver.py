@@ -11,7 +11,7 @@ from hamgr.drivers.postgresql import settings as keys
 from hamgr.drivers.postgresql.checks import Service
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.replicated.driver import ReplicatedDriver
-from hamgr.drivers.settings import Diagnosis
+from hamgr.drivers.settings import Diagnosis, Offer
 from hamgr.drivers.units.definition import Profile
 from hamgr.model.types import SECOND, Duration
 from hamgr.options.issues import Issues
@@ -73,6 +73,12 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
     def diagnose(cls, services: Sequence[Service]) -> Iterable[Diagnosis]:
         """Return the findings for `hamgr doctor`."""
         return [each for service in services for each in checks.diagnose(service)]
+
+    @classmethod
+    def offer(cls, settings: PostgresqlSettings) -> Offer:
+        """Return the server's port and the user's certificates."""
+        files = (settings.tls.ca_file, settings.tls.cert_file) if settings.tls else ()
+        return Offer(port=settings.port, certificates=files, is_database=True)
 
     @classmethod
     def profile(cls, settings: PostgresqlSettings) -> Profile:

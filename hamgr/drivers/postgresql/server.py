@@ -35,7 +35,7 @@ from hamgr.files import sync_directory
 from hamgr.model.types import NodeName
 from hamgr.replication import model
 from hamgr.replication.model import Action, Mode, Observation, Report, State, SyncReplicas
-from hamgr.replication.summary import ERROR, PENDING_RESTART, TRANSACTIONS
+from hamgr.replication.summary import ARCHIVE_ERROR, ERROR, PENDING_RESTART, TRANSACTIONS
 
 log = logging.getLogger(__name__)
 
@@ -136,7 +136,6 @@ class PostgresServer:
         errors = (
             self._error,
             periodic.source_error,
-            periodic.archiver.problem,
             files.parameter_error,
             files.hba_error,
             periodic.config_error,
@@ -146,6 +145,7 @@ class PostgresServer:
             **self._repairs.progress,
             TRANSACTIONS: str(periodic.transactions or ""),
             PENDING_RESTART: ", ".join(periodic.pending_restart),
+            ARCHIVE_ERROR: periodic.archiver.problem,
             ERROR: next(filter(None, errors), ""),
         }
         return {name: value for name, value in details.items() if value}

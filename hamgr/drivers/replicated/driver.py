@@ -17,7 +17,7 @@ from hamgr.drivers.base import ActionResult, DriverContext
 from hamgr.drivers.replicated.client_hold import ClientHold
 from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Status
 from hamgr.drivers.replicated.unit_worker import UnitWorker
-from hamgr.drivers.settings import ACTIONS, Monitor, Offer, ServiceConfig, ServiceKey, SettingsT
+from hamgr.drivers.settings import ACTIONS, Monitor, ServiceConfig, ServiceKey, SettingsT
 from hamgr.drivers.units.definition import Unit
 from hamgr.drivers.units.driver import UnitDriver, worker_stop_time_s
 from hamgr.drivers.units.processes import members, survivors
@@ -28,7 +28,15 @@ from hamgr.options.values import TimeSpan
 from hamgr.ports import DetailValue, ServiceDetails
 from hamgr.replication.actions import Result
 from hamgr.replication.model import Policy, State
-from hamgr.replication.summary import ERROR, LAST_FLUSH, TRANSACTIONS, MemberSummary, Summary
+from hamgr.replication.summary import (
+    ARCHIVE_ERROR,
+    CRASHES,
+    ERROR,
+    LAST_FLUSH,
+    TRANSACTIONS,
+    MemberSummary,
+    Summary,
+)
 
 log = logging.getLogger(__name__)
 
@@ -66,12 +74,6 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
     @abstractmethod
     def worker_settings(cls, settings: SettingsT) -> dict[str, Any]:
         """Return the settings in a form that msgspec can encode."""
-
-    @classmethod
-    def offer(cls, settings: SettingsT) -> Offer:
-        """Return the server's port."""
-        profile = cls.profile(settings)
-        return Offer(port=profile.port if profile else 0, is_database=True)
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
@@ -306,6 +308,11 @@ def member_details(member: MemberSummary) -> ServiceDetails:
     for name in (TRANSACTIONS, LAST_FLUSH):
         if name in details:
             values[name] = int(details.pop(name))
+    crashes, archive_error = int(details.pop(CRASHES, 0)), details.pop(ARCHIVE_ERROR, "")
     return ServiceDetails(
-        values={**values, **details}, problem=problem, not_replicating=not is_replicating
+        values={**values, **details},
+        crashes=crashes,
+        archive_error=archive_error,
+        problem=problem,
+        not_replicating=not is_replicating,
     )

@@ -266,7 +266,7 @@ class Runtime(BaseRuntime[Report, Server]):
         """Do the work that must not wait for an observation or an action."""
         member = self._member
         while True:
-            if member.local.seen.ready and not member.flush.age:
+            if member.can_commit:
                 self._last_flush = int(time.time())
             if member.supervise(time.monotonic_ns()) and server.kill():
                 log.warning("%s: killed the server, because it did not stop", self._config.name)

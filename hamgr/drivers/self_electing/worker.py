@@ -17,6 +17,7 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.replicated.messages import Configure, Operation, Status
 from hamgr.drivers.replicated.runtime import BaseRuntime, RuntimeHandler
 from hamgr.drivers.replicated.system import ServerError, change_user
+from hamgr.drivers.self_electing.evidence import Evidence
 from hamgr.drivers.self_electing.server import Server
 from hamgr.drivers.self_electing.settings import ServerSettings, prerequisites
 from hamgr.model.effects import RunService
@@ -89,6 +90,7 @@ class Runtime(BaseRuntime[Report, Server]):
         self._action: asyncio.Task[str] | None = None
         self._measured: dict[str, str] = {}
         """The latest result of `Server.measure`, and the error of the background work."""
+        self._evidence = Evidence()
         self._sent: Report | None = None
         self._logged: tuple[object, str] = (None, "")
         self._spawn(self._report_periodically())
@@ -106,6 +108,7 @@ class Runtime(BaseRuntime[Report, Server]):
             self._is_observed = False
             self._spawn(self._watch(server))
             self._spawn(self._maintain(server))
+            self._spawn(self._evidence.prove_flushes(server.data, self._is_primary))
         else:
             self._is_observed, problem = True, self._unavailable if is_member else ""
             self._member.observe(Observation(phase=Phase.STOPPED, problem=problem))
@@ -214,6 +217,10 @@ class Runtime(BaseRuntime[Report, Server]):
             observation = await run_blocking(partial(_observe, server))
             if observation.phase is Phase.STOPPED and not observation.problem:
                 observation = replace(observation, problem=await server.exit_error())
+            self._evidence.observed(
+                is_working=observation.phase in WORKING,
+                has_exited=observation.phase is Phase.STOPPED and bool(observation.problem),
+            )
             if completed is None:
                 self._member.observe(observation)
             else:
@@ -297,7 +304,7 @@ class Runtime(BaseRuntime[Report, Server]):
         )
 
     def _details(self) -> dict[str, str]:
-        details = dict(self._measured)
+        details = self._measured | self._evidence.details()
         if self._member.operation:
             details[OPERATION] = "restart" if self._member.operation is Action.STOP else "reinit"
         return details

@@ -75,7 +75,8 @@ def count(cluster: Cluster, node: str, state: str) -> int:
 
 
 def error(cluster: Cluster, node: str) -> str:
-    return str(cluster.member(node)["details"].get("error", ""))
+    details = cluster.member(node)["details"]
+    return str(details.get("error", "") + details.get("archive_error", ""))
 
 
 def complete_files(cluster: Cluster, node: str, number: int) -> list[str]:
