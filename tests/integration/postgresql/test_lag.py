@@ -123,6 +123,21 @@ class TestThreeMembers:
             assert fail_over(cluster) == current
             assert cluster.postmaster(slow) == postmaster
 
+    def test_clients_cannot_use_up_what_a_failover_needs(self, cluster: Cluster) -> None:
+        old, replicas = cluster.primary(), cluster.replicas()
+        with cluster.checked(), ExitStack() as stack:
+            for node in replicas:
+                locker = stack.enter_context(closing(connect(cluster, node)))
+                for options in ({"replication": "database"}, {}):
+                    with pytest.raises(psycopg.OperationalError):
+                        for _ in range(200):
+                            stack.enter_context(closing(connect(cluster, node, **options)))
+                with pytest.raises(psycopg.errors.OutOfMemory):
+                    locker.execute(b"SELECT pg_advisory_lock(generate_series(1, 1000000))")
+            cluster.lab.crash(old)
+            [other] = {*replicas} - {cluster.primary(other_than=old)}
+            cluster.wait(lambda: cluster.member(other).get("state") == "streaming", "streaming")
+
     def test_queries_that_block_the_replay_are_ended(self, cluster: Cluster) -> None:
         old = cluster.primary()
         cluster.sql(old, "CREATE TABLE report ()")
