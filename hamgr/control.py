@@ -393,7 +393,7 @@ class DatabaseCommand(_Command, frozen=True, tag="database"):
     group: GroupName
     service: str
     operation: str
-    """One of "accept-loss", "checkpoint", "reinit" and "restart"."""
+    """One of "accept-loss", "reinit" and "restart"."""
     node: NodeName
 
 

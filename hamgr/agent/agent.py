@@ -340,7 +340,8 @@ class Agent:
             self._housekeeping.extend_systemd_timeout()
 
     def _max_service_time(self) -> Duration:
-        return max_service_time(self._config.current.merged_spec)
+        spec = self._config.current.merged_spec
+        return spec.prepare_timeout + max_service_time(spec)
 
     async def _open_recorder(self) -> None:
         await self._disk.call("open the flight recorder", self._recorder.open)

@@ -1,7 +1,6 @@
 """`hamgr switchover`, `standby`, `resume`, `clear` and `maintenance`."""
 
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +10,6 @@ from hamgr.cli import completion, screen
 from hamgr.cli.requests import EXIT_HELP, request_options, run_request
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.database import checkpoint_databases
 from hamgr.client.operations import new_request_id
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind
@@ -33,14 +31,14 @@ def switchover(group: str, target: str, **options: Any) -> None:
     """Move GROUP to another node.
 
     The group is stopped on its holder and then started on the target. If the group has `failback`
-    set, it may move back later.
+    set, it may move back later. A PostgreSQL primary first waits for the target to catch up. If
+    that takes too long, the switchover is refused and the primary keeps serving.
     """
     warnings = [f"{group} will be stopped and then started on {target or 'its successor'}."]
     if screen.is_interactive() and not options["yes"]:
         warnings += _switchover_risks(group, target, options["run_dir"])
     request = Request(id=new_request_id(), kind=RequestKind.SWITCHOVER, group=group, node=target)
-    prepare = partial(checkpoint_databases, group, options["run_dir"])
-    run_request(request, " ".join(warnings), prepare=prepare, **options)
+    run_request(request, " ".join(warnings), **options)
 
 
 def _switchover_risks(group: str, target: str, run_dir: Path) -> Iterator[str]:
@@ -64,7 +62,8 @@ def _switchover_risks(group: str, target: str, run_dir: Path) -> Iterator[str]:
 def standby(node: str, **options: Any) -> None:
     """Move all groups off NODE and keep them off until `hamgr resume`.
 
-    The node continues to vote. A group stays if it is in maintenance or no other node can run it.
+    The node continues to vote. A group stays if it is in maintenance, if no other node can run it,
+    or until the target of a database has caught up.
 
     Exit status: 0 done; 1 refused or cancelled; 3 result unknown; 4 NODE is in standby but still
     runs groups, so do not power it off.

@@ -47,7 +47,6 @@ def run_request(
     warning: str = "",
     *,
     retype: str = "",
-    prepare: Callable[[], None] = lambda: None,
     yes: bool,
     as_json: bool,
     config: Path,
@@ -57,7 +56,6 @@ def run_request(
     """Submit a request, print its result and exit.
 
     If there is a `warning`, the operator must confirm first, and also type `retype` if it is set.
-    `prepare` is called after the confirmation.
     """
     started = time.monotonic()
     command = _COMMAND_NAMES.get(request.kind, request.kind)
@@ -72,7 +70,6 @@ def run_request(
     else:
         request = replace(request, by=operations.current_operator())
         with screen.progress(title, quiet=as_json) as progress:
-            prepare()
             outcome = operations.submit(request, run_dir, config, timeout, progress)
     if as_json:
         screen.echo_json(

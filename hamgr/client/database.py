@@ -2,12 +2,10 @@
 
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.model.types import GroupName, NodeName
 from hamgr.replication.model import State
 from hamgr.replication.summary import LAST_FLUSH, OPERATION, PENDING_RESTART, MemberSummary, Summary
@@ -105,12 +103,6 @@ class Database:
                     "so repair it or restart single nodes with --node"
                 )
 
-    def checkpoint_primary(self) -> None:
-        """Shorten the primary's next shutdown. Raises DatabaseError."""
-        for member in self.summary().members:
-            if member.state is State.PRIMARY:
-                self.operate("checkpoint", member.node)
-
 
 def all_databases(run_dir: Path) -> list[Database]:
     """Return the replicated databases of which the local node is a member or a voter."""
@@ -134,11 +126,3 @@ def notes(member: MemberSummary) -> str:
         if name != LAST_FLUSH
     )
     return "; ".join(filter(None, (member.problem, *details)))
-
-
-def checkpoint_databases(group: str, run_dir: Path) -> None:
-    """Have the group's databases write their modified data while they still serve clients."""
-    with suppress(AgentDown, AgentRefused, DatabaseError):
-        for database in all_databases(run_dir):
-            if database.group == group:
-                database.checkpoint_primary()

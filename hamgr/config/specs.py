@@ -210,6 +210,9 @@ def _service_spec(service: Service) -> ServiceSpec:
         stop_timeout=int(service.stop_timeout),
         promote_timeout=int(service.promote_timeout),
         demote_timeout=int(service.demote_timeout),
+        prepare_timeout=0
+        if service.settings is None
+        else service.driver_class.prepare_timeout(service.settings),
         monitor_interval=int(monitor.interval) if monitor is not None else 0,
         monitor_timeout=int((monitor or Monitor()).timeout),
         monitor_fall=(monitor or Monitor()).fall,

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from hamgr.client import agent, operations
 from hamgr.client.addresses import probe_vips
 from hamgr.client.agent import AgentDown, AgentRefused, Progress
-from hamgr.client.database import checkpoint_databases
 from hamgr.client.initial_state import StateUnavailable, read_live
 from hamgr.config.load import parse
 from hamgr.control import SOCKET
@@ -106,8 +105,6 @@ class DrillRunner:
         endpoint, limits = self._plan.endpoint, self._limits
         longest_s = 2 * limits.timeout_s + self._fault.duration_s + 4 * _STEP_TIMEOUT_S
         with contextlib.ExitStack() as stack:
-            if self._fault.kind is DrillKind.SWITCHOVER:
-                checkpoint_databases(self._fault.group, self._run_dir)
             probe = stack.enter_context(sending(endpoint, endpoint.probe_rate, longest_s))
             self._await_first_reply(probe)
             stack.enter_context(self._reserved())

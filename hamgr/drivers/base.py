@@ -183,6 +183,17 @@ class Driver(ABC, Generic[SettingsT]):
         return None
 
     @classmethod
+    def prepare_timeout(cls, settings: SettingsT) -> Duration:
+        """Return the limit of the action `prepare`, or 0 if the driver has none (rule 33).
+
+        `prepare` runs before a planned handover to `RunService.target`, while the group serves and
+        has its VIPs. A failure refuses the move; give the cause within 55 characters. `unprepare`
+        follows if the group stays up here. Both can overlap any other action, and the agent can
+        die between them, so whatever holds back clients must also end by a deadline of its own.
+        """
+        return 0
+
+    @classmethod
     def stop_time(cls, settings: SettingsT) -> Duration | None:
         """Return how long a successor must wait for this service to stop (rule 14.6).
 

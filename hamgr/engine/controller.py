@@ -40,15 +40,17 @@ from hamgr.engine.group import LocalGroup, Mode
 from hamgr.engine.lease import LeaseManager
 from hamgr.engine.maintenance import is_end_requested
 from hamgr.engine.managed_group import ManagedGroup
+from hamgr.engine.preparation import SHUTDOWN_REVISION, Preparation
 from hamgr.engine.rings import RingMonitor
 from hamgr.engine.strays import stray_wait_reason
 from hamgr.engine.view import ClusterView, is_stop_failed
 from hamgr.model import events as ev
 from hamgr.model.effects import Effect, Log, NotifyReplicas
 from hamgr.model.reasons import Code, Reason
-from hamgr.model.records import UNPLANNED, GroupPlan
+from hamgr.model.records import UNPLANNED, GroupPlan, PreparationOrder
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
+    HANDOVER_ACTIONS,
     LEASED_STATES,
     NEVER,
     RESTART_PAUSE,
@@ -89,6 +91,7 @@ class GroupController:
         self._rings = RingMonitor(view)
         self.is_admitted = False
         """Whether this machine may join as its node. Until then, it ignores the plan (rule 26)."""
+        self._shutdown_orders: dict[GroupName, PreparationOrder] = {}
         self._intents: FenceIntents = {}
         """The nodes to fence. Each call of `act` collects them from scratch."""
         self._changed = False
@@ -177,6 +180,7 @@ class GroupController:
         for group in self.groups.values():
             wake = min(wake, group.unclean.wake, group.backoff.until or NEVER)
             wake = min(wake, group.eligibility.dampener.wake, group.follower.wake())
+            wake = min(wake, group.preparation.wake)
             if not group.maintenance.is_on and not group.local.mode.is_frozen:
                 wake = min(wake, group.local.wake(), group.backoff.retry_at)
         return wake
@@ -247,7 +251,9 @@ class GroupController:
         self.is_config_checked = True
 
     def _add_group(self, spec: GroupSpec) -> None:
-        group = self.groups[spec.name] = ManagedGroup(LocalGroup(spec, self._next_id))
+        local = LocalGroup(spec, self._next_id)
+        preparation = Preparation(local, self._view.node, self._next_id)
+        group = self.groups[spec.name] = ManagedGroup(local, preparation)
         group.eligibility.set_condition_failure(self._early_conditions.pop(spec.name, None))
 
     def _dependency_depth(self, name: GroupName) -> int:
@@ -312,6 +318,9 @@ class GroupController:
                 return local.addresses_added(event, now)
             case ev.AddressesRemoved():
                 return local.addresses_removed(event, now)
+            case ev.ServiceAnswered() if event.action in HANDOVER_ACTIONS:
+                self._changed = True
+                return group.preparation.answered(event, now)
             case ev.ServiceAnswered():
                 return local.service_answered(event, now)
             case ev.ServiceChanged():
@@ -382,6 +391,7 @@ class GroupController:
         for group in groups:
             plan = self._plan(group.name)
             effects += self._act_on_group(group, plan, now, shutting_down)
+            effects += group.preparation.act(self._preparation_order(group, plan, now), now)
             if plan is not None and not shutting_down:
                 request_for_stop_failures(
                     self._intents,
@@ -424,6 +434,35 @@ class GroupController:
             if group.stop_wait is None and not local.is_active:
                 group.stop_wait = self._fence_failure(group, plan)
         return effects + group.follower.act(view, now, in_maintenance=group.maintenance.is_on)
+
+    def prepare_shutdown(self, now: Instant) -> bool:
+        """Have the groups prepare to move to their successors. Return whether any does (33.6)."""
+        for name, group in self.groups.items():
+            successor = (self._plan(name) or UNPLANNED).successor
+            if (
+                group.local.spec.prepare_timeout
+                and group.local.is_up()
+                and successor is not None
+                and is_successor_ready(successor, name, self._view, now)
+            ):
+                self._shutdown_orders[name] = PreparationOrder(
+                    revision=SHUTDOWN_REVISION, epoch=group.local.epoch, target=successor.node
+                )
+        return bool(self._shutdown_orders)
+
+    def is_preparing_shutdown(self) -> bool:
+        """Return whether the first attempt of a preparation for the shutdown is in progress."""
+        preparations = (self.groups[name].preparation for name in self._shutdown_orders)
+        return any(each.is_running and not each.refusal for each in preparations)
+
+    def _preparation_order(
+        self, group: ManagedGroup, plan: GroupPlan | None, now: Instant
+    ) -> PreparationOrder | None:
+        """Return the handover for which a group must prepare. Only a serving group does."""
+        order = self._shutdown_orders.get(group.name) or (plan or UNPLANNED).preparation
+        if order is None or order.epoch != group.local.epoch or group.maintenance.is_on:
+            return None
+        return order if group.local.is_up() and self._lease_manager.is_valid(now) else None
 
     def _announce_changes(self, group: ManagedGroup, plan: GroupPlan | None, now: Instant) -> None:
         """Request an immediate heartbeat if a group has changed in a way that peers wait for.

@@ -11,6 +11,7 @@ from hamgr.model import effects as fx
 from hamgr.model import events as ev
 from hamgr.model.reasons import Code
 from hamgr.model.types import (
+    HANDOVER_ACTIONS,
     MILLISECOND,
     NEVER,
     SECOND,
@@ -26,7 +27,8 @@ GRACE: Duration = 5 * SECOND
 ADDRESS_TIMEOUT: Duration = 15 * SECOND
 """The time allowed for adding or removing a group's VIPs, including the conflict probe."""
 
-_CHECKS = (ServiceAction.PROBE, ServiceAction.MONITOR)
+_CHECKS = (ServiceAction.PROBE, ServiceAction.MONITOR, *HANDOVER_ACTIONS)
+"""The actions that leave the role of a service unchanged, so that no other waits for them."""
 
 AddressAction = fx.AddAddresses | fx.RemoveAddresses | fx.UnpinAddresses
 Action = fx.RunService | fx.RunDevice | AddressAction

@@ -148,6 +148,8 @@ class Engine:
         """The last lease deadline passed to the deadman."""
         self.stopping = ""
         """The reason for the clean shutdown in progress, or empty."""
+        self._stop_request = ""
+        """The reason for a requested shutdown, which may still wait for preparations (33.6)."""
         self._stop_by: Instant = NEVER
         self._ended = False
         self._saved_state = (known_cluster, known_revision)
@@ -320,7 +322,7 @@ class Engine:
             return
         is_admitted = has_joined or self.admission.may_join(now)
         self.controller.is_admitted |= is_admitted
-        effects += self.controller.act(now, bool(self.stopping))
+        effects += self._control_groups(now)
         effects += self.controller.take_replica_notifications()
         if self.controller.take_changed():
             self._send_now = self._changed = True
@@ -347,6 +349,14 @@ class Engine:
         )
         if not self.stopping:
             self._plan(now, effects)
+
+    def _control_groups(self, now: Instant) -> list[fx.Effect]:
+        """Act on the local groups, and begin a shutdown whose preparations have ended."""
+        effects = self.controller.act(now, bool(self.stopping))
+        if self._stop_request and not (self.stopping or self.controller.is_preparing_shutdown()):
+            self._begin_shutdown(now)
+            effects += self.controller.act(now, True)
+        return effects
 
     def _plan(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Run leader election and group placement after a change, or else once per interval."""
@@ -637,9 +647,14 @@ class Engine:
         ]
 
     def _stop(self, reason: str, now: Instant) -> None:
-        if not self.stopping:
-            self.stopping, self.heartbeats.shutting_down, self._send_now = reason, True, True
-            self._stop_by = now + SHUTDOWN_TIMEOUT
+        if not self._stop_request:
+            self._stop_request = reason
+            if not self.controller.prepare_shutdown(now):
+                self._begin_shutdown(now)
+
+    def _begin_shutdown(self, now: Instant) -> None:
+        self.stopping, self._stop_by = self._stop_request, now + SHUTDOWN_TIMEOUT
+        self.heartbeats.shutting_down = self._send_now = True
 
     def _shut_down(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Advance a clean shutdown (protocol rules 21.5, 21.6).

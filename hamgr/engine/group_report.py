@@ -80,6 +80,8 @@ def build_report(
         switching_over=group.follower.is_switching_over,
         stray=stray,
         resumable=any(service.is_resumable for service in local.services),
+        prepared=group.preparation.order.revision if group.preparation.order else 0,
+        readiness=group.preparation.readiness,
     )
 
 
@@ -151,6 +153,7 @@ def group_problem(group: ManagedGroup, now: Instant) -> Reason | None:
         if failure is None and service.reason and not service.is_confirmed:
             failure = _service_problem(service, local)
     if local.is_steady:
+        failure = failure or group.preparation.refusal
         dampener = group.eligibility.dampener
         is_dampened = dampener.exclusion is not None and dampener.failure is None
         return failure or (Code.DAMPENED(cause=dampener.exclusion) if is_dampened else None)

@@ -8,6 +8,7 @@ from hamgr.engine.following import PrimaryFollower
 from hamgr.engine.grants import GrantState
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.maintenance import LocalMaintenance
+from hamgr.engine.preparation import Preparation
 from hamgr.engine.replicas import ReplicaNotifier
 from hamgr.model.reasons import Reason
 from hamgr.model.types import GroupName
@@ -20,8 +21,9 @@ class ManagedGroup:
     only by `GroupController`.
     """
 
-    def __init__(self, local: LocalGroup) -> None:
+    def __init__(self, local: LocalGroup, preparation: Preparation) -> None:
         self.local = local
+        self.preparation = preparation
         self.grants = GrantState(local)
         self.maintenance = LocalMaintenance(local, self.grants)
         self.backoff = Backoff(local)

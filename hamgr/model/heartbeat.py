@@ -26,6 +26,7 @@ from hamgr.model.types import (
     LeaseId,
     LeaseState,
     NodeName,
+    Readiness,
     Stray,
 )
 
@@ -103,6 +104,9 @@ class GroupReport(Struct, frozen=True, array_like=True, gc=False):
     """Whether a service may run on the sender although the group is not active there (31.5)."""
     resumable: bool = False
     """The sender has a suspended primary, which a new grant would resume (rule 32.4)."""
+    prepared: Number = 0
+    readiness: Readiness = Readiness.NOT_NEEDED
+    """The result of the preparation that plan revision `prepared` ordered (rule 33.2)."""
 
 
 class Relay(NamedTuple):
@@ -337,7 +341,7 @@ def _key(fragment: Heartbeat) -> tuple[int, int, int]:
 
 BODY_MAX = 1171
 """The maximum size of an encoded heartbeat: `codec.DATAGRAM_MAX` less the header and MAC."""
-ROOM_MIN = 270
+ROOM_MIN = 276
 """Bytes that the fixed fields must leave for the largest group report and an attribute update."""
 ATTRIBUTE_BYTES = 97
 """Bytes reserved in every heartbeat for an attribute update with a promotion score."""

@@ -248,6 +248,8 @@ class Code(Enum):
     ADDRESS_RESTORED = "restored a VIP that another program had removed: {detail}", WARNING
     INELIGIBLE = "this node cannot run the group: {cause}", WARNING
     ELIGIBLE = "this node can run the group again"
+    PREPARING = "preparing service {service} for a handover to {target}"
+    UNPREPARED = "not ready for a quick handover: {detail}", WARNING
     STEPPING_DOWN = "giving up the group so that another node can take over: {cause}", WARNING
     WAITING_FOR_FENCING = "waiting for {peer} to be fenced before starting", WARNING
     WAITING_FOR_STOP = (
@@ -423,6 +425,8 @@ class Code(Enum):
     SUCCESSOR_REVOKED = "withdrew {node} as the successor: {cause}"
     REVOKED_RELEASED = "{nodes} confirmed that it does not run the group"
     REVOKED_ENDED = "the withdrawn permission of {nodes} to run the group has expired"
+    PREPARATION_ORDERED = "{node} prepares for a handover to {target}"
+    PREPARATION_ENDED = "{group}: the preparation for a handover has ended"
     HANDOVER_STARTED = "{node} is handing over to {successor}: {cause}"
     HANDOVER_CANCELLED = "cancelled the handover from {node}"
     HOLDER_STOPS = "{node} must stop the group: {cause}"
@@ -503,6 +507,12 @@ class Code(Enum):
     GROUP_INACTIVE = "{group} is not active on any node"
     GROUP_IN_MAINTENANCE = "{group} is in maintenance"
     NO_OTHER_NODE = "no other node can run the group: {detail}"
+    MOVE_REFUSED = (
+        "{group} keeps running on {node} ({cause}); try again later, or choose another target"
+    )
+    PREPARATION_INTERRUPTED = (
+        "{group} failed while it prepared for the move; check `hamgr status`, and try again"
+    )
     TARGET_INELIGIBLE = "{node} cannot run the group: {cause}"
     TARGET_WOULD_WAIT = "the group could not start on {node} yet: {detail}"
     MAY_RUN_UNFENCED = "{node} may still be running the group and has not been fenced"

@@ -114,6 +114,17 @@ class Grant(Struct, frozen=True, kw_only=True, dict=True):
         return LeaseId(self.incarnation, self.generation)
 
 
+class PreparationOrder(Struct, frozen=True, kw_only=True):
+    """Tells the holder of `epoch` to prepare for a handover to `target` (rule 33.1)."""
+
+    revision: int
+    """The first revision of the plan that has this order. The holder's answer names it."""
+    epoch: Epoch
+    target: NodeName
+    request: str = ""
+    """The ID of the operator's request that waits for the result, if any."""
+
+
 class GroupPlan(Struct, frozen=True, kw_only=True, dict=True):
     """The leader's decisions for one group, e.g. which node runs it and which takes over next."""
 
@@ -124,6 +135,7 @@ class GroupPlan(Struct, frozen=True, kw_only=True, dict=True):
     """Grants that the leader has withdrawn but that may still be in use."""
     handover: bool = False
     """The holder must stop the group and release its grant to the successor (rule 12.1)."""
+    preparation: PreparationOrder | None = None
     maintenance: Maintenance = Maintenance.OFF
     max_epoch: Epoch = 0
     """The highest epoch ever granted."""

@@ -46,6 +46,8 @@ class ServiceSpec(Struct, frozen=True, kw_only=True):
     stop_timeout: Duration = 30 * SECOND
     promote_timeout: Duration = 30 * SECOND
     demote_timeout: Duration = 30 * SECOND
+    prepare_timeout: Duration = 0
+    """The limit of the preparation for a planned handover, or 0 if there is none (rule 33)."""
     monitor_interval: Duration = 0
     """The time between monitors. 0 disables monitoring."""
     monitor_timeout: Duration = 5 * SECOND
@@ -177,6 +179,11 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
         """Return whether a primary may be suspended when the lease expires (rule 32.1)."""
         return service.suspendable and service.tolerates_overlap and not self.fencing_required
 
+    @property
+    def prepare_timeout(self) -> Duration:
+        """The longest preparation for a planned handover, or 0 if the group needs none."""
+        return 0 if self.clone else sum([service.prepare_timeout for service in self.services])
+
     def needs_confirmed_stop(self, service: ServiceSpec) -> bool:
         """Return whether an unknown state of a service keeps other nodes waiting (rule 31.2)."""
         if self.clone or not service.actions:
@@ -204,6 +211,11 @@ class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
     servers: tuple[NodeName, ...] = ()
     """For each ZooKeeper server, the node that hosts it, or "" for a machine outside the cluster.
     """
+
+    @cached_property
+    def prepare_timeout(self) -> Duration:
+        """The greatest `prepare_timeout` of any group."""
+        return max((group.prepare_timeout for group in self.groups), default=0)
 
     @property
     def voters(self) -> tuple[NodeName, ...]:

@@ -144,8 +144,24 @@ class ServiceAction(StrEnum):
     DEMOTE = "demote"
     STOP = "stop"
     MONITOR = "monitor"
+    PREPARE = "prepare"
+    """Get ready for a planned handover while still serving. A failure refuses it (rule 33)."""
+    UNPREPARE = "unprepare"
+    """Undo `prepare`, because the group stays on this node."""
     NOTIFY = "notify"
     """Tell a replica about an action of another instance. Only drivers issue this action."""
+
+
+HANDOVER_ACTIONS = (ServiceAction.PREPARE, ServiceAction.UNPREPARE)
+
+
+class Readiness(IntEnum):
+    """How far a holder has prepared a group for a planned handover (rule 33)."""
+
+    NOT_NEEDED = 0
+    PENDING = 1
+    READY = 2
+    REFUSED = 3
 
 
 class DeviceAction(StrEnum):

@@ -82,6 +82,8 @@ def _in_plan(plan: Plan) -> Iterator[str]:
     for name, group in plan.groups.items():
         if group.revoked:
             yield f"{name} still has a revoked grant for {group.revoked[0].node}"
+        if group.preparation:
+            yield f"the preparation of {name} is still pending"
         if group.handover:
             yield f"the handover of {name} is still pending"
         if group.maintenance in (Maintenance.ENTERING, Maintenance.ENDING):

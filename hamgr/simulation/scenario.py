@@ -227,6 +227,7 @@ _REPLICATED = ServiceSpec(
     stop_timeout=2 * SECOND,
     promote_timeout=2 * SECOND,
     demote_timeout=2 * SECOND,
+    prepare_timeout=SECOND,
     monitor_interval=SECOND,
     monitor_timeout=SECOND,
     restart_window=10 * SECOND,

@@ -7,6 +7,7 @@ from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeChanged, ServiceScored
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
+    HANDOVER_ACTIONS,
     MILLISECOND,
     Duration,
     GroupName,
@@ -29,7 +30,7 @@ REACHES = {
     "stop": Role.STOPPED,
 }
 UPWARD = ("start", "promote")
-READ_ONLY = ("monitor", "probe")
+READ_ONLY = ("monitor", "probe", *HANDOVER_ACTIONS)
 FOUND = {
     Role.STOPPED: ObservedState.STOPPED,
     Role.STARTED: ObservedState.STARTED,
@@ -233,6 +234,8 @@ class Services:
             "stop": failure_rates.stop_fails,
             "monitor": failure_rates.monitor_fails,
             "probe": failure_rates.probe_fails,
+            "prepare": failure_rates.promote_fails,
+            "unprepare": 0.0,
         }[action]
 
     def _finish(self, number: int, ok: bool, reason: str) -> None:
@@ -254,7 +257,7 @@ class Services:
             self._roles[key] = Role.STOPPED if bare else REACHES[effect.action]
             self._indeterminate.pop(key, None)
             self.last_action[key], self.since[key] = effect.action, self._scheduler.now
-        if not ok:
+        if not ok and effect.action not in HANDOVER_ACTIONS:
             self.failed[key] = None
         elif effect.action == "start":
             self.failed.pop(key, None)

@@ -50,6 +50,11 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
         return keys.identity(settings)
 
     @classmethod
+    def prepare_timeout(cls, settings: PostgresqlSettings) -> Duration:
+        """Return how long a planned move may wait for its target and a checkpoint."""
+        return int(settings.prepare_timeout)
+
+    @classmethod
     def stop_time(cls, settings: PostgresqlSettings) -> Duration:
         """Return 0 unless a former primary can still commit after its replicas are detached."""
         return ASYNCHRONOUS_STOP_TIME if settings.replication == Mode.ASYNCHRONOUS else 0

@@ -5,6 +5,7 @@ import logging
 import os
 import time
 from contextlib import suppress
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -12,6 +13,7 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.postgresql import listeners, programs, reserves, wal
 from hamgr.drivers.postgresql.configuration import Configuration, Role
 from hamgr.drivers.postgresql.connections import observe_connections
+from hamgr.drivers.postgresql.handover import Handover
 from hamgr.drivers.postgresql.layout import (
     MINIMAL_WAL,
     Layout,
@@ -86,7 +88,7 @@ class PostgresServer:
         self._files = files = Configuration(layout, configure)
         self._postmaster = Postmaster(files, unit)
         self.disk_check = DiskCheck(layout.data / d / _CHECK_FILE for d in ("pg_wal", "global"))
-        conninfo = (
+        self._conninfo = conninfo = (
             f"host='{layout.sockets}' port={files.settings.port} user={files.settings.user} "
             f"dbname=postgres application_name=hamgr options='{SUPERUSER_OPTIONS}'"
         )
@@ -150,11 +152,12 @@ class PostgresServer:
         }
         return {name: value for name, value in details.items() if value}
 
-    async def checkpoint(self) -> None:
-        """Prepare for a switchover or restart with a checkpoint. Raises ServerError."""
+    async def prepare_handover(self, target: NodeName, within_s: float) -> None:
+        """Wait for `target` to catch up, and make a checkpoint. Raises ServerError."""
         # After a promotion, commits wait while a replica fetches the current WAL file twice.
         is_synchronous = self._files.service.policy.mode is not Mode.ASYNCHRONOUS
-        await self._periodic.checkpoint(switch_wal=is_synchronous)
+        checkpoint = partial(self._periodic.checkpoint, switch_wal=is_synchronous)
+        await Handover(self._conninfo, target).prepare(checkpoint, within_s)
 
     async def check_clone(self, source: NodeName) -> None:
         """Raise ServerError or OSError if a clone does not fit, or could not be installed."""

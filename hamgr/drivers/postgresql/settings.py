@@ -72,6 +72,9 @@ class PostgresqlSettings(Struct, frozen=True, kw_only=True):
     flush_timeout: TimeSpan = TimeSpan(8 * SECOND)
     """Time after which a primary that [cannot flush WAL](drivers/postgresql.md#disk-faults) is
     replaced. Raise it if your storage pauses for longer, as in a path failover."""
+    prepare_timeout: TimeSpan = TimeSpan(20 * SECOND)
+    """How long a [planned move](drivers/postgresql.md#planned-moves) waits for its target to catch
+    up and for a checkpoint, while the primary serves. With `"0s"`, it moves without either."""
     never_promote: tuple[NodeName, ...] = ()
     """Nodes that replicate asynchronously and are promoted only by an operator."""
     pg_hba: tuple[str, ...] = ()

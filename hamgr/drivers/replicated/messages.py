@@ -53,8 +53,6 @@ class Operation(StrEnum):
     ACCEPT_LOSS = "accept-loss"
     REINITIALIZE = "reinit"
     RESTART = "restart"
-    CHECKPOINT = "checkpoint"
-    """Write modified data to disk, which shortens a following shutdown."""
 
 
 class Operate(Struct, frozen=True, tag=True):

@@ -17,7 +17,7 @@ from hamgr.drivers.replicated.server_thread import ServerThread
 from hamgr.drivers.replicated.store import PositionFile, StateFile
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.model.effects import RunService
-from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
+from hamgr.model.types import HANDOVER_ACTIONS, SECOND, NodeName, ObservedState, ServiceAction
 from hamgr.replication import actions
 from hamgr.replication.actions import Result
 from hamgr.replication.election import is_superseded
@@ -70,8 +70,8 @@ class Server(Protocol):
     async def perform(self, action: Action) -> None:
         """Perform an action. Raises ServerError or OSError. May be cancelled."""
 
-    async def checkpoint(self) -> None:
-        """Write modified data to disk. Raises ServerError."""
+    async def prepare_handover(self, target: NodeName, within_s: float) -> None:
+        """Make the primary's move to `target` quick. Raises ServerError if it would not be."""
 
     async def check_clone(self, source: NodeName) -> None:
         """Raise ServerError or OSError if a copy of `source` cannot replace the data."""
@@ -139,6 +139,8 @@ class Runtime(BaseRuntime[Report, Server]):
 
     async def act(self, run: RunService) -> Result:
         """Perform a service action."""
+        if run.action in HANDOVER_ACTIONS:
+            return await self._prepare_handover(run)
         member = self._member
         if self._server is None:
             # A server that hamgr has never started needs no stop.
@@ -159,6 +161,18 @@ class Runtime(BaseRuntime[Report, Server]):
         finally:
             self._publish()
 
+    async def _prepare_handover(self, run: RunService) -> Result:
+        # An operator must be able to move a primary that cannot commit.
+        is_serving = self._member.is_primary and not self._member.flush.is_stalled
+        if run.action is ServiceAction.PREPARE and self._server and is_serving:
+            try:
+                # The obstacle must reach the agent before the action times out.
+                within_s = 0.9 * run.timeout / SECOND
+                await self._thread.run(self._server.prepare_handover(run.target, within_s))
+            except ServerError as error:
+                return Result(False, ObservedState.UNKNOWN, str(error))
+        return Result(True, ObservedState.UNKNOWN)
+
     def _is_reachable(self, node: NodeName) -> bool:
         return any(peer.node == node for peer in self._member.local.peers(time.monotonic_ns()))
 
@@ -175,13 +189,6 @@ class Runtime(BaseRuntime[Report, Server]):
                 refusal = await self._reinitialize(self._server)
             case Operation.RESTART:
                 refusal = member.restart()
-            case Operation.CHECKPOINT if member.flush.is_stalled:
-                refusal = member.flush.problem
-            case Operation.CHECKPOINT:
-                try:
-                    await self._thread.run(self._server.checkpoint())
-                except ServerError as error:
-                    refusal = str(error)
         if not refusal:
             log.info("%s: an operator requested %s", self._config.name, operation)
         self._observe_soon()

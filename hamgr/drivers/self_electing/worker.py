@@ -188,8 +188,6 @@ class Runtime(BaseRuntime[Report, Server]):
         member, now, refusal = self._member, time.monotonic_ns(), ""
         if self._server is None:
             return self._unavailable
-        if operation is Operation.CHECKPOINT:
-            return ""  # A switchover shuts no server down.
         if member.paused:
             return "the group is in maintenance"
         if operation is Operation.ACCEPT_LOSS:

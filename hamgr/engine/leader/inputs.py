@@ -108,6 +108,8 @@ def nodes_being_fenced(heartbeats: Iterable[Heartbeat]) -> set[NodeName]:
 
 def reported_problem(report: GroupReport | None) -> str:
     """Return the problem that a node reports for a group that it runs and may keep, or ""."""
+    if report is not None and report.reason is not None and report.reason.code is Code.UNPREPARED:
+        return ""  # The move must remain wanted, or it would be ordered again without a pause.
     return text(report.reason) if report is not None and report.up and report.eligible else ""
 
 

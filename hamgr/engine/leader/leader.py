@@ -21,6 +21,7 @@ from hamgr.engine.leader.election import (
 )
 from hamgr.engine.leader.inputs import EligibleSince
 from hamgr.engine.leader.planner import plan_group, planned_groups
+from hamgr.engine.leader.preparation import Preparations
 from hamgr.engine.leader.rebalance import Rebalancer
 from hamgr.engine.leader.requests import end_maintenance, process_requests
 from hamgr.engine.lease import LeaseManager, WriteKind
@@ -370,11 +371,13 @@ class Leadership:
         reconfigure.finish_voter_change(draft)
         self._fences.note(draft)
         end_maintenance(draft)
+        preparations = Preparations(draft)
+        moves = preparations.permit_requested(changes.moves)
         if changes.settling:
             draft.wake_at(now + view.timing.interval)
-            moves = changes.moves
         else:
-            moves = self._rebalancer.plan_moves(draft, changes.moves)
+            moves = preparations.permit_automatic(self._rebalancer.plan_moves(draft, moves))
+        preparations.withdraw_unwanted()
         bump_node = self._node_to_bump(draft, now)
         draft.mark_bumping(bump_node)
         voters_change = changes.frozen or bool(draft.plan.voters.outgoing)

@@ -575,7 +575,7 @@ def _plan_successor(
     if successor is None:
         if best and _may_have_successor(draft, group) and not draft.declare_dead(best):
             _assign_successor(draft, spec, group, best)
-        elif _lacks_voters_for_successor(draft, group):
+        elif _lacks_voters_for_successor(draft, group) and (wanted or not group.preparation):
             _release_without_successor(draft, spec, group, wanted)
         return
     obstacle = draft_ineligibility(draft, spec, successor.node) or _constraint_violation(

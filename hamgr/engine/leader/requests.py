@@ -20,6 +20,7 @@ from hamgr.engine.leader.planner import (
     is_reported_active,
     unfenced_grantee_reason,
 )
+from hamgr.engine.leader.preparation import preparation_refusal
 from hamgr.engine.leader.reconfigure import (
     cancel_voter_change,
     change_timing,
@@ -468,7 +469,7 @@ def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChange
             handler(draft, request, changes)
             is_recent = draft.now < first_seen + draft.view.timing.failure_timeout
             changes.settling |= request.kind == RequestKind.CLEAR and is_recent
-            _enforce_timeout(draft, request, changes, first_seen + REQUEST_TIMEOUT)
+            _enforce_timeout(draft, request, changes, first_seen + _timeout(draft, request))
     if not changes.voters:
         cancel_voter_change(draft)
     cancel_incomplete_maintenance(draft, changes)
@@ -507,6 +508,11 @@ def _primary_to_follow(draft: Draft, spec: GroupSpec) -> NodeName:
     return target
 
 
+def _timeout(draft: Draft, request: Request) -> Duration:
+    is_switchover = request.kind == RequestKind.SWITCHOVER
+    return REQUEST_TIMEOUT + (draft.view.spec.prepare_timeout if is_switchover else 0)
+
+
 def _enforce_timeout(
     draft: Draft, request: Request, changes: RequestedChanges, deadline: Instant
 ) -> None:
@@ -535,7 +541,7 @@ def _enforce_timeout(
             draft,
             request,
             changes,
-            Code.TIMED_OUT(seconds=REQUEST_TIMEOUT // SECOND, cause=wait_reason),
+            Code.TIMED_OUT(seconds=_timeout(draft, request) // SECOND, cause=wait_reason),
         )
 
 
@@ -691,7 +697,8 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
     reason = (
         None
         if group.handover
-        else unfenced_grantee_reason(draft, spec.name)
+        else preparation_refusal(draft, spec.name, request)
+        or unfenced_grantee_reason(draft, spec.name)
         or _move_refusal(draft, spec, group.holder, target)
         or _zookeeper_refusal(draft, group.holder.node, changes.since.get(request.id, draft.now))
     )
@@ -780,6 +787,7 @@ def _standby(draft: Draft, request: Request, changes: RequestedChanges) -> None:
         return None
     staying = {
         name: _reason_to_stay(draft, name, request.node)
+        or preparation_refusal(draft, name, request)
         for name, group in draft.plan.groups.items()
         if group.holder is not None and group.holder.node == request.node
     }

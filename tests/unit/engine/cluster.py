@@ -382,7 +382,7 @@ class Cluster:
             node in self.not_installed and effect.action in ("start", "promote")
         ):
             ok, found = False, ObservedState.ABSENT
-        elif ok:
+        elif ok and effect.action in RESULTING_ROLE:
             self.roles[key] = RESULTING_ROLE[effect.action]
         reason = "" if ok else "not installed" if found is ObservedState.ABSENT else "exit status 1"
         later(

@@ -38,5 +38,6 @@ def test_largest_group_report_fits_into_the_reserved_space() -> None:
         reason=reason,
         health=-(2**62),
         primary_term=2**62,
+        prepared=2**31,
     )
     assert len(msgspec.msgpack.encode(report)) + ATTRIBUTE_BYTES <= ROOM_MIN

@@ -1,0 +1,110 @@
+"""Prepares a group's services for a planned handover while the group still serves (rule 33).
+
+The preparation runs beside the group's other actions. No stop or recovery ever waits for it.
+"""
+
+from collections.abc import Callable
+
+from hamgr.engine.group import LocalGroup
+from hamgr.model.effects import CancelService, Effect, Log, RunService
+from hamgr.model.events import ServiceAnswered
+from hamgr.model.reasons import Code, Reason
+from hamgr.model.records import PreparationOrder
+from hamgr.model.spec import ServiceSpec
+from hamgr.model.types import NEVER, SECOND, Duration, Instant, NodeName, Readiness, ServiceAction
+
+RETRY_PAUSE: Duration = 30 * SECOND
+"""The time between a result and the next attempt, if the move is still wanted (rule 33.4)."""
+SHUTDOWN_REVISION = 0
+"""The `revision` of the order that an agent gives itself before a shutdown."""
+
+
+class Preparation:
+    """Runs `prepare` on one group's services in stop order, and `unprepare` if the group stays."""
+
+    def __init__(self, local: LocalGroup, node: NodeName, next_id: Callable[[], int]) -> None:
+        self._local, self._node, self._next_id = local, node, next_id
+        self.order: PreparationOrder | None = None
+        self.refusal: Reason | None = None
+        """Why the last attempt failed. It is kept during the next attempt."""
+        self.wake: Instant = NEVER
+        self._begun: list[str] = []
+        """The services on which this attempt has run `prepare`."""
+        self._run: int | None = None
+        self._is_ready = False
+
+    @property
+    def readiness(self) -> Readiness:
+        """The result of `order` so far."""
+        if not self._local.spec.prepare_timeout:
+            return Readiness.NOT_NEEDED
+        if self._is_ready:
+            return Readiness.READY
+        return Readiness.REFUSED if self.refusal else Readiness.PENDING
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a `prepare` action is in progress."""
+        return self._run is not None
+
+    def act(self, order: PreparationOrder | None, now: Instant) -> list[Effect]:
+        """Begin, continue or end the preparation. `order` is None if none is wanted."""
+        effects: list[Effect] = []
+        if order != self.order:
+            effects += self._end_attempt()
+            self.order, self.refusal, self.wake = order, None, NEVER
+        has_result = self._is_ready or self.wake != NEVER
+        if order is None or self.is_running or (has_result and now < self.wake):
+            return effects
+        if self._is_ready:  # Something else has delayed the move, and the result is outdated.
+            effects += self._end_attempt()
+        self.wake = NEVER
+        for service in reversed(self._local.spec.services):
+            if service.prepare_timeout and service.name not in self._begun:
+                self._begun.append(service.name)
+                action = self._action(service, ServiceAction.PREPARE)
+                self._run = action.run
+                log = self._log(Code.PREPARING(service=service.name, target=order.target))
+                return [*effects, log, action]
+        self._is_ready, self.refusal = True, None
+        if order.revision != SHUTDOWN_REVISION:
+            self.wake = now + RETRY_PAUSE
+        return effects
+
+    def answered(self, event: ServiceAnswered, now: Instant) -> list[Effect]:
+        """Handle the result of an action. Results that are no longer awaited are ignored."""
+        if event.run != self._run:
+            return []
+        self._run = None
+        if event.ok:
+            return []
+        self.refusal, self.wake = Code.UNPREPARED(detail=event.reason), now + RETRY_PAUSE
+        return [self._log(self.refusal), *self._end_attempt()]
+
+    def _end_attempt(self) -> list[Effect]:
+        effects: list[Effect] = [] if self._run is None else [CancelService(run=self._run)]
+        if self._local.is_up():
+            effects += [
+                self._action(service, ServiceAction.UNPREPARE)
+                for service in self._local.spec.services
+                if service.name in self._begun
+            ]
+        self._begun, self._run, self._is_ready = [], None, False
+        return effects
+
+    def _action(self, service: ServiceSpec, action: ServiceAction) -> RunService:
+        assert self.order is not None
+        return RunService(
+            run=self._next_id(),
+            group=self._local.spec.name,
+            service=service.name,
+            action=action,
+            epoch=self._local.epoch,
+            timeout=service.prepare_timeout,
+            origin=self._node,
+            target=self.order.target,
+            planned=True,
+        )
+
+    def _log(self, reason: Reason) -> Log:
+        return Log(reason=reason, group=self._local.spec.name, node=self._node)

@@ -1,0 +1,97 @@
+"""A planned move waits for its target while the primary serves, or does not happen."""
+
+import json
+import os
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from hamgr.drivers.units.processes import members
+from hamgr.lab.node import AGENT
+from tests.integration.postgresql.cluster import GROUP, SMALL, Cluster, example, running_cluster
+
+STARTED = "SELECT pg_postmaster_start_time(), pg_is_in_recovery()"
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with running_cluster("planned", example(f'{SMALL}prepare_timeout = "10s"\n')) as running:
+        running.write(per_second=10)
+        yield running
+
+
+@contextmanager
+def lagging(cluster: Cluster, *nodes: str) -> Iterator[None]:
+    """Stop the replay on replicas, which continue to receive WAL, and write some megabytes."""
+    with ExitStack() as stack:
+        for pid in (pid for node in nodes for pid in members(cluster.server_cgroup(node))):
+            with suppress(OSError):
+                if "startup" in Path(f"/proc/{pid}/cmdline").read_text():
+                    os.kill(pid, signal.SIGSTOP)
+                    stack.callback(os.kill, pid, signal.SIGCONT)
+        load = "CREATE TABLE bulk AS SELECT generate_series(1, 100000)"
+        cluster.sql(cluster.primary(), load, "DROP TABLE bulk")
+        yield
+
+
+def preparations(cluster: Cluster, node: str) -> int:
+    return cluster.lab.nodes[node].log(AGENT).read_text().count("preparing service")
+
+
+@contextmanager
+def switching_over(cluster: Cluster, target: str) -> Iterator[None]:
+    """Run the block while the primary prepares for a switchover."""
+    primary = cluster.primary()
+    before = preparations(cluster, primary)
+    arguments = (target, "switchover", GROUP, "--to", target, "--yes")
+    command = threading.Thread(target=cluster.lab.hamgr, args=arguments)
+    command.start()
+    cluster.wait(lambda: preparations(cluster, primary) > before, "the preparation")
+    yield
+    command.join()
+
+
+def test_switchover_to_a_lagging_replica_is_refused(cluster: Cluster) -> None:
+    primary, target = cluster.primary(), cluster.replicas()[0]
+    started = cluster.sql(primary, STARTED)
+    with cluster.checked(), lagging(cluster, target):
+        result = cluster.lab.hamgr(target, "switchover", GROUP, "--to", target, "--yes", "--json")
+        assert result.returncode == 1, result.stdout
+        reason = json.loads(result.stdout)["reason"]
+        assert target in reason and "replay" in reason
+        cluster.wait_writing(cluster.writers[0])
+    assert cluster.sql(primary, STARTED) == started
+
+
+def test_switchover_waits_for_the_replay_while_the_primary_serves(cluster: Cluster) -> None:
+    primary, target = cluster.primary(), cluster.replicas()[0]
+    checkpoints = cluster.server_log(primary).count("immediate force wait")
+    with cluster.checked(), ExitStack() as lag:
+        lag.enter_context(lagging(cluster, target))
+        with switching_over(cluster, target):
+            cluster.wait_writing(cluster.writers[0])
+            lag.close()
+    assert cluster.primary() == target, cluster.dump()
+    assert cluster.server_log(primary).count("immediate force wait") > checkpoints
+
+
+def test_crash_during_the_preparation_fails_over_to_the_successor(cluster: Cluster) -> None:
+    primary, successor = cluster.primary(), cluster.successor()
+    [target] = set(cluster.replicas()) - {successor}
+    with cluster.checked():
+        with lagging(cluster, target), switching_over(cluster, target):
+            cluster.kill_server(primary)
+        assert cluster.primary(other_than=primary) == successor, cluster.dump()
+
+
+def test_agent_prepares_before_it_shuts_down(cluster: Cluster) -> None:
+    primary = cluster.primary()
+    before = preparations(cluster, primary)
+    with cluster.checked():
+        cluster.lab.nodes[primary].stop_agent()
+        cluster.primary(other_than=primary)
+        assert preparations(cluster, primary) > before

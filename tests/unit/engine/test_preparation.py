@@ -1,0 +1,151 @@
+"""The preparation for a planned handover (rule 33), from each entry point."""
+
+from collections.abc import Callable
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.engine.preparation import RETRY_PAUSE
+from hamgr.model.records import REQUESTS, Request
+from hamgr.model.spec import Constraint, GroupSpec, ServiceSpec
+from hamgr.model.types import MILLISECOND, SECOND, RequestKind, RequestState
+from tests.unit.engine.cluster import NODES, SPEC, Cluster, settled
+
+DATABASE = GroupSpec(
+    name="crm", nodes=NODES, services=(ServiceSpec(name="db", prepare_timeout=3 * SECOND),)
+)
+APPLICATION = GroupSpec(name="app", nodes=NODES, colocate_with=(Constraint("crm"),))
+Step = Callable[[Cluster], None]
+
+
+def start(*groups: GroupSpec) -> Cluster:
+    cluster = settled(Cluster(replace(SPEC, groups=groups or (DATABASE, APPLICATION))))
+    cluster.latency_by_action["prepare"] = 2 * SECOND
+    cluster.lines.clear()
+    return cluster
+
+
+def serving(cluster: Cluster) -> list[str]:
+    """Return the nodes on which all groups are up."""
+    return [
+        node
+        for node, engine in cluster.engines.items()
+        if all(group.local.is_up() for group in engine.controller.groups.values())
+    ]
+
+
+def count(cluster: Cluster, action: str) -> int:
+    return sum(action in line for line in cluster.lines)
+
+
+def answer(cluster: Cluster) -> Request:
+    request = cluster.tree[f"{REQUESTS}/r"][0]
+    assert isinstance(request, Request)
+    return request
+
+
+def switchover(cluster: Cluster, name: str = "r") -> None:
+    cluster.submit(Request(id=name, kind=RequestKind.SWITCHOVER, group="crm", node="n3"))
+
+
+def standby(cluster: Cluster) -> None:
+    cluster.submit(Request(id="r", kind=RequestKind.STANDBY, node="n1"))
+
+
+def failback(cluster: Cluster) -> None:
+    database = replace(DATABASE, nodes=("n2", "n1", "n3"), prefer={"n2": 1000}, failback=0)
+    application = replace(APPLICATION, nodes=database.nodes, failback=0)
+    cluster.configure(replace(SPEC, groups=(database, application)), NODES)
+    while not count(cluster, "RUN prepare"):
+        assert cluster.now < 20 * SECOND
+        cluster.advance(10 * MILLISECOND)
+
+
+def shutdown(cluster: Cluster) -> None:
+    cluster.stop("n1")
+
+
+@pytest.mark.parametrize("move", [switchover, standby, failback, shutdown])
+def test_groups_serve_until_the_holder_has_prepared(move: Step) -> None:
+    cluster = start()
+    move(cluster)
+    cluster.advance(1900 * MILLISECOND)
+    assert not count(cluster, "VIP remove")
+    cluster.advance(2 * SECOND)
+    assert serving(cluster) == ["n3" if move is switchover else "n2"]
+    assert (count(cluster, "RUN prepare"), count(cluster, "RUN unprepare")) == (1, 0)
+
+
+@pytest.mark.parametrize(
+    "groups",
+    [
+        (DATABASE, APPLICATION),
+        (replace(DATABASE, priority=1), replace(APPLICATION, nodes=("n1", "n2"))),
+        (replace(DATABASE, services=()), replace(APPLICATION, services=DATABASE.services)),
+    ],
+)
+def test_refused_switchover_stops_nothing(groups: tuple[GroupSpec, ...]) -> None:
+    cluster = start(*groups)
+    cluster.failing["n1", "prepare"] = 1
+    switchover(cluster)
+    cluster.advance(RETRY_PAUSE + 5 * SECOND)
+    assert answer(cluster).state == RequestState.REFUSED
+    assert "exit status 1" in answer(cluster).reason
+    assert (count(cluster, "VIP remove"), count(cluster, "RUN unprepare")) == (0, 1)
+
+
+@pytest.mark.parametrize("move", [standby, failback])
+def test_other_moves_are_tried_again(move: Step) -> None:
+    cluster = start()
+    cluster.failing["n1", "prepare"] = 1
+    move(cluster)
+    cluster.advance(RETRY_PAUSE)
+    assert not count(cluster, "VIP remove")
+    if move is standby:
+        assert set(answer(cluster).remaining_groups) == {"crm", "app"}
+    cluster.advance(6 * SECOND)
+    assert serving(cluster) == ["n2"]
+
+
+def test_new_request_is_not_answered_with_an_old_refusal() -> None:
+    cluster = start()
+    cluster.failing["n1", "prepare"] = 1
+    standby(cluster)
+    cluster.advance(3 * SECOND)
+    switchover(cluster, "s")
+    cluster.advance(4 * SECOND)
+    assert serving(cluster) == ["n3"]
+
+
+def test_shutdown_continues_if_the_preparation_hangs() -> None:
+    cluster = start()
+    cluster.latency_by_action["prepare"] = 3600 * SECOND
+    shutdown(cluster)
+    cluster.advance(11 * SECOND)
+    assert serving(cluster) == ["n2"]
+    assert "n1" not in cluster.engines
+
+
+@pytest.mark.parametrize("move", [switchover, standby, failback, shutdown])
+@pytest.mark.parametrize("failed", ["node", "crm"])
+def test_failure_does_not_wait_for_the_preparation(move: Step, failed: str) -> None:
+    cluster = start()
+    move(cluster)
+    cluster.advance(500 * MILLISECOND)
+    assert count(cluster, "RUN prepare")
+    if failed == "node":
+        cluster.crash("n1")
+    else:
+        cluster.condition("n1", failed, "no carrier")
+    cluster.advance(450 * MILLISECOND)
+    assert serving(cluster) == ["n2"]
+    cluster.advance(4 * SECOND)
+    assert serving(cluster) == ["n2"]
+
+
+def test_failure_of_a_colocated_group_does_not_wait() -> None:
+    cluster = start()
+    cluster.condition("n1", "app", "no carrier")
+    cluster.advance(450 * MILLISECOND)
+    assert serving(cluster) == ["n2"]
+    assert not count(cluster, "RUN prepare")
