@@ -1085,7 +1085,7 @@ def _voters(config: Config, issues: Issues) -> None:
         issues.warn(
             ("node",),
             "with two voters, the survivor of a failure has no majority and must fail over "
-            "through ZooKeeper, which takes seconds, and a crash of the idle node restarts the "
+            "through ZooKeeper, which takes seconds, and a crash of the idle node can restart the "
             "services on the other; add a third node with witness = true",
         )
     elif voters % 2 == 0:

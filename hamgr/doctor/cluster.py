@@ -148,7 +148,7 @@ def voters(agent: AgentStatus) -> Iterator[Finding]:
         yield warning(
             "cluster",
             f"{summary}; after a failure, the survivor has no majority and must fail over "
-            "through ZooKeeper, which is slower, and a crash of the idle node restarts the "
+            "through ZooKeeper, which is slower, and a crash of the idle node can restart the "
             "services on the other",
             "add a third voter as a witness, such as the host of the third ZooKeeper server",
         )

@@ -22,6 +22,7 @@ from hamgr.engine.dependencies import (
     start_wait_reason,
 )
 from hamgr.engine.eligibility import STEP_DOWN_WINDOW
+from hamgr.engine.fallback import fallback_margin, may_fall_back
 from hamgr.engine.fence_intents import (
     UncleanGrants,
     request_as_voter,
@@ -163,6 +164,20 @@ class GroupController:
             for group_plan in plan.groups.values()
             if own_grants(self._view, group_plan)
         )
+
+    def fallback_at(self, now: Instant) -> Instant:
+        """Return when to acquire a ZooKeeper lease unless acks arrive, or NEVER (rule 20.5)."""
+        if not (self._lease_manager.is_online() and may_fall_back(self._view)):
+            return NEVER
+        # A node that cannot serve, for example without carrier, must lose its groups to the peer.
+        can_serve = [
+            group.eligibility.is_eligible(now) and not group.local.stop_failure
+            for group in self.groups.values()
+            if group.local.is_active and not group.maintenance.is_on
+        ]
+        if not can_serve or not all(can_serve):
+            return NEVER
+        return self._lease_manager.deadline - fallback_margin(self._view.timing)
 
     def is_steady(self) -> bool:
         """Return whether no group is starting, stopping, changing maintenance or failing."""

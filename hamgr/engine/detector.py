@@ -109,7 +109,7 @@ class Peer:
         self.first_seen_at: Instant = 0
         """When this node, as a voter, first received the peer's current incarnation."""
         self.is_ackable = False
-        """The wait of rule 2.3 was over before `failure_timeout` was last changed."""
+        """The wait of rule 2.3 was ended early, or was over before `failure_timeout` changed."""
         self.joined: JoinedBoot | None = None
         self.handshake: Handshake | None = None
         """Identifies the last heartbeat that this node did not accept."""
@@ -200,6 +200,7 @@ class FailureDetector:
         """The peers whose newest heartbeat contains a suspicion."""
         self._earlier_timeout = (0, timing.failure_timeout)
         """When `failure_timeout` last changed, and its value before that."""
+        self._was_non_voter = False
         self.set_peers(peers, started)
 
     def set_peers(self, names: Iterable[NodeName], now: Instant) -> None:
@@ -390,6 +391,7 @@ class FailureDetector:
         Until they end, this node neither acknowledges a peer's heartbeats nor considers it failed
         (protocol rules 2.3, 8.2).
         """
+        self._was_non_voter = True
         for peer in self.peers.values():
             peer.first_seen_at, peer.is_ackable = now, False
             peer.suspect_at = max(peer.suspect_at, now + self.timing.failure_timeout)
@@ -450,6 +452,31 @@ class FailureDetector:
         return heartbeat is not None and (
             peer.is_ackable or now - peer.first_seen_at >= self._timeout_for(heartbeat) * 22 // 10
         )
+
+    def unsuspected_newcomers(self, now: Instant) -> list[Heartbeat]:
+        """Return the heartbeats of the peers that await their first ack and that no node suspects.
+
+        The list is empty until every peer has accepted this incarnation, and has thereby dropped
+        the suspicions of the previous one (rule 2.6).
+        """
+        waiting = [
+            peer.heartbeat
+            for peer in self.peers.values()
+            if peer.heartbeat is not None and not self.may_ack(peer, now)
+        ]
+        if not waiting or self._was_non_voter or not self._is_known_to_all(now):
+            return []
+        return [each for each in waiting if not self.suspecters(each.sender, each.lease_id, now)]
+
+    def _is_known_to_all(self, now: Instant) -> bool:
+        return all(
+            self.is_fresh(peer, now) and peer.reassembler.is_complete
+            for peer in self.peers.values()
+        )
+
+    def end_ack_delay(self, node: NodeName) -> None:
+        """Skip the rest of the wait of rule 2.3 for a peer's current incarnation."""
+        self.peers[node].is_ackable = True
 
     def is_reachable(self, node: NodeName, now: Instant) -> bool:
         """Return whether a node is this node or has sent a heartbeat within its timeout."""

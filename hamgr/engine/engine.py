@@ -220,6 +220,7 @@ class Engine:
             self.admission.wake,
             self.leadership.wake(),
             self.controller.wake(),
+            self.controller.fallback_at(self._now),
             self._stop_by,
         )
         # A past timer has been evaluated. Its component now waits for an event.
@@ -310,6 +311,7 @@ class Engine:
         view, lease_manager = self.view, self.lease_manager
         if view.is_voter:
             self._suspect_unreachable(now, effects)
+            view.end_ack_delays(now)
         view.update_plan_lag(now)
         view.update_replacements(now)
         has_joined = lease_manager.generation > 0
@@ -343,7 +345,8 @@ class Engine:
         effects += self.lease_manager.act(
             now,
             may_acquire=may_acquire,
-            may_reacquire=self.controller.may_acquire_zk_lease(),
+            may_reacquire=self.controller.may_acquire_zk_lease()
+            or now >= self.controller.fallback_at(now),
             resign=resign,
             serial=self._number,
         )

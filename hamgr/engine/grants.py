@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from hamgr.engine.fallback import is_fallback_allowed
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.lease import LeaseManager
 from hamgr.engine.recovery import must_delay_start
@@ -143,6 +144,8 @@ class GrantState:
             if view.may_survive_reboot(holder, group):
                 unclean = (*unclean, holder)
             return Activation(successor, cause, ProbeMode.NONE, unclean)
+        if is_fallback_allowed(holder.node, view):
+            return None
         if voters := view.evicted_by(holder.node, holder.lease_id, now):
             reason = Code.HOLDER_EVICTED(node=holder.node, voters=", ".join(voters))
             cause = Cause(reason, origin=holder.node, target=successor.node)

@@ -164,7 +164,8 @@ class PriorityDelay:
         if peer is None or is_confirmed_down(node, peer.known, view):
             return True
         member = view.members.get(node)
-        if member is not None and member.record.state is not MemberState.ONLINE:
+        # `zk-lease` proves no lease, because a fallback may have come too late (rule 20.5).
+        if member is not None and member.record.state in (MemberState.DEAD, MemberState.LEFT):
             return True
         return (
             peer.heartbeat is not None

@@ -297,6 +297,7 @@ class HeartbeatBuilder:
             has_orphans=has_orphans(self._groups),
             disk_failed=view.disk_failed,
             protection_failed=view.protection_failed,
+            fallback=view.plan.fallback if view.plan is not None else 0,
             recovering=is_recovering(view) and not view.records.superseded_by,
         )
 

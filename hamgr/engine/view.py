@@ -335,6 +335,18 @@ class ClusterView:
         suspecters = self.detector.suspecters(node, lease_id, now)
         return suspecters if self.quorum.evicts(node, suspecters) else ()
 
+    def end_ack_delays(self, now: Instant) -> None:
+        """Acknowledge `online` peers at once if no forgotten suspicion can count (rule 2.6)."""
+        for heartbeat in self.detector.unsuspected_newcomers(now):
+            member = self.records.members.get(heartbeat.sender)
+            if (
+                member is not None
+                and member.record.state is MemberState.ONLINE
+                and member.record.lease_id == heartbeat.lease_id
+                and not self.zk_problem()
+            ):
+                self.detector.end_ack_delay(heartbeat.sender)
+
     def is_gone(self, node: NodeName, now: Instant) -> bool:
         """Return whether ZooKeeper has shown a node as dead or shut down for `failure_timeout`."""
         member = self.records.members.get(node)

@@ -248,6 +248,8 @@ class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
     """A configured protection cannot work on the sender. This affects only `hamgr status`."""
     recovering: bool = False
     """The sender runs alone on an operator's order, and no other node may run a group (rule 28)."""
+    fallback: Number = 0
+    """`Plan.fallback` as the sender has read it. The sender follows rule 20.4."""
 
     @property
     def lease_id(self) -> LeaseId:
@@ -388,6 +390,7 @@ def fixed_bytes(nodes: Iterable[NodeName]) -> int:
         stale_suspicions=voters,
         boot="b" * 8,
         time=_LARGEST,
+        fallback=_NUMBER,
         fences=tuple(
             FenceReport(name, _NUMBER, _NUMBER, True, True) for name in names[:FENCES_MAX]
         ),

@@ -469,6 +469,8 @@ class Code(Enum):
     BACK_AFTER_FENCING = "{node} is back after fencing"
     STANDBY_SET = "put {node} in standby: {cause}"
     STANDBY_ENDED = "took {node} out of standby: {cause}"
+    FALLBACK_ALLOWED = "no voter can be spared, so holders may fall back to ZooKeeper leases"
+    FALLBACK_ENDED = "holders no longer fall back to ZooKeeper leases"
     BUMP_PREPARED = (
         "{node} may renew its lease through ZooKeeper, to keep its groups running while it rejoins"
     )

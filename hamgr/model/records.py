@@ -240,6 +240,8 @@ class Plan(BaseRecord, frozen=True, kw_only=True):
     """The last confirmed fence of each node."""
     generation_bump: NodeName = ""
     """The node that may acquire a ZooKeeper lease for a generation bump, or empty (rule 19.4)."""
+    fallback: int = 0
+    """The revision since which voters may fall back to ZooKeeper leases, or 0 (rule 20.3)."""
     recovery: Recovery | None = None
     """Set only in a plan that is on the disk of a recovering node, never in ZooKeeper."""
     reason: str = ""

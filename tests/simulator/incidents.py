@@ -55,6 +55,31 @@ INCIDENTS: dict[str, Incident] = {
         ),
         inside=False,
     ),
+    # The successor misses the plans while a voter leaves and returns on its side of a partition.
+    "voter-returns-during-fallback": Incident(
+        (
+            BIND_ROLES,
+            Step(5, "stop_agent", VOTER, for_ms=1500),
+            Step(500, "cut_both", HOLDER, VOTER, 8000),
+            Step(1000, "zk_cut", SUCCESSOR, "", 8000),
+            Step(1000, "zk_cut", HOLDER, "", 3000),
+            Step(4500, "cut_both", HOLDER, SUCCESSOR, 3000),
+        ),
+        nodes_max=3,
+        inside=False,
+    ),
+    # The holder of two remaining voters loses its last acker, in either direction and for good.
+    "last-acker-fails": Incident(
+        (
+            BIND_ROLES,
+            Step(5, "crash", VOTER, "", 7000),
+            Step(1500, "cut", SUCCESSOR, HOLDER, 250),
+            Step(3500, "cut", HOLDER, SUCCESSOR, 900),
+            Step(6500, "crash", SUCCESSOR, "", 1500),
+        ),
+        nodes_max=3,
+        inside=False,
+    ),
     # The same, but with enough delay for the old suspicion to stop counting.
     "voter-restarts-later": Incident(
         (

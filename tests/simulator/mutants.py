@@ -84,6 +84,7 @@ SAFETY = (
         mutants_lease.old_generation_still_used, ("successor-rejoins-as-holder-fails",), seeds=200
     ),
     Mutant(mutants_lease.ack_delay_counted_from_startup, ("holder-resumes-as-voter-restarts",)),
+    Mutant(mutants_lease.ack_delay_ended_without_all_peers, ("voter-restarts",), seeds=400),
     Mutant(mutants_lease.lease_dated_from_ack_arrival),
     Mutant(mutants_lease.epoch_reused, seeds=5),
     Mutant(

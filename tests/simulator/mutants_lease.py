@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from hamgr.engine import detector, grants, lease, record_cache, sender
+from hamgr.engine import detector, fallback, grants, lease, record_cache, sender
 from hamgr.engine.admission import Admission
 from hamgr.engine.detector import FailureDetector
 from hamgr.engine.engine import Engine
@@ -118,6 +118,26 @@ def suspicion_withdrawn(stack: ExitStack) -> None:
 def restarted_voter_acks_at_once(stack: ExitStack) -> None:
     """A restarted voter sends acks without waiting (rule 2)."""
     patch_attribute(stack, FailureDetector, "may_ack", lambda self, peer, now: True)
+
+
+def ack_delay_ended_without_all_peers(stack: ExitStack) -> None:
+    """A restarted voter acks although a peer may still count its old suspicions (rule 2.6)."""
+    patch_attribute(stack, FailureDetector, "_is_known_to_all", lambda self, now: True)
+
+
+def successor_ignores_fallback(stack: ExitStack) -> None:
+    """A successor starts on the eviction of a holder that may have fallen back (rule 20.4)."""
+    patch_attribute(stack, grants, "is_fallback_allowed", lambda node, view: False)
+
+
+def fallback_unknown_to_successor(stack: ExitStack) -> None:
+    """A holder falls back although its successor has not read that it may (rule 20.5)."""
+    patch_attribute(stack, fallback, "_has_read_fallback", lambda grant, view: True)
+
+
+def fallback_ended_during_zk_lease(stack: ExitStack) -> None:
+    """The leader ends the fallback while a holder uses it (rule 20.6)."""
+    patch_attribute(stack, reconfigure, "_check_holders_online", lambda draft: True)
 
 
 def ack_delay_counted_from_startup(stack: ExitStack) -> None:

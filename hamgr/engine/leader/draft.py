@@ -146,6 +146,11 @@ class Draft:
         self.plan = replace(self.plan, times=timing)
         self.note(change)
 
+    def set_fallback(self, is_allowed: bool) -> None:
+        """Allow or forbid that voters fall back to ZooKeeper leases (rule 20.3)."""
+        self.plan = replace(self.plan, fallback=self.plan.revision + 1 if is_allowed else 0)
+        self.note(Code.FALLBACK_ALLOWED() if is_allowed else Code.FALLBACK_ENDED())
+
     def set_generation_bump(self, node: NodeName) -> None:
         """Record in the plan which node is to get a new lease number (generation); "" for none.
 

@@ -394,6 +394,7 @@ class Leadership:
         elif not voters_change:
             self._rebalancer.replace_successors(draft, moves)
         draft.declare_evicted_dead()
+        reconfigure.update_fallback(draft)
         return draft
 
     def _node_to_bump(self, draft: Draft, now: Instant) -> NodeName:

@@ -169,6 +169,36 @@ def _write_new_generation(draft: Draft, node: NodeName, granted: dict[str, Group
     draft.set_generation_bump("")
 
 
+def update_fallback(draft: Draft) -> None:
+    """Allow the fallback to ZooKeeper leases while no voter can be spared (rules 20.3, 20.6)."""
+    voters = draft.plan.voters.names
+    gone = [
+        name
+        for name in voters
+        if (member := draft.view.members.get(name)) is not None
+        and (draft.members[name][0] if name in draft.members else member.record).state
+        not in LIVE_STATES
+    ]
+    is_needed = len(voters) > 1 and len(voters) - len(gone) <= majority(voters)
+    if is_needed != bool(draft.plan.fallback) and (is_needed or _check_holders_online(draft)):
+        draft.set_fallback(is_needed)
+
+
+def _check_holders_online(draft: Draft) -> bool:
+    """Return whether all holders with a successor are `online`, and have the write check that."""
+    holders = [
+        group.holder
+        for group in draft.plan.groups.values()
+        if group.holder is not None and group.successor is not None
+    ]
+    return all(
+        (member := draft.view.members.get(holder.node)) is not None
+        and member.record.state is MemberState.ONLINE
+        and member.record.lease_id == holder.lease_id
+        for holder in holders
+    ) and all(draft.check_member(holder.node) for holder in holders)
+
+
 def change_voters(draft: Draft, request: Request) -> Answer:
     """Take the next step towards the requested set of voting nodes, and return the progress.
 

@@ -3,6 +3,7 @@
 import json
 
 from hamgr.config.load import read
+from hamgr.model.types import SECOND
 from tests.integration.field.support import active_nodes, field_lab, wait_until
 
 
@@ -15,7 +16,21 @@ def test_two_voters_are_warned_and_recover_from_a_crash_of_the_idle_node():
             found["check"] == "voters" and "witness" in found["remedy"] for found in findings
         )
         (holder,) = active_nodes(lab, "app")
-        generation = lab.nodes[holder].status()["snapshot"]["generation"]
         lab.crash("n2" if holder == "n1" else "n1")
-        lab.wait_status(lambda snapshot: snapshot["generation"] > generation, "keep their lease")
+        lab.wait_status(lambda snapshot: snapshot["lease"] == "zk-lease", "lack a ZooKeeper lease")
         wait_until(lambda: active_nodes(lab, "app") == [holder], "the group is active again")
+
+
+def test_holder_keeps_its_lease_when_the_other_agent_freezes():
+    """ZooKeeper stays up, and the long interval leaves a busy machine time for the write."""
+    with field_lab("fallback", non_members=1, interval=SECOND // 2) as lab:
+        (holder,) = active_nodes(lab, "app")
+        node = lab.nodes[holder]
+        generation = node.status()["snapshot"]["generation"]
+        lab.nodes["n2" if holder == "n1" else "n1"].freeze_agent()
+        wait_until(
+            lambda: not node.status()["snapshot"]["plan"]["groups"]["app"]["successor"],
+            "the successor is declared dead",
+        )
+        snapshot = node.status()["snapshot"]
+        assert (snapshot["lease"], snapshot["generation"]) == ("zk-lease", generation)

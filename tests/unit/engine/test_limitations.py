@@ -8,23 +8,6 @@ from tests.support.limitations import expect, known_limitation
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
 
 
-@known_limitation("A node that has just started or rejoined needs ZooKeeper")
-def test_failover_without_zookeeper_just_after_a_node_has_rejoined() -> None:
-    """n3 does not acknowledge heartbeats yet (rule 2.3), so the successor loses its lease."""
-    cluster = settled(Cluster(SPEC))
-    cluster.crash("n3")
-    cluster.advance(3 * SECOND)
-    cluster.boot("n3")
-    cluster.advance(300 * MILLISECOND)
-    assert cluster.engines["n3"].lease_manager.is_valid(cluster.now)
-    assert active(cluster) == ["n1"]
-    for node in NODES:
-        cluster.disconnect(node)
-    cluster.crash("n1")
-    cluster.advance(10 * SECOND)
-    expect(active(cluster) == ["n2"], "the successor takes over")
-
-
 @known_limitation("`start_after` relies on the last heartbeat")
 def test_frozen_node_does_not_start_a_group_whose_prerequisite_has_failed() -> None:
     service = ServiceSpec(name="s", actions=("start", "stop"))
