@@ -22,7 +22,7 @@ from hamgr.simulation.faults import KINDS
 from tests.simulator.incidents import INCIDENTS
 from tests.simulator.sources import DECISION_PACKAGES, source_files
 
-RULES = range(1, 32)
+RULES = range(1, 34)
 CLAUSE = re.compile(r"(?<=\d)\.\d+")
 CITATION = re.compile(r"\b[Rr]ules? (\d+(?:(?:, | and | to )\d+)*)")
 
