@@ -24,17 +24,28 @@ def cluster() -> Iterator[Cluster]:
         yield running
 
 
+def signal_process(cluster: Cluster, node: str, title: str, number: int) -> None:
+    """Send a signal to one process of a server, if it exists."""
+    for pid in members(cluster.server_cgroup(node)):
+        with suppress(OSError):
+            if title in Path(f"/proc/{pid}/cmdline").read_text():
+                os.kill(pid, number)
+
+
 @contextmanager
 def lagging(cluster: Cluster, *nodes: str) -> Iterator[None]:
     """Stop the replay on replicas, which continue to receive WAL, and write some megabytes."""
     with ExitStack() as stack:
-        for pid in (pid for node in nodes for pid in members(cluster.server_cgroup(node))):
-            with suppress(OSError):
-                if "startup" in Path(f"/proc/{pid}/cmdline").read_text():
-                    os.kill(pid, signal.SIGSTOP)
-                    stack.callback(os.kill, pid, signal.SIGCONT)
+        for node in nodes:
+            signal_process(cluster, node, "startup", signal.SIGSTOP)
+            stack.callback(signal_process, cluster, node, "startup", signal.SIGCONT)
         load = "CREATE TABLE bulk AS SELECT generate_series(1, 100000)"
         cluster.sql(cluster.primary(), load, "DROP TABLE bulk")
+        cluster.wait(
+            lambda: all(cluster.member(a, b).get("problem") for a in nodes for b in nodes),
+            "the lag to be reported",
+        )
+        cluster.wait(cluster.successor, "a successor")
         yield
 
 
@@ -55,10 +66,12 @@ def switching_over(cluster: Cluster, target: str) -> Iterator[None]:
     command.join()
 
 
-def test_switchover_to_a_lagging_replica_is_refused(cluster: Cluster) -> None:
+@pytest.mark.parametrize("count", [1, 2])
+def test_switchover_to_a_lagging_replica_is_refused(cluster: Cluster, count: int) -> None:
+    """A single lagging replica is ineligible. If both lag, the primary waits and then refuses."""
     primary, target = cluster.primary(), cluster.replicas()[0]
     started = cluster.sql(primary, STARTED)
-    with cluster.checked(), lagging(cluster, target):
+    with cluster.checked(), lagging(cluster, *cluster.replicas()[:count]):
         result = cluster.lab.hamgr(target, "switchover", GROUP, "--to", target, "--yes", "--json")
         assert result.returncode == 1, result.stdout
         reason = json.loads(result.stdout)["reason"]
@@ -68,13 +81,13 @@ def test_switchover_to_a_lagging_replica_is_refused(cluster: Cluster) -> None:
 
 
 def test_switchover_waits_for_the_replay_while_the_primary_serves(cluster: Cluster) -> None:
-    primary, target = cluster.primary(), cluster.replicas()[0]
+    primary = cluster.primary()
     checkpoints = cluster.server_log(primary).count("immediate force wait")
-    with cluster.checked(), ExitStack() as lag:
-        lag.enter_context(lagging(cluster, target))
+    with cluster.checked(), lagging(cluster, *cluster.replicas()):
+        target = cluster.wait(cluster.successor, "a successor")
         with switching_over(cluster, target):
             cluster.wait_writing(cluster.writers[0])
-            lag.close()
+            signal_process(cluster, target, "startup", signal.SIGCONT)
     assert cluster.primary() == target, cluster.dump()
     assert cluster.server_log(primary).count("immediate force wait") > checkpoints
 
@@ -83,8 +96,9 @@ def test_crash_during_the_preparation_fails_over_to_the_successor(cluster: Clust
     primary, successor = cluster.primary(), cluster.successor()
     [target] = set(cluster.replicas()) - {successor}
     with cluster.checked():
-        with lagging(cluster, target), switching_over(cluster, target):
-            cluster.kill_server(primary)
+        signal_process(cluster, primary, "checkpointer", signal.SIGSTOP)
+        with switching_over(cluster, target):
+            cluster.lab.crash(primary)
         assert cluster.primary(other_than=primary) == successor, cluster.dump()
 
 
