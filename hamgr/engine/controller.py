@@ -22,6 +22,7 @@ from hamgr.engine.dependencies import (
     start_wait_reason,
 )
 from hamgr.engine.eligibility import STEP_DOWN_WINDOW
+from hamgr.engine.fallback import fallback_margin, may_fall_back
 from hamgr.engine.fence_intents import (
     UncleanGrants,
     request_as_voter,
@@ -40,15 +41,17 @@ from hamgr.engine.group import LocalGroup, Mode
 from hamgr.engine.lease import LeaseManager
 from hamgr.engine.maintenance import is_end_requested
 from hamgr.engine.managed_group import ManagedGroup
+from hamgr.engine.preparation import SHUTDOWN_REVISION, Preparation
 from hamgr.engine.rings import RingMonitor
 from hamgr.engine.strays import stray_wait_reason
 from hamgr.engine.view import ClusterView, is_stop_failed
 from hamgr.model import events as ev
 from hamgr.model.effects import Effect, Log, NotifyReplicas
 from hamgr.model.reasons import Code, Reason
-from hamgr.model.records import UNPLANNED, GroupPlan
+from hamgr.model.records import UNPLANNED, GroupPlan, PreparationOrder
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
+    HANDOVER_ACTIONS,
     LEASED_STATES,
     NEVER,
     RESTART_PAUSE,
@@ -89,6 +92,7 @@ class GroupController:
         self._rings = RingMonitor(view)
         self.is_admitted = False
         """Whether this machine may join as its node. Until then, it ignores the plan (rule 26)."""
+        self._shutdown_orders: dict[GroupName, PreparationOrder] = {}
         self._intents: FenceIntents = {}
         """The nodes to fence. Each call of `act` collects them from scratch."""
         self._changed = False
@@ -161,6 +165,20 @@ class GroupController:
             if own_grants(self._view, group_plan)
         )
 
+    def fallback_at(self, now: Instant) -> Instant:
+        """Return when to acquire a ZooKeeper lease unless acks arrive, or NEVER (rule 20.5)."""
+        if not (self._lease_manager.is_online() and may_fall_back(self._view)):
+            return NEVER
+        # A node that cannot serve, for example without carrier, must lose its groups to the peer.
+        can_serve = [
+            group.eligibility.is_eligible(now) and not group.local.stop_failure
+            for group in self.groups.values()
+            if group.local.is_active and not group.maintenance.is_on
+        ]
+        if not can_serve or not all(can_serve):
+            return NEVER
+        return self._lease_manager.deadline - fallback_margin(self._view.timing)
+
     def is_steady(self) -> bool:
         """Return whether no group is starting, stopping, changing maintenance or failing."""
         return all(
@@ -177,6 +195,7 @@ class GroupController:
         for group in self.groups.values():
             wake = min(wake, group.unclean.wake, group.backoff.until or NEVER)
             wake = min(wake, group.eligibility.dampener.wake, group.follower.wake())
+            wake = min(wake, group.preparation.wake)
             if not group.maintenance.is_on and not group.local.mode.is_frozen:
                 wake = min(wake, group.local.wake(), group.backoff.retry_at)
         return wake
@@ -247,7 +266,9 @@ class GroupController:
         self.is_config_checked = True
 
     def _add_group(self, spec: GroupSpec) -> None:
-        group = self.groups[spec.name] = ManagedGroup(LocalGroup(spec, self._next_id))
+        local = LocalGroup(spec, self._next_id)
+        preparation = Preparation(local, self._view.node, self._next_id)
+        group = self.groups[spec.name] = ManagedGroup(local, preparation)
         group.eligibility.set_condition_failure(self._early_conditions.pop(spec.name, None))
 
     def _dependency_depth(self, name: GroupName) -> int:
@@ -312,6 +333,9 @@ class GroupController:
                 return local.addresses_added(event, now)
             case ev.AddressesRemoved():
                 return local.addresses_removed(event, now)
+            case ev.ServiceAnswered() if event.action in HANDOVER_ACTIONS:
+                self._changed = True
+                return group.preparation.answered(event, now)
             case ev.ServiceAnswered():
                 return local.service_answered(event, now)
             case ev.ServiceChanged():
@@ -382,6 +406,7 @@ class GroupController:
         for group in groups:
             plan = self._plan(group.name)
             effects += self._act_on_group(group, plan, now, shutting_down)
+            effects += group.preparation.act(self._preparation_order(group, plan, now), now)
             if plan is not None and not shutting_down:
                 request_for_stop_failures(
                     self._intents,
@@ -424,6 +449,35 @@ class GroupController:
             if group.stop_wait is None and not local.is_active:
                 group.stop_wait = self._fence_failure(group, plan)
         return effects + group.follower.act(view, now, in_maintenance=group.maintenance.is_on)
+
+    def prepare_shutdown(self, now: Instant) -> bool:
+        """Have the groups prepare to move to their successors. Return whether any does (33.6)."""
+        for name, group in self.groups.items():
+            successor = (self._plan(name) or UNPLANNED).successor
+            if (
+                group.local.spec.prepare_timeout
+                and group.local.is_up()
+                and successor is not None
+                and is_successor_ready(successor, name, self._view, now)
+            ):
+                self._shutdown_orders[name] = PreparationOrder(
+                    revision=SHUTDOWN_REVISION, epoch=group.local.epoch, target=successor.node
+                )
+        return bool(self._shutdown_orders)
+
+    def is_preparing_shutdown(self) -> bool:
+        """Return whether the first attempt of a preparation for the shutdown is in progress."""
+        preparations = (self.groups[name].preparation for name in self._shutdown_orders)
+        return any(each.is_running and not each.refusal for each in preparations)
+
+    def _preparation_order(
+        self, group: ManagedGroup, plan: GroupPlan | None, now: Instant
+    ) -> PreparationOrder | None:
+        """Return the handover for which a group must prepare. Only a serving group does."""
+        order = self._shutdown_orders.get(group.name) or (plan or UNPLANNED).preparation
+        if order is None or order.epoch != group.local.epoch or group.maintenance.is_on:
+            return None
+        return order if group.local.is_up() and self._lease_manager.is_valid(now) else None
 
     def _announce_changes(self, group: ManagedGroup, plan: GroupPlan | None, now: Instant) -> None:
         """Request an immediate heartbeat if a group has changed in a way that peers wait for.

@@ -26,6 +26,7 @@ from hamgr.model.types import (
     LeaseId,
     LeaseState,
     NodeName,
+    Readiness,
     Stray,
 )
 
@@ -103,6 +104,9 @@ class GroupReport(Struct, frozen=True, array_like=True, gc=False):
     """Whether a service may run on the sender although the group is not active there (31.5)."""
     resumable: bool = False
     """The sender has a suspended primary, which a new grant would resume (rule 32.4)."""
+    prepared: Number = 0
+    readiness: Readiness = Readiness.NOT_NEEDED
+    """The result of the preparation that plan revision `prepared` ordered (rule 33.2)."""
 
 
 class Relay(NamedTuple):
@@ -244,6 +248,8 @@ class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
     """A configured protection cannot work on the sender. This affects only `hamgr status`."""
     recovering: bool = False
     """The sender runs alone on an operator's order, and no other node may run a group (rule 28)."""
+    fallback: Number = 0
+    """`Plan.fallback` as the sender has read it. The sender follows rule 20.4."""
 
     @property
     def lease_id(self) -> LeaseId:
@@ -337,7 +343,7 @@ def _key(fragment: Heartbeat) -> tuple[int, int, int]:
 
 BODY_MAX = 1171
 """The maximum size of an encoded heartbeat: `codec.DATAGRAM_MAX` less the header and MAC."""
-ROOM_MIN = 270
+ROOM_MIN = 276
 """Bytes that the fixed fields must leave for the largest group report and an attribute update."""
 ATTRIBUTE_BYTES = 97
 """Bytes reserved in every heartbeat for an attribute update with a promotion score."""
@@ -384,6 +390,7 @@ def fixed_bytes(nodes: Iterable[NodeName]) -> int:
         stale_suspicions=voters,
         boot="b" * 8,
         time=_LARGEST,
+        fallback=_NUMBER,
         fences=tuple(
             FenceReport(name, _NUMBER, _NUMBER, True, True) for name in names[:FENCES_MAX]
         ),
