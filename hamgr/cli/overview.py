@@ -114,7 +114,7 @@ def _service(group: GroupRow, name: str) -> str:
     rows = [row for row in group.services if row.name == name]
     if pools := [row.backends for row in rows if row.backends]:
         working = min(sum(each.state == BackendState.UP for each in pool) for pool in pools)
-        return f"{name} ({working} of {plural(len(pools[0]), 'backend')} up)"
+        return f"{name} ({plural(working, 'working backend')})"
     if replicas := [row for row in rows if row.role == ServiceRole.REPLICA]:
         nodes = [
             row.node for row in replicas if row.state == InstanceState.STARTED and not row.problem
