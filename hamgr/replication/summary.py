@@ -69,13 +69,14 @@ class Summary(Struct, frozen=True, kw_only=True):
 
     def with_traffic(self, traffic: Traffic) -> "Summary":
         """Return the summary with the state of the port, and with incompatible members marked."""
-        if not traffic.incompatible:
+        is_cut_off = bool(traffic.bind_error) and not traffic.connected
+        if not (traffic.incompatible or is_cut_off):
             return replace(self, traffic=traffic)
         members = tuple(
             replace(each, problem=_INCOMPATIBLE) if each.node in traffic.incompatible else each
             for each in self.members
         )
-        # Such a peer is running and may be the primary, so nobody is advised to accept its loss.
+        # A peer that cannot be heard may be the primary, so nobody is advised to accept its loss.
         return replace(self, traffic=traffic, members=members, obstacle="", newest="")
 
 

@@ -10,7 +10,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.drivers.postgresql import listeners, programs, reserves, wal
+from hamgr.drivers.postgresql import listeners, programs, reserves, tls_files, wal
 from hamgr.drivers.postgresql.configuration import Configuration, Role
 from hamgr.drivers.postgresql.connections import observe_connections
 from hamgr.drivers.postgresql.handover import Handover
@@ -504,10 +504,15 @@ class PostgresServer:
                 await self._set_sync_replicas(action.sync_replicas)
             case _:
                 self._control = None
+                if isinstance(action, model.Install | model.Rewind):
+                    await run_blocking(
+                        lambda: tls_files.save(self._layout, self._files.tls_files())
+                    )
                 await self._repairs.perform(action)
 
     async def _start(self, sync_replicas: SyncReplicas | None) -> None:
         layout, files = self._layout, self._files
+        await run_blocking(partial(tls_files.restore, layout))
         if files.disable_autostart():
             log.info("set %s/start.conf to manual, because hamgr starts the server", layout.config)
         files.role, self._control = Role(sync_replicas=sync_replicas), None

@@ -52,16 +52,23 @@ def issue(directory: Path, configure: Configure) -> dict[str, object]:
     }
 
 
-def _ssl_values(file: Path, depth: int = 0) -> Iterator[str]:
-    """Yield the values of `ssl` in a file and its includes. `postgres -C` would be too slow."""
+def _ssl_values(file: Path) -> list[str]:
+    return [value for name, value in ssl_parameters(file) if name == "ssl"]
+
+
+def ssl_parameters(file: Path, depth: int = 0) -> Iterator[tuple[str, str]]:
+    """Yield name and value of each TLS parameter in a file and its includes, in order.
+
+    `postgres -C` would be too slow.
+    """
     if depth > _INCLUDE_DEPTH_MAX:
         return
     with suppress(OSError):  # The server reports a file that it needs and cannot read.
         for line in file.read_text(errors="surrogateescape").splitlines():
             name = "" if line.startswith("#") else parameter_name(line)
-            if name == "ssl":
-                yield parameter_value(line)
+            if name.startswith("ssl"):
+                yield name, parameter_value(line)
             elif name.startswith("include"):
                 path = file.parent / parameter_value(line)
                 for each in sorted(path.glob("[!.]*.conf")) if name == "include_dir" else [path]:
-                    yield from _ssl_values(each, depth + 1)
+                    yield from ssl_parameters(each, depth + 1)

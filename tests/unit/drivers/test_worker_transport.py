@@ -11,7 +11,7 @@ from hamgr.drivers.replicated.messages import Configure, Operation
 from hamgr.drivers.replicated.transport import Envelope, Transport
 from hamgr.replication.membership import Report
 from hamgr.replication.model import Policy
-from hamgr.replication.summary import MemberSummary, Summary
+from hamgr.replication.summary import MemberSummary, Summary, Traffic
 from tests.unit.adapters.pairs import free_port, loopback
 
 OLD, NEW = b"o" * 32, b"n" * 32
@@ -133,3 +133,10 @@ def test_worker_of_version_0_2_is_incompatible_and_not_lost():
             assert summary.members[0].problem and not summary.obstacle
 
     asyncio.run(scenario())
+
+
+def test_worker_without_its_port_does_not_advise_accepting_a_loss() -> None:
+    silent = Summary(obstacle="no quorum", newest="n2")
+    assert not silent.with_traffic(Traffic(bind_error="in use")).obstacle
+    assert silent.with_traffic(Traffic(bind_error="in use", connected=("n3",))).obstacle
+    assert silent.with_traffic(Traffic()).obstacle
