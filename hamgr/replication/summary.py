@@ -52,6 +52,11 @@ class Traffic(Struct, frozen=True, kw_only=True):
     incompatible: tuple[NodeName, ...] = ()
     """The peers that are not connected, and have sent another wire format in the last minute."""
 
+    @property
+    def hides_peers(self) -> bool:
+        """Whether a peer's silence has a known cause other than its failure."""
+        return bool(self.incompatible or (self.bind_error and not self.connected))
+
 
 class Summary(Struct, frozen=True, kw_only=True):
     """A replicated database, as one node sees it."""
@@ -69,8 +74,7 @@ class Summary(Struct, frozen=True, kw_only=True):
 
     def with_traffic(self, traffic: Traffic) -> "Summary":
         """Return the summary with the state of the port, and with incompatible members marked."""
-        is_cut_off = bool(traffic.bind_error) and not traffic.connected
-        if not (traffic.incompatible or is_cut_off):
+        if not traffic.hides_peers:
             return replace(self, traffic=traffic)
         members = tuple(
             replace(each, problem=_INCOMPATIBLE) if each.node in traffic.incompatible else each

@@ -62,6 +62,11 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
     async def operate(self, operation: Operation, node: NodeName) -> str:
         """Have the member on `node` execute an operation. Return its refusal, or ""."""
         if node == self._config.node:
+            if operation is Operation.ACCEPT_LOSS and self._transport.traffic().hides_peers:
+                return (
+                    f"{node} cannot receive the other members' reports, so a primary may be "
+                    "running; remove the cause that `hamgr status` names"
+                )
             return await self._execute(operation)
         if not self._is_reachable(node):
             return f"{node} does not answer"

@@ -144,6 +144,8 @@ def test_occupied_port_does_not_keep_a_former_primary_running(database: Postgres
         new = database.holder(other_than=old)
         wait_for(lambda: "report_port_unavailable" in problem_codes(new), "a report of the cause")
         assert f"UDP port {PORT}" in old.attempt("hamgr doctor").stdout
+        forced = old.attempt(f"hamgr database accept-loss crm {old} --yes")
+        assert "reports" in forced.stderr
     finally:
         old.run("systemctl stop occupy")
 
