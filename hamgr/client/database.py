@@ -86,22 +86,27 @@ class Database:
         A replica cannot lower a limit before its primary has, so it may need a second restart.
         Raises DatabaseError if a member is not working, and DatabaseTimeoutError.
         """
+        patience_s = 0.0
         for pending in (only_pending, True):
             members = self.summary().members
             for member in sorted(members, key=lambda each: each.state is State.PRIMARY):
-                self._require_healthy()
+                self._require_healthy(patience_s)
                 if member.state and (PENDING_RESTART in member.details or not pending):
                     progress(f"restarting {member.node}")
                     self.operate("restart", member.node)
                     self.wait_for(member.node, member.state, within_s, progress)
+                    # Replicas restart by themselves if the primary has raised a limit.
+                    patience_s = within_s if member.state is State.PRIMARY else patience_s
 
-    def _require_healthy(self) -> None:
-        for member in self.summary().members:
-            if member.state not in (State.PRIMARY, State.STREAMING):
+    def _require_healthy(self, within_s: float) -> None:
+        deadline, working = time.monotonic() + within_s, (State.PRIMARY, State.STREAMING)
+        while member := next((m for m in self.summary().members if m.state not in working), None):
+            if time.monotonic() >= deadline:
                 raise DatabaseError(
                     f"{member.node} is {describe(member)}; a rolling restart needs every member, "
                     "so repair it or restart single nodes with --node"
                 )
+            time.sleep(_POLL_S)
 
 
 def all_databases(run_dir: Path) -> list[Database]:

@@ -64,6 +64,7 @@ class PeriodicWork:
         self._session = Session(local_conninfo)
         self._password_key = b""
         self._verifier = ""
+        self._load_time: list[Row] = []
         self._silent_addresses: frozenset[str] = frozenset()
         self._checkpoint: asyncio.Task[None] | None = None
         self._checkpoint_rounds = 0
@@ -144,6 +145,12 @@ class PeriodicWork:
 
     async def _reload_if_overridden(self) -> None:
         """End an override that is still in effect, although its line has been removed."""
+        statement = "SELECT pg_conf_load_time()::text"
+        if await self._session.query(statement) != self._load_time:
+            # An idle session reads the files later than the postmaster. A new one has its values.
+            with suppress(ServerError):
+                await self._session.reconnect()
+                self._load_time = await self._session.query(statement)
         await self._session.query(
             "SELECT pg_reload_conf() FROM pg_settings WHERE name = ANY(%s) AND "
             "context <> 'postmaster' AND sourcefile ~ 'postgresql.auto.conf$' LIMIT 1",
