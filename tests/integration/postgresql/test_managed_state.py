@@ -74,7 +74,9 @@ def test_settings_slots_and_replay_are_restored(cluster: Cluster) -> None:
     )
     wait_rows(cluster, replica, "SHOW recovery_min_apply_delay", "0")
     wait_rows(cluster, replica, "SELECT pg_is_wal_replay_paused()", "f")
-    wait_rows(cluster, replica, "SELECT count(*) FROM pg_replication_slots", "2")
+    wait_rows(
+        cluster, replica, "SELECT count(*) FROM pg_replication_slots", str(len(cluster.nodes))
+    )
 
 
 def test_replicas_restart_with_a_limit_that_was_raised_on_the_primary(cluster: Cluster) -> None:
