@@ -13,8 +13,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from hamgr.model.retry import RetryPolicy
-from hamgr.model.types import SECOND, Duration, Instant, NodeName
+from hamgr.model.types import SECOND, Duration, Instant, NodeName, majority
 from hamgr.replication import transactions
+from hamgr.replication.data_record import Comparison, DataRecord, RecordKeeper
 from hamgr.replication.model import State
 from hamgr.replication.summary import MemberSummary, Summary
 
@@ -29,6 +30,14 @@ FORCE_TTL: Duration = 120 * SECOND
 RETRY = RetryPolicy(SECOND, 30 * SECOND)
 """Bounds of the pause before an action is repeated. It doubles until the member works (M8)."""
 _SHOWN_MAX = 300
+_BEHIND = (
+    "this member lacks data that the database has committed, so it cannot be the primary; see "
+    "`hamgr database status`"
+)
+_ALL_BEHIND = (
+    "no running member has all the data that the database has committed, as after a restore from "
+    "a snapshot or with a missing or wrong volume"
+)
 
 
 class Phase(StrEnum):
@@ -96,6 +105,16 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     consent: str = ""
     """The proposal to which the member consents."""
     problem: str = ""
+    record: DataRecord = DataRecord()
+    is_behind: bool = False
+    """The data lacks the recorded position, and no primary can supply it (M10)."""
+    progress: tuple[int, ...] = ()
+    """`DataPosition.progress` of the member's data."""
+
+    @property
+    def is_valid_primary(self) -> bool:
+        """Whether the server is a primary that is not known to lack committed data."""
+        return self.server.phase is Phase.PRIMARY and not self.is_behind
 
     @property
     def is_idle_outside(self) -> bool:
@@ -138,6 +157,8 @@ def choose(members: Sequence[NodeName], own: Report, peers: Mapping[NodeName, Re
     if missing := [node for node in members if all(each.node != node for each in present)]:
         problem = f"{', '.join(missing)} may have newer transactions, but the server is not running"
         return Choice(problem=problem, needs_operator=True)
+    if all(report.is_behind for report in present):
+        return Choice(problem=_ALL_BEHIND, needs_operator=True)
     if founder := most_complete(present):
         return Choice(founder=founder)
     problem = "no member has all the data of the others"
@@ -158,6 +179,8 @@ def errant_transactions(own: Report, working: Sequence[Report]) -> str:
 
 
 def _choose_join(own: Report, working: Sequence[Report]) -> Choice:
+    if all(peer.is_behind for peer in working):
+        return Choice(problem="the running group lacks committed data; see `hamgr database status`")
     if errant := errant_transactions(own, working):
         return Choice(
             problem=f"this member has data that the group lacks ({errant[:_SHOWN_MAX]}); recover "
@@ -171,11 +194,13 @@ def _choose_join(own: Report, working: Sequence[Report]) -> Choice:
 
 
 class Member:
-    """The decisions of one member. It keeps nothing on disk, because the server has the state."""
+    """The decisions of one member. The caller saves `keeper.record`, and recalls it at a start."""
 
     def __init__(self, node: NodeName, members: Sequence[NodeName], run: str, now: Instant) -> None:
         """`run` is a value that no other process of any member uses."""
         self.members = members
+        self.voters: Sequence[NodeName] = ()
+        self.keeper = RecordKeeper()
         self.wanted: bool | None = None
         """Whether the server should run. None until the agent has said so."""
         self.paused = False
@@ -190,6 +215,8 @@ class Member:
         self._forced_until: Instant = 0
         # An earlier process of this member may have given a consent.
         self._bound_to, self._bound_until = "", now + CONSENT_TTL
+        self._has_committed = False
+        """Whether `keeper.position` was observed on a primary."""
         self._error = ""
         self._exit = ""
         """Why the server stopped, until it answers again."""
@@ -202,9 +229,26 @@ class Member:
         is_stop_due = self.wanted is False or self.operation is not None
         return is_stop_due and not self.paused and self.report.action in _INTERRUPTIBLE
 
+    def must_abstain(self, now: Instant) -> bool:
+        """Return whether the database must be kept from having this member as its primary (M11)."""
+        has_primary = self.report.server.phase is Phase.PRIMARY or self._has_primary(now)
+        return self._is_behind(now) or (self.keeper.is_unverified and not has_primary)
+
+    def is_waiting_for_data(self, now: Instant) -> bool:
+        """Return whether the servers run, but none that is reachable has the recorded position."""
+        reports = (self.report, *self.peers(now).values())
+        running = [r for r in reports if r.server.phase is not Phase.STOPPED or r.action]
+        return bool(running) and all(report.is_behind for report in running)
+
+    def absent_voters(self, now: Instant) -> list[NodeName]:
+        """Return the voters that do not report."""
+        present = {node for node, (_, at) in self._peers.items() if now - at < REPORT_TTL}
+        return [node for node in self.voters if node != self.report.node and node not in present]
+
     def receive(self, report: Report, now: Instant) -> None:
         """Take note of a peer's report."""
         self._peers[report.node] = report, now
+        self.keeper.recall(report.record)
 
     def peers(self, now: Instant) -> dict[NodeName, Report]:
         """Return the reports of the other members that are reachable."""
@@ -214,8 +258,10 @@ class Member:
             if now - at < REPORT_TTL and node in self.members
         }
 
-    def observe(self, server: Observation) -> None:
-        """Record the state of the server."""
+    def observe(self, server: Observation, comparison: Comparison | None = None) -> None:
+        """Record the state of the server, and the comparison of its data if that was possible."""
+        self.keeper.observe(comparison, is_stopped=server.phase is Phase.STOPPED)
+        self._has_committed = comparison is not None and server.phase is Phase.PRIMARY
         if server.phase is not Phase.UNKNOWN:
             self._exit = server.problem if server.phase is Phase.STOPPED else ""
         elif self._exit:
@@ -227,24 +273,40 @@ class Member:
 
     def decide(self, now: Instant) -> Step | None:
         """Update `report`, and return the step to begin. Call `completed` when it has ended."""
-        own = self.report = replace(self.report, forced=now < self._forced_until)
-        peers = self.peers(now)
+        peers, keeper = self.peers(now), self.keeper
+        if self._has_committed and self._knows_record(now) and not self._foreign(peers):
+            keeper.advance()
+        own = self.report = replace(
+            self.report,
+            forced=now < self._forced_until,
+            record=keeper.record,
+            is_behind=self._is_behind(now),
+            progress=keeper.position.progress,
+        )
         if own.action is Action.JOIN and _awaits_bootstrap(peers) and not self.paused:
             self.operation = self.operation or Action.STOP
         is_seeking = self.wanted and not (self.paused or self.operation) and own.is_idle_outside
         self.choice = choose(self.members, own, peers) if is_seeking else Choice()
+        if self.choice.founder == own.node and not (own.forced or self._knows_record(now)):
+            problem = f"{', '.join(self.absent_voters(now))} may know of newer data"
+            self.choice = Choice(problem=problem, needs_operator=True)
         self._negotiate(peers, now)
         step = None if own.action or self.paused else self._next_step(peers, now)
-        problems = (self._foreign(peers), own.server.problem, self.choice.problem or self._error)
+        if step is not None and step.action is Action.BOOTSTRAP and own.forced:
+            keeper.accept_loss()
+        obstacle = self.choice.problem or (_BEHIND if own.is_behind else self._error)
+        problems = (self._foreign(peers), own.server.problem, obstacle)
         self.report = replace(self.report, problem="; ".join(filter(None, problems)))
         if step is not None:
             self.report = replace(self.report, action=step.action, proposal="", consent="")
         return step
 
-    def completed(self, error: str, server: Observation, now: Instant) -> None:
+    def completed(
+        self, error: str, server: Observation, now: Instant, comparison: Comparison | None = None
+    ) -> None:
         """Record the end of the action, and an observation that began after it."""
         action, self.report = self.report.action, replace(self.report, action=None)
-        self.observe(server)
+        self.observe(server, comparison)
         self._error = error
         if action is self.operation and (action is Action.SET_ASIDE or not error):
             self.operation = None
@@ -257,12 +319,17 @@ class Member:
         server = self.report.server
         is_primary = server.phase is Phase.PRIMARY
         is_usable = is_primary or (server.phase is Phase.REPLICA and not server.is_disk_full)
+        is_usable = is_usable and not (self._is_behind(now) or self.keeper.is_unverified)
         if is_usable and not self._foreign(self.peers(now)):
             return int(is_primary), ""
         return -1, self.report.problem or f"the database is {display_state(self.report)}"
 
     def accept_loss(self, now: Instant) -> str:
-        """Let this member bootstrap without the consent of absent members. Return the refusal."""
+        """Let this member be the primary although it may lack data. Return the refusal."""
+        is_working = self.report.server.phase in WORKING
+        if is_working and self.keeper.lacks_data and not self._has_primary(now):
+            self.keeper.accept_loss()
+            return ""
         if not self.choice.needs_operator:
             return (
                 "this member is not waiting for an operator; if it has just lost its majority, "
@@ -273,10 +340,22 @@ class Member:
 
     def reinitialize(self, now: Instant) -> str:
         """Have the data set aside and cloned again. Return the refusal, or ""."""
-        if not any(peer.server.phase is Phase.PRIMARY for peer in self.peers(now).values()):
+        if not self._has_primary(now):
             return "no other member is a primary, so there is no data to copy"
         self.operation = Action.SET_ASIDE
         return ""
+
+    def _has_primary(self, now: Instant) -> bool:
+        return any(peer.is_valid_primary for peer in self.peers(now).values())
+
+    def _is_behind(self, now: Instant) -> bool:
+        is_primary = self.report.server.phase is Phase.PRIMARY
+        return self.keeper.lacks_data and (is_primary or not self._has_primary(now))
+
+    def _knows_record(self, now: Instant) -> bool:
+        """Return whether a majority of the voters has reported its record (M10)."""
+        present = len(self.voters) - len(self.absent_voters(now))
+        return not self.voters or present >= majority(self.voters)
 
     def _negotiate(self, peers: Mapping[NodeName, Report], now: Instant) -> None:
         """Propose to bootstrap, or consent to the founder's proposal, but never both (M3)."""
@@ -309,7 +388,8 @@ class Member:
         if phase in (Phase.STOPPED, Phase.FAILED):
             return Step(Action.START if phase is Phase.STOPPED else Action.LEAVE)
         if self.report.proposal:
-            return Step(Action.BOOTSTRAP) if self._has_consent(peers) else None
+            has_data = self.keeper.is_current or self.report.forced
+            return Step(Action.BOOTSTRAP) if has_data and self._has_consent(peers) else None
         return None if self._is_bound(peers, now) else self.choice.step
 
     def _is_replaceable(self, peers: Mapping[NodeName, Report]) -> bool:
@@ -393,6 +473,14 @@ def summarize(member: Member, details: Mapping[NodeName, dict[str, str]], now: I
         for node in member.members
     )
     summary = Summary(members=members, self_electing=True)
+    if member.is_waiting_for_data(now):
+        behind = [reports[n] for n in member.members if n in reports and reports[n].is_behind]
+        return replace(
+            summary,
+            obstacle=_ALL_BEHIND,
+            newest=max(behind, key=lambda report: report.progress, default=member.report).node,
+            all_compared=len(behind) == len(member.members) and not member.absent_voters(now),
+        )
     if not member.choice.needs_operator:
         return summary
     outside = [reports[node] for node in member.members if node in reports]

@@ -25,6 +25,11 @@ def subtract(transactions: str, others: str) -> str:
     )
 
 
+def count(transactions: str) -> int:
+    """Return the number of transactions in a set."""
+    return sum(last - first + 1 for each in _parse(transactions).values() for first, last in each)
+
+
 def _parse(text: str) -> dict[str, Intervals]:
     ranges: dict[str, list[tuple[int, int]]] = {}
     for entry in filter(None, "".join(text.lower().split()).split(",")):

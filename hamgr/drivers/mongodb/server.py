@@ -23,6 +23,7 @@ from msgspec import convert
 from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.uri_parser import parse_host
 
+from hamgr.drivers.mongodb import oplog
 from hamgr.drivers.mongodb.settings import MongodbSettings
 from hamgr.drivers.mongodb.tls import ACCEPTING, VERIFYING, MemberTls
 from hamgr.drivers.replicated.identity import authority_secrets
@@ -33,6 +34,7 @@ from hamgr.drivers.self_electing.server import QUERY_S, SWITCHOVER_S, Server
 from hamgr.drivers.self_electing.settings import DATABASE_USER
 from hamgr.files import make_directory, write_file
 from hamgr.model.types import MILLISECOND
+from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
 from hamgr.replication.membership import Observation, Phase, Report
 from hamgr.replication.summary import ERROR, TRANSACTIONS
 
@@ -42,6 +44,8 @@ Client = pymongo.MongoClient[Document]
 NODE_TAG = "hamgrNode"
 """The tag of the members that hamgr has added, and may therefore remove."""
 AUTHENTICATION_FAILED = 18
+ABSTAIN_S = 30
+"""How long a member stays out of elections if its worker stops renewing that."""
 SET_DATA = "replica-set:1"
 """Stands for the data of a replica set, whose members reconcile their logs by themselves."""
 _SYSTEM_DATABASES = {"admin", "config", "local"}
@@ -98,6 +102,10 @@ class MongodbServer(Server):
         self._clients: dict[tuple[str, str], Client] = {}
         """The lasting connections to the local server, by address and password."""
         self._system = ""
+        self._hello: Document = {}
+        """The server's answer at the last observation."""
+        self._contained: tuple[int, set[DataPosition]] = 0, set()
+        """A server process, and positions that it is known to have."""
         self._tls = MemberTls(self._private)
         self._loaded = ""
         """The version of hamgr's certificates that the server is known to use."""
@@ -178,12 +186,21 @@ class MongodbServer(Server):
             return f"{self._private}/mongodb-{self.settings.port}.sock"
         return self._loopback
 
-    def _as_member(self) -> Client:
+    def _as_member(self, timeout_s: float = SWITCHOVER_S) -> Client:
         """Return a new local client that logs in with the members' key, and so needs no account."""
         is_managed = self.has_argument(self._key_argument)
         key = "".join((self._private / "key").read_text().split()) if is_managed else ""
         login = {"username": "__system", "authSource": "local"} if key else {}
-        return self._connect(self._login_address, key, SWITCHOVER_S, **login)
+        return self._connect(self._login_address, key, timeout_s, **login)
+
+    def _privileged(self) -> Client:
+        """Return a lasting local client that, if possible, does not depend on hamgr's account."""
+        if not self.has_argument(self._key_argument):
+            return self._local(self.password)
+        key = self._login_address, f"key {(self._private / 'key').read_text()}"
+        if key not in self._clients:
+            self._clients[key] = self._as_member(QUERY_S)
+        return self._clients[key]
 
     def _local(self, password: str = "", host: str = "") -> Client:
         key = host or (self._login_address if password else self._loopback), password
@@ -201,7 +218,7 @@ class MongodbServer(Server):
         """Return the state of the running server. This needs no authentication."""
         if self.has_argument(self._examine_argument):
             return self._examine()
-        hello = command(self._local(), "hello")
+        hello = self._hello = command(self._local(), "hello")
         is_managed = self.has_argument(self._key_argument)
         is_working = hello["isWritablePrimary"] or hello.get("secondary")
         if is_managed and not is_working and (self._private / "key").read_text() != self._key():
@@ -236,6 +253,32 @@ class MongodbServer(Server):
             problem=problem,
             credential=self._tls.mode,
         )
+
+    def compare(self, seen: Observation, record: DataRecord) -> Comparison | None:
+        """Look for the recorded entry in the oplog."""
+        wanted = record.position
+        if seen.phase is Phase.OUTSIDE:
+            return None if seen.transactions == SET_DATA else Comparison(record, not wanted.text)
+        client, pid = self._privileged(), self.pid()
+        if self._contained[0] != pid or not self._system:
+            settings = command(client, "replSetGetConfig")["config"]["settings"]
+            self._system, self._contained = str(settings.get("replicaSetId", "")), (pid, set())
+        with _translated("reading the oplog"):
+            is_contained = (
+                not wanted.text
+                or wanted in self._contained[1]
+                or oplog.contains(client.local["oplog.rs"], self._system, wanted)
+            )
+        position = oplog.position(self._system, self._hello)
+        self._contained = pid, {position, wanted} if is_contained else set()
+        return Comparison(record, is_contained, position)
+
+    def abstain(self, must_abstain: bool) -> None:
+        """Keep the member out of elections. It still votes, and copies a newer member's oplog."""
+        if not self._hello.get("isWritablePrimary"):
+            command(self._privileged(), "replSetFreeze", ABSTAIN_S if must_abstain else 0)
+        elif must_abstain:
+            command(self._privileged(), "replSetStepDown", ABSTAIN_S, force=True)
 
     @property
     def _standalone_data(self) -> str:
@@ -464,8 +507,6 @@ class MongodbServer(Server):
             return {}  # The initial sync may not have copied hamgr's account yet.
         client, details = self._local(self.password), {}
         status = command(client, "replSetGetStatus")
-        configuration = command(client, "replSetGetConfig")["config"]
-        self._system = str(configuration["settings"].get("replicaSetId", ""))
         own: Document = next((member for member in status["members"] if member.get("self")), {})
         primary: Document = next(
             (member for member in status["members"] if member["state"] == 1), {}

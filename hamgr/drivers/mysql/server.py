@@ -29,6 +29,7 @@ from hamgr.drivers.self_electing.settings import DATABASE_USER
 from hamgr.files import sync_directory, sync_tree
 from hamgr.options.values import Scalar
 from hamgr.replication import transactions
+from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
 from hamgr.replication.membership import Observation, Phase, Report
 from hamgr.replication.summary import ERROR, TRANSACTIONS
 
@@ -160,6 +161,8 @@ class MysqlServer(Server):
     lock_file = "ibdata1"
     log_name = "mysqld.log"
     _observer: Session | None = None
+    _executed = ""
+    """`gtid_executed` at the last observation."""
 
     def configure(self, configure: Configure) -> None:
         """Use a new configuration."""
@@ -205,6 +208,7 @@ class MysqlServer(Server):
         members = session.members()
         [(executed, uuid, is_read_only, received, group, view)] = session.query(_STATE)
         own = next((member for member in members if member.uuid == uuid), None)
+        self._executed = transactions.union((executed,))
         known = transactions.union((executed, received or ""))
         if own is None or own.state in ("OFFLINE", "ERROR"):
             if is_changing:
@@ -226,6 +230,15 @@ class MysqlServer(Server):
             problem=problem,
             credential=self._tls(session).credential(),
         )
+
+    def compare(self, seen: Observation, record: DataRecord) -> Comparison:
+        """Compare the GTID sets, whose sources also identify the database."""
+        recorded, executed = record.position.text, self._executed
+        # A group delivers its transactions to all members, and its name is never used again.
+        is_same_group = bool(seen.system) and seen.system in recorded
+        is_contained = is_same_group or not transactions.subtract(recorded, seen.transactions)
+        position = DataPosition((transactions.count(executed),), executed)
+        return Comparison(record, is_contained, position)
 
     def _tls(self, session: Session) -> GroupTls:
         return GroupTls(self.data, self.config, session.query)

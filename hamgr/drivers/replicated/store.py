@@ -9,6 +9,7 @@ import os
 import zlib
 from contextlib import suppress
 from pathlib import Path
+from typing import Generic, TypeVar
 
 from msgspec import DecodeError, json
 
@@ -18,6 +19,7 @@ from hamgr.replication.model import Position, Stored
 
 SLOT_BYTES = 16384
 SECTOR_BYTES = 512
+T = TypeVar("T")
 
 
 class PositionFile:
@@ -52,21 +54,25 @@ class PositionFile:
         os.close(self._file)
 
 
-class StateFile:
+class SlotFile(Generic[T]):
     """An open, locked state file. It remains usable after the process has changed its user."""
 
-    def __init__(self, path: Path) -> None:
-        """Open or create the file, and read it into `stored`.
+    def __init__(self, path: Path, initial: T, slot_bytes: int) -> None:
+        """Open the file or create it with `initial`, and read it into `stored`.
 
         Raises BlockingIOError if another process has it open, and OSError if it is unusable.
         """
         if not path.exists():
             make_directory(path.parent)
-            write_file(path, _encode(0, Stored()) * 2)
+            write_file(path, _encode(0, initial, slot_bytes) * 2)
+        self._slot_bytes = slot_bytes
         self._file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            slots = [_decode(os.pread(self._file, SLOT_BYTES, at)) for at in (0, SLOT_BYTES)]
+            slots = [
+                _decode(os.pread(self._file, slot_bytes, at), type(initial))
+                for at in (0, slot_bytes)
+            ]
             if not any(slots):
                 raise OSError(f"{path} is damaged; remove it to let this node rejoin as a replica")
         except OSError:
@@ -74,11 +80,11 @@ class StateFile:
             raise
         self._serial, self.stored = max(filter(None, slots), key=lambda slot: slot[0])
 
-    def write(self, stored: Stored) -> None:
+    def write(self, stored: T) -> None:
         """Make `stored` durable, unless it is unchanged. Raises OSError."""
         if stored != self.stored:
-            serial = self._serial + 1
-            os.pwrite(self._file, _encode(serial, stored), serial % 2 * SLOT_BYTES)
+            serial, size = self._serial + 1, self._slot_bytes
+            os.pwrite(self._file, _encode(serial, stored, size), serial % 2 * size)
             os.fdatasync(self._file)
             self._serial, self.stored = serial, stored
 
@@ -87,16 +93,23 @@ class StateFile:
         os.close(self._file)
 
 
-def _encode(serial: int, stored: Stored) -> bytes:
+class StateFile(SlotFile[Stored]):
+    """The state file of the replication protocol."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, Stored(), SLOT_BYTES)
+
+
+def _encode(serial: int, stored: object, size: int) -> bytes:
     body = json.encode((serial, stored))
     slot = b"%08x %s" % (zlib.crc32(body), body)
-    if len(slot) >= SLOT_BYTES:
+    if len(slot) >= size:
         raise OSError(f"the replication state has {len(slot)} bytes, more than fit into its file")
-    return slot.ljust(SLOT_BYTES - 1) + b"\n"
+    return slot.ljust(size - 1) + b"\n"
 
 
-def _decode(slot: bytes) -> tuple[int, Stored] | None:
+def _decode(slot: bytes, kind: type[T]) -> tuple[int, T] | None:
     checksum, _, body = slot.rstrip().partition(b" ")
     if checksum != b"%08x" % zlib.crc32(body):
         return None
-    return json.decode(body, type=tuple[int, Stored])
+    return json.decode(body, type=tuple[int, kind])  # type: ignore[valid-type]

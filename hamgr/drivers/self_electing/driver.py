@@ -63,8 +63,8 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
 
     @classmethod
     def policy(cls, service: ServiceConfig[SettingsT]) -> Policy:
-        """Return the members. The database has its own quorum, so hamgr's voters do not count."""
-        return Policy(members=service.nodes, voters=())
+        """Return the members and the voters, which only remember the position of the data."""
+        return Policy(members=service.nodes, voters=service.voters)
 
     @classmethod
     def report_port(cls, settings: Any) -> int:

@@ -19,6 +19,7 @@ from hamgr.drivers.self_electing.settings import KEPT_PREFIX, ServerSettings
 from hamgr.drivers.units.processes import main_process
 from hamgr.files import sync_directory
 from hamgr.model.types import NodeName
+from hamgr.replication.data_record import Comparison, DataRecord
 from hamgr.replication.membership import Observation, Report
 
 STOP_S = 20.0
@@ -58,6 +59,16 @@ class Server(ABC):
     @abstractmethod
     def observe(self) -> Observation:
         """Return the state of the running server within a few seconds, even if it hangs."""
+
+    @abstractmethod
+    def compare(self, seen: Observation, record: DataRecord) -> Comparison | None:
+        """Compare the data that `observe` has just seen with `record`; None if it is unknown."""
+
+    def abstain(self, must_abstain: bool) -> None:  # noqa: B027 - optional
+        """Keep the member from being the primary, or end that. Called after each observation.
+
+        A database needs this if it can elect a primary without a bootstrap (rule M11).
+        """
 
     @abstractmethod
     async def start(self) -> None:

@@ -10,18 +10,22 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.replicated.messages import Configure, Operation, Status
 from hamgr.drivers.replicated.runtime import BaseRuntime, RuntimeHandler
+from hamgr.drivers.replicated.store import SlotFile
 from hamgr.drivers.replicated.system import ServerError, change_user
 from hamgr.drivers.self_electing.server import Server
 from hamgr.drivers.self_electing.settings import ServerSettings, prerequisites
 from hamgr.model.effects import RunService
-from hamgr.model.types import NodeName, ObservedState, ServiceAction
+from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
+from hamgr.replication.data_record import Comparison, DataRecord
+from hamgr.replication.member import SAVE_INTERVAL
 from hamgr.replication.membership import (
     WORKING,
     Action,
@@ -49,6 +53,8 @@ HANDOVER_S = 4.0
 """How long the stop of a primary waits for the next holder to take the role over."""
 PROMOTION_S = 5.0
 """How long a member may take to become writable after the database has switched over."""
+RECORD_BYTES = 32768
+"""The space for the record. A report has two transaction sets, so a larger one cannot be sent."""
 
 
 class SelfElectingHandler(RuntimeHandler[Server]):
@@ -80,6 +86,13 @@ class Runtime(BaseRuntime[Report, Server]):
     """Runs one member."""
 
     def __init__(self, configure: Configure, handler: SelfElectingHandler) -> None:
+        file, open_error = None, None
+        try:
+            file = SlotFile(Path(configure.state_file), DataRecord(), RECORD_BYTES)
+        except BlockingIOError:
+            raise
+        except OSError as error:  # The other nodes also have the record.
+            open_error = error
         super().__init__(configure, Report, handler)
         members = configure.policy.members
         self._member = Member(configure.node, members, secrets.token_hex(8), time.monotonic_ns())
@@ -91,11 +104,18 @@ class Runtime(BaseRuntime[Report, Server]):
         """The latest result of `Server.measure`, and the error of the background work."""
         self._sent: Report | None = None
         self._logged: tuple[object, str] = (None, "")
+        self._save_error = ""
         self._spawn(self._report_periodically())
+        if file is None:
+            self._note_unsaved(f"{open_error}; repair the state directory, and restart hamgr")
+        else:
+            self._member.keeper.recall(file.stored)
+            self._spawn(self._save_record(file))
 
     def configure(self, configure: Configure) -> None:
         """Apply a configuration, and open the server if that is possible."""
         self._member.members, self._member.paused = configure.policy.members, configure.paused
+        self._member.voters = configure.policy.voters
         if configure.should_run and self._member.wanted is None:
             self._member.wanted = True
         super().configure(configure)
@@ -133,7 +153,7 @@ class Runtime(BaseRuntime[Report, Server]):
         return Result(True, ObservedState.STARTED)
 
     def _is_primary(self) -> bool:
-        return self._member.report.server.phase is Phase.PRIMARY
+        return self._member.report.is_valid_primary
 
     async def _promote(self, server: Server, switchover: bool) -> Result:
         error = ""
@@ -202,20 +222,46 @@ class Runtime(BaseRuntime[Report, Server]):
         return refusal
 
     async def _watch(self, server: Server) -> None:
+        member, may_be_abstaining = self._member, False
         while True:
             await self._observe(server)
+            must_abstain = member.must_abstain(time.monotonic_ns()) and not member.paused
+            is_in_group = member.report.server.phase in (*WORKING, Phase.RECOVERING)
+            if is_in_group and (must_abstain or may_be_abstaining):
+                may_be_abstaining = True
+                with contextlib.suppress(ServerError, OSError):  # The next round tries again.
+                    await run_blocking(partial(server.abstain, must_abstain))
+                    may_be_abstaining = must_abstain
             await asyncio.sleep(POLL_S)
+
+    async def _save_record(self, file: SlotFile[DataRecord]) -> None:
+        """Save the record in a thread, so that a slow or failing disk does not stop a primary."""
+        while True:
+            try:
+                if (record := self._member.keeper.record) != file.stored:
+                    await run_blocking(partial(file.write, record))
+                self._save_error = ""
+            except OSError as error:
+                self._note_unsaved(f"{error}; check the disk of the state directory")
+            await asyncio.sleep(SAVE_INTERVAL / SECOND)
+
+    def _note_unsaved(self, cause: str) -> None:
+        message = f"cannot save the position of the data, so a restore may go unnoticed: {cause}"
+        if not self._save_error:
+            log.warning("%s: %s", self._config.name, message)
+        self._save_error = message
 
     async def _observe(self, server: Server, completed: str | None = None) -> None:
         """Observe the server. `completed` is the error of an action that has just ended, or ""."""
         async with self._observing:
-            observation = await run_blocking(partial(_observe, server))
+            record = self._member.keeper.record
+            observation, comparison = await run_blocking(partial(_compare, server, record))
             if observation.phase is Phase.STOPPED and not observation.problem:
                 observation = replace(observation, problem=await server.exit_error())
             if completed is None:
-                self._member.observe(observation)
+                self._member.observe(observation, comparison)
             else:
-                self._member.completed(completed, observation, time.monotonic_ns())
+                self._member.completed(completed, observation, time.monotonic_ns(), comparison)
         self._is_observed = True
         self._publish()
 
@@ -270,7 +316,10 @@ class Runtime(BaseRuntime[Report, Server]):
             self._action.cancel()
         # The transactions of a working member change constantly, and can wait for the next report.
         without_offsets = replace(
-            member.report, server=replace(member.report.server, transactions="")
+            member.report,
+            server=replace(member.report.server, transactions=""),
+            record=DataRecord(member.report.record.generation),
+            progress=(),
         )
         is_changed, self._sent = without_offsets != self._sent, without_offsets
         if is_changed:
@@ -296,12 +345,14 @@ class Runtime(BaseRuntime[Report, Server]):
 
     def _details(self) -> dict[str, str]:
         details = dict(self._measured)
+        if self._save_error:
+            details.setdefault(ERROR, self._save_error)
         if self._member.operation:
             details[OPERATION] = "restart" if self._member.operation is Action.STOP else "reinit"
         return details
 
     def _send(self) -> None:
-        if self._is_observed and self._config.node in self._member.members:
+        if self._is_observed:
             self._send_report(self._member.report, self._details())
 
     def _log_changes(self) -> None:
@@ -311,6 +362,17 @@ class Runtime(BaseRuntime[Report, Server]):
             log.info("%s: the database is %s", name, display_state(report))
         if report.problem and report.problem != problem:
             log.warning("%s: %s", name, report.problem)
+
+
+def _compare(server: Server, record: DataRecord) -> tuple[Observation, Comparison | None]:
+    """Observe the server, and compare its data with a record that is older than the observation."""
+    seen = _observe(server)
+    if seen.phase not in (*WORKING, Phase.OUTSIDE):
+        return seen, None
+    try:
+        return seen, server.compare(seen, record)
+    except (ServerError, OSError) as error:
+        return replace(seen, problem=seen.problem or f"cannot verify the data: {error}"), None
 
 
 def _observe(server: Server) -> Observation:

@@ -10,6 +10,7 @@ import random
 from dataclasses import dataclass
 
 from hamgr.model.types import MILLISECOND, SECOND, Instant
+from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
 from hamgr.replication.membership import Action, Member, Observation, Phase, Report, Step
 
 TICK = 250 * MILLISECOND
@@ -36,6 +37,7 @@ class Model:
         self.rng, self.now = random.Random(seed), 0
         self.servers = {node: Server() for node in NODES}
         self.acknowledged = self.bootstraps = 0
+        self.saved = dict.fromkeys(NODES, DataRecord())
         self._numbers = itertools.count()
         self.members = {node: self._new_member(node) for node in NODES}
         self._steps: dict[str, tuple[Step, Instant]] = {}
@@ -44,7 +46,8 @@ class Model:
 
     def _new_member(self, node: str) -> Member:
         member = Member(node, NODES, f"run{next(self._numbers)}", self.now)
-        member.wanted = True
+        member.wanted, member.voters = True, NODES
+        member.keeper.recall(self.saved[node])
         return member
 
     def run(self, seconds: int, *, faults: bool) -> None:
@@ -59,6 +62,15 @@ class Model:
                 self.members[receiver].receive(report, self.now)
             for node in NODES:
                 self._step(node, faults)
+
+    def restore(self) -> None:
+        """Give all members older data or none. All but one may also lose their record."""
+        intact = self.rng.choice(NODES)
+        for node, server in self.servers.items():
+            server.executed = self.rng.choice((0, self.rng.randrange(server.executed - 10)))
+            if node != intact and self.rng.random() < 0.7:
+                self.saved[node] = DataRecord()
+            self._crash(node)
 
     def working(self) -> list[str]:
         return [node for node, server in self.servers.items() if server.group]
@@ -99,13 +111,20 @@ class Model:
         executed = f"g:1-{server.executed}" if server.executed else ""
         return Observation(phase=phase, transactions=executed, system="g")
 
+    def _compare(self, node: str) -> Comparison:
+        record, executed = self.members[node].keeper.record, self.servers[node].executed
+        position = DataPosition((executed,), str(executed or ""))
+        return Comparison(record, position.progress >= record.position.progress, position)
+
     def _step(self, node: str, faults: bool) -> None:
         member = self.members[node]
         if node in self._steps and self._steps[node][1] <= self.now:
             step, _ = self._steps.pop(node)
             error = "failed" if faults and self.rng.random() < 0.1 else self._perform(node, step)
             member.completed(error, self._observe(node), self.now)
-        member.observe(self._observe(node))
+        member.observe(self._observe(node), self._compare(node))
+        if self.now % SECOND == 0:
+            self.saved[node] = member.keeper.record
         if begun := member.decide(self.now):
             self._steps[node] = begun, self.now + int(self.rng.uniform(0, 3) * SECOND)
         for peer in NODES:

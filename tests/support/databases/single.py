@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import socket
+import subprocess
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -16,7 +17,7 @@ import pytest
 
 from hamgr.adapters.process.client import CommandRunner
 from hamgr.drivers import registry
-from hamgr.drivers.replicated.messages import Act, Configure, Status
+from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Status
 from hamgr.drivers.replicated.unit_worker import UnitWorker
 from hamgr.drivers.units.definition import Unit
 from hamgr.model.effects import RunService
@@ -79,7 +80,7 @@ class Machine:
             addresses={node: (f"127.0.0.{node[1:]}",) for node in self.members},
             port=self.port,
             keys=(b"k" * 32,),
-            state_file="",
+            state_file=str(self.data.parent / "state"),
             cgroup=self.unit().cgroup,
             paused=self.paused,
             settings=self.settings,
@@ -186,6 +187,38 @@ class SingleMember:
                 assert (await machine.act("probe")).state is ObservedState.STOPPED
 
         asyncio.run(scenario())
+
+    def test_restored_data_is_used_only_after_an_accepted_loss(self, machine: Machine) -> None:
+        snapshot, state = machine.data.with_name("snapshot"), machine.data.with_name("state")
+
+        async def write(number: int) -> None:
+            async with machine.running():
+                await machine.act("start")
+                await machine.wait_primary()
+                saved = state.read_bytes()
+                await machine.insert(number)
+                await machine.wait(lambda: state.read_bytes() != saved)
+                await machine.act("stop")
+
+        async def recover() -> None:
+            async with machine.running():
+                await machine.act("start")
+                await machine.wait(lambda: machine.statuses[-1].summary.obstacle)
+                await machine.wait(lambda: machine.member.state != "primary")
+                assert all(status.score < 0 for status in machine.statuses)
+                assert not await machine.worker.call(Operate(Operation.ACCEPT_LOSS, "n1"), str, 30)
+                await machine.wait_primary()
+                await machine.insert(3)
+                assert machine.rows() == {1, 3}
+
+        machine.data.rmdir()
+        machine.database.prepare(machine.data)
+        asyncio.run(write(1))
+        subprocess.run(["cp", "-a", machine.data, snapshot], check=True)
+        asyncio.run(write(2))
+        shutil.rmtree(machine.data)
+        snapshot.rename(machine.data)
+        asyncio.run(recover())
 
     def test_leaves_a_foreign_directory_alone(self, machine: Machine) -> None:
         async def scenario() -> None:

@@ -1,7 +1,10 @@
 """The tests that every self-electing database passes on three nodes, in one shared lab."""
 
 import os
+import shutil
 import signal
+import subprocess
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -23,6 +26,26 @@ def wait_following(cluster: Cluster, other_than: str = "") -> str:
     cluster.wait(lambda: cluster.vip_nodes() == [cluster.primary(other_than)], "the VIP to follow")
     cluster.wait_writing(cluster.writers[0])
     return cluster.primary(other_than)
+
+
+def replace_data(cluster: Cluster, node: str, source: str = "") -> None:
+    """Replace the data of a node that is off with a directory beside it, or with no data."""
+    data = cluster.path(node)
+    shutil.rmtree(data)
+    if source:
+        data.with_name(source).rename(data)
+    else:
+        cluster.database.prepare(data)
+
+
+def assert_waits_for_operator(cluster: Cluster, nodes: list[str]) -> None:
+    cluster.wait(lambda: all(cluster.summary(n)["obstacle"] for n in nodes), "the obstacle")
+    deadline = time.monotonic() + 6  # Longer than an election or a proposal to bootstrap.
+    while time.monotonic() < deadline:
+        assert "primary" not in [cluster.member(node).get("state") for node in nodes]
+        assert not cluster.vip_nodes()
+        time.sleep(0.5)
+    assert "accept-loss" in str(cluster.status(nodes[0])["problems"])
 
 
 @pytest.mark.timeout(900)
@@ -84,3 +107,34 @@ class ThreeMembers:
             assert list(cluster.path(replica).glob(f".hamgr-kept-*/{cluster.database.lock_file}"))
             commits = cluster.commits()
             cluster.wait(lambda: not cluster.missing(replica, commits), "the copy")
+
+    def test_restored_majority_waits_for_the_intact_member(self, cluster: Cluster) -> None:
+        with cluster.checked():
+            intact, restored = cluster.primary(), cluster.replicas()
+            for node in restored:
+                data, server = cluster.path(node), cluster.server_pid(node)
+                os.kill(server, signal.SIGSTOP)
+                subprocess.run(["cp", "-a", data, data.with_name("snapshot")], check=True)
+                os.kill(server, signal.SIGCONT)
+            enough = len(cluster.commits()) + 50
+            cluster.wait(lambda: len(cluster.commits()) > enough, "five seconds of commits")
+            cluster.lab.crash(*cluster.nodes)
+            for node in restored:
+                replace_data(cluster, node, "snapshot")
+            cluster.boot(*restored)
+            assert_waits_for_operator(cluster, restored)
+            cluster.boot(intact)
+
+    def test_database_is_created_again_only_after_an_accepted_loss(self, cluster: Cluster) -> None:
+        cluster.wait_writing(cluster.writers[0])
+        cluster.lab.crash(*cluster.nodes)
+        cluster.writers.pop().stop()
+        for node in cluster.nodes:
+            replace_data(cluster, node)
+        cluster.boot()
+        cluster.wait(lambda: cluster.summary("n2").get("all_compared"), "the comparison")
+        assert_waits_for_operator(cluster, list(cluster.nodes))
+        cluster.hamgr("n1", "database", "accept-loss", GROUP, "n2", "--yes")
+        cluster.create_schema()
+        cluster.wait_writing(cluster.write())
+        cluster.wait_replicating()

@@ -5,9 +5,11 @@ from unittest.mock import patch
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from hamgr.model.types import SECOND
 from hamgr.replication import membership, transactions
+from hamgr.replication.data_record import Comparison, DataPosition, DataRecord, RecordKeeper
 from hamgr.replication.membership import Action, Member, Observation, Phase, Report, choose
 from tests.simulator.following.membership import NODES, Model, Violation
 
@@ -198,6 +200,90 @@ def test_one_group_with_all_transactions_is_formed_after_any_faults(seed):
     ids=["first member bootstraps", "consent is not awaited"],
 )
 def test_mutant_is_detected(mutant):
-    with mutant, pytest.raises(Violation):
+    # The record would hide the mutant in all but the last moments before a crash.
+    without_record = patch.object(RecordKeeper, "advance", lambda self: None)
+    with mutant, without_record, pytest.raises(Violation):
         for seed in range(100):
             simulate(seed)
+
+
+def simulate_restore(seed):
+    model = Model(seed)
+    model.run(30, faults=False)
+    model.restore()
+    model.run(40, faults=True)
+    model.run(40, faults=False)
+    return model
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_restored_or_empty_members_bootstrap_only_after_an_accepted_loss(seed):
+    model = simulate_restore(seed)
+    summary = membership.summarize(model.members["n1"], {}, model.now)
+    assert summary.all_compared and not model.working()
+    model.acknowledged = max(server.executed for server in model.servers.values())
+    assert not model.members[summary.newest].accept_loss(model.now)
+    for faults in (False, True, False):
+        model.run(60, faults=faults)
+    assert model.working() == list(NODES)
+
+
+def receive_without_record(self, peer, now, receive=Member.receive):
+    receive(self, replace(peer, record=DataRecord()), now)
+
+
+@pytest.mark.parametrize(
+    "mutant",
+    [
+        patch.object(RecordKeeper, "advance", lambda self: None),
+        patch.object(Member, "receive", receive_without_record),
+    ],
+    ids=["position is not recorded", "records of peers are ignored"],
+)
+def test_mutant_of_the_record_is_detected(mutant):
+    with mutant, pytest.raises(Violation):
+        for seed in range(20):
+            simulate_restore(seed)
+
+
+RECORD = DataRecord(0, DataPosition((5,), "g"))
+OTHER = DataPosition((9,), "h")
+
+
+def test_elected_member_without_the_recorded_data_is_no_primary_until_the_loss_is_accepted():
+    elected, seen = (
+        member(report("n1"), Report(node="w", record=RECORD)),
+        Observation(phase=Phase.PRIMARY),
+    )
+    elected.observe(seen, Comparison(RECORD, False, OTHER))
+    elected.decide(0)
+    assert elected.score(0)[0] < 0 and elected.must_abstain(0)
+    assert elected.report.record == RECORD
+    assert member(report("n2", has="g:1"), elected.report).reinitialize(0)
+    assert not elected.accept_loss(0)
+    elected.observe(seen, Comparison(elected.keeper.record, True, OTHER))
+    assert elected.score(0)[0] > 0 and not elected.must_abstain(0)
+
+
+def test_lagging_replica_abstains_only_without_a_primary():
+    replica = member(report("n1"), report("n2", Phase.PRIMARY))
+    replica.observe(Observation(phase=Phase.REPLICA), Comparison(RECORD, False))
+    assert not replica.must_abstain(0) and replica.accept_loss(0)
+    assert replica.must_abstain(membership.REPORT_TTL)
+
+
+@pytest.mark.parametrize("before", [Phase.STOPPED, Phase.PRIMARY])
+def test_failed_comparison_matters_only_after_a_start(before):
+    primary = member(report("n1", before), Report(node="w", record=RECORD))
+    primary.observe(Observation(phase=Phase.PRIMARY))
+    assert (primary.score(0)[0] < 0) == (before is Phase.STOPPED)
+
+
+@pytest.mark.parametrize("phase", [Phase.OUTSIDE, Phase.PRIMARY])
+def test_reinstalled_member_neither_bootstraps_nor_records_before_the_voters_report(phase):
+    alone = member(report("n1"))
+    alone.members, alone.voters = ("n1",), NODES
+    alone.observe(Observation(phase=phase), Comparison(DataRecord(), True, OTHER))
+    assert alone.decide(0) is None
+    alone.receive(Report(node="n2", record=RECORD), 0)
+    assert alone.decide(0) is None and alone.report.record == RECORD
