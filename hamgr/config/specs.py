@@ -158,6 +158,7 @@ def service_config(
         monitor=service.monitor,
         timeouts={action: int(getattr(service, f"{action}_timeout")) for action in service.actions},
         secrets=service.secrets,
+        restart_primary=service.restart_primary,
         after_vips=service.after_vips,
         monitor_checks=service.monitor_checks,
         ready_checks=service.ready_checks,

@@ -98,6 +98,7 @@ class ServiceConfig(Generic[SettingsT]):
     """Timeout in nanoseconds for each action that the service supports."""
     secrets: Mapping[str, str] = field(default_factory=dict)
     """The file or credential of each secret, by name. `DriverContext.secrets` has the values."""
+    restart_primary: bool = False
     after_vips: bool = False
     monitor_checks: tuple[str, ...] = ()
     ready_checks: tuple[str, ...] = ()

@@ -71,6 +71,8 @@ class Summary(Struct, frozen=True, kw_only=True):
     self_electing: bool = False
     """The database elects its primary, so a member that restarts may return in another role."""
     traffic: Traffic = Traffic()
+    has_positions: bool = True
+    """If false, the data cannot be compared, and `newest` is only a member that can be forced."""
 
     def with_traffic(self, traffic: Traffic) -> "Summary":
         """Return the summary with the state of the port, and with incompatible members marked."""

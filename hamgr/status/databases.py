@@ -20,6 +20,8 @@ def no_candidate_message(group: GroupName, service: str, summary: Summary) -> st
     """Say why a database has no primary, and how an operator can force one."""
     cause = f"{group}/{service} has no safe candidate for promotion: {summary.obstacle}"
     command = f"`hamgr database accept-loss {group}/{service} {summary.newest}`"
+    if not summary.has_positions:
+        return f"{cause}. Make such a node eligible, or give up that data with {command}"
     if summary.all_compared:
         return (
             f"{cause}. All nodes answer, and {summary.newest} has the newest data. To continue "

@@ -13,6 +13,7 @@ post-notification, because resource agents rely on both.
 
 import asyncio
 import logging
+import time
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -30,7 +31,7 @@ from hamgr.drivers.base import (
     DriverContext,
     internal_error,
 )
-from hamgr.drivers.ocf import checks
+from hamgr.drivers.ocf import checks, crashes
 from hamgr.drivers.ocf.agent import (
     DEFAULT_MONITOR,
     OCF_ROOT,
@@ -50,7 +51,7 @@ from hamgr.drivers.ocf.notifications import (
     NotificationQueue,
 )
 from hamgr.drivers.ocf.privileges import needed_capabilities
-from hamgr.drivers.ocf.results import AgentResult, interpret
+from hamgr.drivers.ocf.results import NOT_RUNNING, AgentResult, interpret
 from hamgr.drivers.ocf.shims import ShimServer
 from hamgr.drivers.ocf.started import StartParameters
 from hamgr.drivers.settings import Diagnosis, ServiceKey
@@ -64,12 +65,15 @@ from hamgr.model.types import (
     ServiceAction,
 )
 from hamgr.options.issues import Issues
+from hamgr.replication.summary import Summary
 
 log = logging.getLogger(__name__)
 
 PREEMPT_AFTER_S = 2.0
 """How long a state-changing action waits for a running notification before killing it. A probe or
 monitor waits for half of its timeout instead, because it is less urgent than the notification."""
+ACCEPTED_SHOWN_S = 120.0
+"""How long `hamgr database accept-loss` can watch the instances afterwards."""
 _PRE_NOTIFIED = ("stop", "promote", "demote")
 _POST_NOTIFIED = ("start", "promote", "demote")
 _STATE_AFTER = {
@@ -134,6 +138,8 @@ class OcfDriver(Driver[OcfSettings]):
         """The result of the last local action, which is more recent than the cluster topology."""
         self._cannot_run: dict[ServiceKey, str] = {}
         """Services that cannot run on this node according to their last probe, with the reason."""
+        self._guards: dict[ServiceKey, crashes.CrashGuard] = {}
+        self._shown_until: dict[ServiceKey, float] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._commands: dict[int, int] = {}
         """The runner's command number for each action in progress, by `RunService.run`."""
@@ -167,6 +173,11 @@ class OcfDriver(Driver[OcfSettings]):
         """
         super().configure(services)
         self._agents = {service.key: resource_agent(service) for service in services}
+        self._guards = {
+            service.key: crashes.CrashGuard(service, self._attributes)
+            for service in services
+            if crashes.is_guarded(service)
+        }
 
     async def start(self) -> None:
         """Install the emulated commands and start the command runner. Raises OSError."""
@@ -201,6 +212,21 @@ class OcfDriver(Driver[OcfSettings]):
                 and not self._markers.is_notified((group, name), effect)
             ):
                 self._notifications.add((group, name), effect)
+
+    def summary(self, service: ServiceKey) -> Summary | None:
+        """Return the state of the instances while a crash needs an operator's decision."""
+        if service not in self._guards:
+            return None
+        summary = self._guards[service].summarize(self._topology())
+        is_watched = time.monotonic() < self._shown_until.get(service, 0)
+        return summary if summary.obstacle or is_watched else None
+
+    async def operate(self, service: ServiceKey, operation: str, node: NodeName) -> str:
+        """Accept the loss of data on a crashed instance. Return the refusal, or ""."""
+        if service not in self._guards or operation != "accept-loss":
+            return await super().operate(service, operation, node)
+        self._shown_until[service] = time.monotonic() + ACCEPTED_SHOWN_S
+        return self._guards[service].accept_loss(node, self._topology().locate(*service))
 
     def replay_scores(self) -> None:
         """Post the score of every service, computed from the current attributes."""
@@ -239,6 +265,8 @@ class OcfDriver(Driver[OcfSettings]):
         is_check = effect.action in ("probe", "monitor")
         wait_s = timeout_s / 2 if is_check else min(timeout_s / 2, PREEMPT_AFTER_S)
         await self._notifications.pause(key, wait_s, requeue=is_check)
+        if effect.action == "promote" and (obstacle := self._crash_obstacle(key)):
+            return AgentResult(False, ObservedState.STARTED, obstacle)
 
         if effect.action == "start":
             self._start_parameters.save(instance, agent.parameters)
@@ -262,8 +290,10 @@ class OcfDriver(Driver[OcfSettings]):
         action = "monitor" if is_check else effect.action
         interval = agent.interval if effect.action == "monitor" else 0
         call = AgentCall(agent, instance, action, effect.timeout, interval)
+        sources = self._sources(key)
         command = await self._call(effect, call, deadline)
         result = interpret(effect.action, command, agent.promotable, effect.active)
+        self._record_condition(effect, command, result, sources)
 
         if result.ok and notifies and effect.action in _POST_NOTIFIED:
             await self._notify_local_change(effect, agent, "post", deadline)
@@ -398,6 +428,8 @@ class OcfDriver(Driver[OcfSettings]):
                 return
             if result.ok and phase == "post":
                 self._markers.record_notification(key, effect)
+                if effect.action == "promote" and effect.node in self._sources(key):
+                    self._guards[key].record_following(self._node)
 
     def _spawn_notification(
         self,
@@ -454,6 +486,41 @@ class OcfDriver(Driver[OcfSettings]):
                 self._cannot_run[key] = result.reason
             if previous != self._cannot_run.get(key, ""):
                 self._post_score(key)
+        # The obstacle also depends on where instances run, of which the driver is not notified.
+        last = self._scores.get(key)
+        if last and key in self._agents and (last.score, last.reason) != self._score(key):
+            self._post_score(key)
+
+    def _sources(self, key: ServiceKey) -> set[NodeName]:
+        """Return the other nodes' primaries that a guarded replica has been told to follow."""
+        if key not in self._guards or self._notifications.is_pending(key):
+            return set()
+        return {*self._topology().locate(*key).promoted} - {self._node}
+
+    def _record_condition(
+        self,
+        effect: RunService,
+        command: CommandResult,
+        result: AgentResult,
+        sources: set[NodeName],
+    ) -> None:
+        """Update the crash guard after an action. `sources` is from before the action."""
+        key = (effect.group, effect.service)
+        if key not in self._guards or effect.run in self._aborted:
+            return
+        state = _STATE_AFTER.get(effect.action, result.state)
+        if command.code == NOT_RUNNING:
+            state = ObservedState.STOPPED
+        if result.ok and state is ObservedState.STARTED and sources & self._sources(key):
+            self._guards[key].record_following(self._node)
+        else:
+            self._guards[key].record_action(self._node, effect.action, result.ok, state)
+
+    def _crash_obstacle(self, key: ServiceKey) -> str:
+        """Return why the local replica must not be promoted after a crash, or ""."""
+        if key not in self._guards or self._local_states.get(key) is not ObservedState.STARTED:
+            return ""  # A primary keeps its score after a failed monitor, which may be tolerated.
+        return self._guards[key].obstacle(self._node, self._topology().locate(*key))
 
     def _topology(self) -> ClusterTopology:
         """Return the cluster topology, corrected by the results of local actions."""
@@ -469,7 +536,9 @@ class OcfDriver(Driver[OcfSettings]):
         for key in self._agents:
             if node == CLUSTER and name == instance_name(*key) + PROMOTED:
                 self._notifications.recheck(key)
-            elif node == self._node and name == SCORE_PREFIX + instance_name(*key):
+            elif (node == self._node and name == SCORE_PREFIX + instance_name(*key)) or (
+                node == CLUSTER and name.startswith(instance_name(*key) + crashes.INFIX)
+            ):
                 self._post_score(key)
 
     def _post_score(self, key: ServiceKey) -> None:
@@ -480,6 +549,8 @@ class OcfDriver(Driver[OcfSettings]):
         """Return this node's score for a service, and the reason if the number needs one."""
         if key in self._cannot_run:
             return -INFINITY, self._cannot_run[key]
+        if obstacle := self._crash_obstacle(key):
+            return -1, obstacle
         name = SCORE_PREFIX + instance_name(*key)
         values = (self._attributes.get(self._node, name, lifetime) for lifetime in Lifetime)
         value = next((value for value in values if value is not None), None)

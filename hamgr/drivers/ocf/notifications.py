@@ -171,6 +171,10 @@ class NotificationQueue:
             self.add(key, self._premature.pop(key))
         self._start_next(key)
 
+    def is_pending(self, key: ServiceKey) -> bool:
+        """Return whether a notification of the service has yet to be sent or repeated."""
+        return bool(self._queues[key]) or key in self._premature
+
     def discard(self, key: ServiceKey) -> None:
         """Drop all pending notifications of a service, because it is being promoted locally."""
         self._queues[key].clear()

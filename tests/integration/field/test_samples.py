@@ -10,6 +10,7 @@ from pathlib import Path
 
 from hamgr.lab import document
 from hamgr.lab.lab import Lab
+from hamgr.lab.node import AGENT
 from hamgr.lab.spec import CLIENT, VIP
 from hamgr.model.types import MILLISECOND
 from tests.integration.field.support import (
@@ -123,7 +124,8 @@ def write_replicated(lab: Lab, prefix: str) -> None:
     wait_until(lambda: redis(lab, VIP, script) == "2", "both replicas have the keys", 120)
 
 
-def test_redis_sample_keeps_replicated_keys_after_a_crash_and_a_power_cut():
+@contextmanager
+def running_redis() -> Iterator[Lab]:
     folders = ("/etc/redis", "/var/lib/redis", "/var/log/redis", "/run/redis")
     paths = ("/etc/hosts", "/run/resource-agents", *folders)
     settings = Path("/etc/redis/redis.conf").read_text() + "bind 0.0.0.0\nprotected-mode no\n"
@@ -135,13 +137,52 @@ def test_redis_sample_keeps_replicated_keys_after_a_crash_and_a_power_cut():
             file.chmod(0o644)
 
     with running_sample("etc/examples/redis.toml", private_paths=paths, prepare=install) as lab:
+        yield lab
+
+
+def redis_pid(lab: Lab, node: str) -> int:
+    return int(lab.nodes[node].private.copy_of("/run/redis/redis-server.pid").read_text())
+
+
+def test_crashed_redis_primary_waits_for_a_replica_or_an_operator():
+    def run(*arguments: str) -> None:
+        result = lab.hamgr("n1", *arguments)
+        assert result.returncode == 0, result
+
+    def crash_without_replicas(primary: str, replicas: list[str]) -> None:
+        for node in replicas:
+            run("standby", node, "--yes")
+        refusals = lab.nodes[primary].log(AGENT).read_text().count("has crashed")
+        os.kill(redis_pid(lab, primary), signal.SIGKILL)
+        wait_until(
+            lambda: lab.nodes[primary].log(AGENT).read_text().count("has crashed") > refusals + 1,
+            "refused promotions",
+        )
+        wait_until(lambda: "accept-loss" in str(cluster_status(lab, "n1")["problems"]), "advice")
+        assert not active_nodes(lab, "db")
+
+    with running_redis() as lab:
+        write_replicated(lab, "a")
+        (first,) = active_nodes(lab, "db")
+        second, third = sorted(lab.nodes.keys() - {first})
+        crash_without_replicas(first, [second, third])
+        run("resume", second)
+        assert wait_moved(lab, "db", first) == second
+        assert redis(lab, VIP, "echo dbsize") == str(KEYS)
+
+        crash_without_replicas(second, [first])
+        run("database", "accept-loss", "db", second, "--yes")
+        wait_until(lambda: redis(lab, VIP, "echo set b x") == "OK", "a write")
+
+
+def test_redis_sample_keeps_replicated_keys_after_a_crash_and_a_power_cut():
+    with running_redis() as lab:
         findings = json.loads(lab.hamgr("n1", "doctor", "--json").stdout)["findings"]
         levels = {found["severity"] for found in findings if found["check"] == "services"}
         assert levels == {"ok"}, findings
         write_replicated(lab, "a")
         (first,) = active_nodes(lab, "db")
-        pid = lab.nodes[first].private.copy_of("/run/redis/redis-server.pid").read_text()
-        os.kill(int(pid), signal.SIGKILL)
+        os.kill(redis_pid(lab, first), signal.SIGKILL)
         second = wait_moved(lab, "db", first)
         assert redis(lab, VIP, "echo dbsize") == str(KEYS)
 

@@ -939,6 +939,7 @@ def test_any_restored_member_can_be_chosen_while_the_holder_retries(
     world = DatabaseWorld(Scenario(seed=1, groups=("replicas",), faults=cuts))
     site, score = world.site, Member.score
     snapshots: list[Snapshot] = []
+    actions: list[object] = []
 
     def late_score(self: Member, now: int) -> Score:
         """n1 becomes the holder before its score shows the loss."""
@@ -950,11 +951,13 @@ def test_any_restored_member_can_be_chosen_while_the_holder_retries(
             site.restore(snapshot)
         site.ledger.acknowledged.clear()
         monkeypatch.setattr(Member, "score", late_score)
+        monkeypatch.setattr(site.servers["n1"], "begin", actions.append)
 
     def accept() -> None:
         found = site.nodes[chosen].member
         assert found is not None
         assert found.stored.promised.attempt > 2
+        assert actions.count(Start()) == 1
         assert not site.ledger.acknowledged
         assert found.accept_loss(world.now) == ""
 
