@@ -89,6 +89,8 @@ class Observation(Struct, frozen=True, kw_only=True, array_like=True):
     is_disk_full: bool = False
     credential: str = ""
     """What a joining member needs to verify the group, in the driver's format. It is public."""
+    transport: str = ""
+    """How the members of the group communicate, in the driver's terms."""
 
 
 class Report(Struct, frozen=True, kw_only=True, array_like=True):
@@ -127,6 +129,8 @@ class Step(NamedTuple):
 
     action: Action
     source: Report | None = None
+    absent: tuple[NodeName, ...] = ()
+    """For BOOTSTRAP, the members that do not report. Their servers may still be in a group."""
 
 
 class Choice(NamedTuple):
@@ -389,7 +393,9 @@ class Member:
             return Step(Action.START if phase is Phase.STOPPED else Action.LEAVE)
         if self.report.proposal:
             has_data = self.keeper.is_current or self.report.forced
-            return Step(Action.BOOTSTRAP) if has_data and self._has_consent(peers) else None
+            absent = tuple(n for n in self.members if n != self.report.node and n not in peers)
+            step = Step(Action.BOOTSTRAP, absent=absent)
+            return step if has_data and self._has_consent(peers) else None
         return None if self._is_bound(peers, now) else self.choice.step
 
     def _is_replaceable(self, peers: Mapping[NodeName, Report]) -> bool:

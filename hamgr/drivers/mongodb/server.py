@@ -33,7 +33,7 @@ from hamgr.drivers.replicated.unit_client import UnitClient
 from hamgr.drivers.self_electing.server import QUERY_S, SWITCHOVER_S, Server
 from hamgr.drivers.self_electing.settings import DATABASE_USER
 from hamgr.files import make_directory, write_file
-from hamgr.model.types import MILLISECOND
+from hamgr.model.types import MILLISECOND, NodeName
 from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
 from hamgr.replication.membership import Observation, Phase, Report
 from hamgr.replication.summary import ERROR, TRANSACTIONS
@@ -394,7 +394,7 @@ class MongodbServer(Server):
             "tags": {NODE_TAG: node},
         }
 
-    def bootstrap(self) -> None:
+    def bootstrap(self, absent: Collection[NodeName]) -> None:
         """Initiate the replica set. Standalone data is first restarted as a member's."""
         if self.has_argument(self._examine_argument):
             self._record_origin(_STANDALONE)

@@ -7,7 +7,7 @@ import json
 import shutil
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,6 +27,7 @@ from hamgr.drivers.replicated.system import ServerError, run
 from hamgr.drivers.self_electing.server import QUERY_S, STOP_S, SWITCHOVER_S, Server
 from hamgr.drivers.self_electing.settings import DATABASE_USER
 from hamgr.files import sync_directory, sync_tree
+from hamgr.model.types import NodeName
 from hamgr.options.values import Scalar
 from hamgr.replication import transactions
 from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
@@ -53,6 +54,7 @@ UPDATE mysql.user SET plugin = 'auth_socket' WHERE user = 'root';
 CREATE USER {name}@localhost IDENTIFIED BY '{password}', {name}@'%' IDENTIFIED BY '{password}';
 GRANT ALL ON *.* TO {name}@localhost;
 GRANT REPLICATION SLAVE, CONNECTION_ADMIN, BACKUP_ADMIN ON *.* TO {name}@'%';
+GRANT GROUP_REPLICATION_STREAM ON *.* TO {name}@'%';
 """
 _STATE = """
 SELECT @@gtid_executed, @@server_uuid, @@super_read_only,
@@ -71,6 +73,19 @@ _IS_CHANGING = """
 SELECT COUNT(*) FROM performance_schema.processlist
 WHERE info LIKE 'START GROUP_REPLICATION%' OR info LIKE 'CLONE INSTANCE%'
 """
+_STACK = "SELECT @@group_replication_communication_stack"
+_MYSQL, _XCOM = "MYSQL", "XCOM"
+"""With the first stack, members log in on the server's port. XCom's own port admits any client
+that has a member's address, even without a certificate."""
+_MAY_STREAM = f"""
+SELECT COUNT(*) FROM mysql.global_grants
+WHERE user = '{DATABASE_USER}' AND host = '%' AND priv = 'GROUP_REPLICATION_STREAM'
+"""
+_OPEN_PORT = (
+    "the group communicates on group_port, which admits any local user; grant "
+    f"GROUP_REPLICATION_STREAM to {DATABASE_USER}@'%', stop all servers and start them again (see "
+    '"Group communication" in docs/reference/drivers/mysql.md)'
+)
 _HAS_DATA = """
 SELECT COUNT(*) FROM information_schema.schemata
 WHERE schema_name NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')
@@ -229,6 +244,7 @@ class MysqlServer(Server):
             term=int((view or "").partition(":")[2] or 1),
             problem=problem,
             credential=self._tls(session).credential(),
+            transport=session.value(_STACK),
         )
 
     def compare(self, seen: Observation, record: DataRecord) -> Comparison:
@@ -262,11 +278,9 @@ class MysqlServer(Server):
             "gtid_mode": True,
             "enforce_gtid_consistency": True,
             "super_read_only": True,
-            "group_replication_local_address": self.endpoint(config.node, settings.group_port),
             "group_replication_bootstrap_group": False,
             "group_replication_single_primary_mode": not settings.multi_primary,
             "group_replication_enforce_update_everywhere_checks": settings.multi_primary,
-            **self._peer_options(),
             **keys.tls_options(settings.tls),
         }
         # The process that the lock file names may exist again after a reboot.
@@ -280,8 +294,11 @@ class MysqlServer(Server):
         file = self.settings.config_file
         return [f"--defaults-file={file}", "--skip-log-error"] if file else ["--no-defaults"]
 
-    def _peer_options(self) -> dict[str, str]:
-        members, port = self.config.policy.members, self.settings.group_port
+    def _group_port(self, stack: str) -> int:
+        return self.settings.port if stack == _MYSQL else self.settings.group_port
+
+    def _peer_options(self, stack: str) -> dict[str, str]:
+        members, port = self.config.policy.members, self._group_port(stack)
         addresses = (address for node in members for address in self.config.addresses[node])
         return {
             "group_replication_group_seeds": ",".join(self.endpoint(n, port) for n in members),
@@ -353,23 +370,26 @@ class MysqlServer(Server):
         finally:
             session.close()
 
-    def bootstrap(self) -> None:
-        """Form a group, unless another member's group communication answers.
+    def bootstrap(self, absent: Collection[NodeName]) -> None:
+        """Form a group, unless the server of an absent member answers.
 
         The name is new, because it is the source of the group's GTIDs. With the former name, the
         group could reuse the GTIDs of transactions that only an absent member has.
         """
-        for node in self.config.policy.members:
-            address = self.config.addresses[node][0]
-            if node != self.config.node and _accepts(address, self.settings.group_port):
-                raise ServerError(f"not bootstrapping, because {node} is in a group")
+        for node in absent:
+            if _accepts(self.config.addresses[node][0], self.settings.port):
+                raise ServerError(
+                    f"not bootstrapping, because the server on {node} may be in a group; stop it, "
+                    "or start hamgr there"
+                )
         with self._session(JOIN_S) as session:
             [(executed, _, _, received, _, _)] = session.query(_STATE)
             if not transactions.subtract(received or "", executed):
                 _discard_relay_log(session)
             self._tls(session).prepare_bootstrap()
+            stack = _MYSQL if session.value(_MAY_STREAM) else _XCOM
             try:
-                self._start_replication(session, str(uuid4()), bootstrap=True)
+                self._start_replication(session, str(uuid4()), stack, bootstrap=True)
             finally:
                 session.query("SET GLOBAL group_replication_bootstrap_group = OFF")
 
@@ -378,9 +398,16 @@ class MysqlServer(Server):
         with self._session(JOIN_S) as session:
             _discard_relay_log(session)  # The group has its transactions (M5).
             self._tls(session).prepare_join(source.server.credential)
-            self._start_replication(session, source.server.system, bootstrap=False)
+            self._start_replication(
+                session, source.server.system, source.server.transport, bootstrap=False
+            )
 
-    def _start_replication(self, session: Session, group: str, *, bootstrap: bool) -> None:
+    def _start_replication(
+        self, session: Session, group: str, stack: str, *, bootstrap: bool
+    ) -> None:
+        address = self.endpoint(self.config.node, self._group_port(stack))
+        session.query("SET GLOBAL group_replication_communication_stack = %s", stack)
+        session.query("SET GLOBAL group_replication_local_address = %s", address)
         session.query("SET GLOBAL group_replication_group_name = %s", group)
         self._set_peer_options(session)
         session.query("SET GLOBAL group_replication_bootstrap_group = %s", int(bootstrap))
@@ -389,7 +416,7 @@ class MysqlServer(Server):
         )
 
     def _set_peer_options(self, session: Session) -> None:
-        for name, value in self._peer_options().items():
+        for name, value in self._peer_options(session.value(_STACK)).items():
             if session.value(f"SELECT @@{name}") != value:
                 session.query(f"SET GLOBAL {name} = %s", value)
 
@@ -451,7 +478,9 @@ class MysqlServer(Server):
     def measure(self) -> dict[str, str]:
         """Return the lag, the number of transactions, and whether verification is missing."""
         with self._session(QUERY_S) as session:
-            details = {ERROR: problem} if (problem := self._tls(session).problem()) else {}
+            is_open = session.value(_STACK) == _XCOM
+            problems = (self._tls(session).problem(), _OPEN_PORT if is_open else "")
+            details = {ERROR: "; ".join(filter(None, problems))} if any(problems) else {}
             for lag, proposed in session.query(_QUEUE):
                 details |= {"lag_transactions": str(lag), TRANSACTIONS: str(proposed)}
         return details

@@ -71,7 +71,7 @@ class MysqlSettings(Struct, frozen=True, kw_only=True):
     port: int = 3306
     """TCP port of the server. hamgr uses the UDP port with the same number."""
     group_port: int = 33061
-    """TCP port for the communication within the group."""
+    """TCP port of an adopted or upgraded group that still uses the XCom communication stack."""
     user: str = "mysql"
     """System user that runs the server."""
     program: str = "/usr/sbin/mysqld"

@@ -7,7 +7,7 @@ import signal
 import struct
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import ClassVar
@@ -75,8 +75,8 @@ class Server(ABC):
         """Create the data directory if it is empty, and start the server outside its group."""
 
     @abstractmethod
-    def bootstrap(self) -> None:
-        """Form a group that consists of this member."""
+    def bootstrap(self, absent: Collection[NodeName]) -> None:
+        """Form a group that consists of this member. The `absent` members have not consented."""
 
     @abstractmethod
     def clone(self, source: Report) -> None:

@@ -405,7 +405,7 @@ async def _perform(server: Server, step: Step) -> str:
             case Step(Action.SET_ASIDE):
                 await run_blocking(server.set_aside)
             case Step(Action.BOOTSTRAP):
-                await run_blocking(server.bootstrap)
+                await run_blocking(partial(server.bootstrap, step.absent))
             case Step(action, Report() as source):
                 method = server.clone if action is Action.CLONE else server.join
                 await run_blocking(partial(method, source))

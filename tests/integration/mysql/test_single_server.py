@@ -2,7 +2,6 @@
 
 import asyncio
 import socket
-import ssl
 import subprocess
 from pathlib import Path
 
@@ -126,13 +125,30 @@ def test_root_has_no_password_and_a_false_donor_gets_none(primary: Machine):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.xfail(strict=True, raises=pytest.fail.Exception, reason="XCom admits such clients")
-def test_group_port_refuses_a_client_without_a_certificate(primary: Machine):
-    context = ssl.create_default_context(cafile=primary.data / ".hamgr-tls/ca.pem")
-    context.maximum_version = ssl.TLSVersion.TLSv1_2  # A refusal then fails the handshake.
-    address = "127.0.0.1", primary.settings["group_port"]
-    with socket.create_connection(address, 30) as plain, pytest.raises(ssl.SSLError, match="ALERT"):
-        context.wrap_socket(plain, server_hostname=address[0]).close()
+def test_group_port_is_open_and_reported_only_until_the_account_may_stream(machine: Machine):
+    def is_open():
+        with socket.socket() as client:
+            return not client.connect_ex(("127.0.0.1", machine.settings["group_port"]))
+
+    def bootstrap_after(statement):
+        as_root(machine.data, f"{statement} hamgr@'%'", "STOP GROUP_REPLICATION")
+
+    async def scenario():
+        async with machine.running():
+            await machine.act("start")
+            await machine.wait_primary()
+            assert not is_open()
+            bootstrap_after("REVOKE GROUP_REPLICATION_STREAM ON *.* FROM")
+            await machine.wait(lambda: "group_port" in machine.problem)
+            await machine.wait_primary()
+            assert is_open()
+            bootstrap_after("GRANT GROUP_REPLICATION_STREAM ON *.* TO")
+            await machine.wait(lambda: machine.member.details and not machine.problem)
+            assert not is_open()
+
+    machine.data.rmdir()
+    machine.database.prepare(machine.data)
+    asyncio.run(scenario())
 
 
 @pytest.mark.timeout(900)

@@ -1,8 +1,14 @@
 """Tests the sample "etc/examples/mysql.toml" on three nodes."""
 
+import socket
+import ssl
+from contextlib import suppress
+
 import pytest
 
+from hamgr.lab.spec import address
 from tests.integration.postgresql.cluster import GROUP
+from tests.integration.security.impostor import obtains_login
 from tests.support.databases.cluster import Cluster
 from tests.support.databases.mysql import as_root
 from tests.support.databases.three_members import ThreeMembers, replicating_cluster, wait_following
@@ -14,6 +20,24 @@ def cluster():
 
 
 class TestThreeMembers(ThreeMembers):
+    def test_members_do_not_log_in_to_an_impostor(self, cluster: Cluster):
+        def listen():
+            with cluster.on(victim), suppress(OSError):
+                return socket.create_server((address(victim, 1), cluster.database.port))
+
+        victim, context = cluster.replicas()[0], ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(
+            *(cluster.path(victim) / f"server-{n}.pem" for n in ("cert", "key"))
+        )
+        with cluster.checked():
+            cluster.kill_server(victim)
+            with cluster.wait(listen, "the port") as listener:
+                listener.settimeout(60)
+                with listener.accept()[0] as peer, pytest.raises(ssl.SSLError, match="ALERT"):
+                    obtains_login(peer, context)
+                with listener.accept()[0] as peer, suppress(ConnectionError):
+                    assert not obtains_login(peer, None)
+
     def test_member_with_a_damaged_relay_log_rejoins(self, cluster: Cluster):
         with cluster.checked():
             replica = cluster.replicas()[0]

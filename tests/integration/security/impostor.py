@@ -1,7 +1,7 @@
 """Poses as a database server: impostor.py PORT PEM_FILE. It runs on a node, without privileges.
 
 It takes the port as soon as it is free, and prints "trusted" or "refused" for each connection from
-another node. A member trusts it if it sends a password (PostgreSQL) or any request (the others).
+another node. A member trusts it if it sends a password (PostgreSQL), a login or any request.
 """
 
 import itertools
@@ -15,6 +15,7 @@ from contextlib import suppress
 _POSTGRESQL_PORT = 5432
 _SSL_REQUEST, _CLEARTEXT_REQUEST = struct.pack("!ii", 8, 80877103), struct.pack("!cii", b"R", 8, 3)
 _TLS_HANDSHAKE = b"\x16"
+_MYSQL_PORT, _MYSQL_SSL_REQUEST_BYTES = 3306, 36
 
 
 def obtains_password(peer: socket.socket, context: ssl.SSLContext | None) -> bool:
@@ -24,6 +25,18 @@ def obtains_password(peer: socket.socket, context: ssl.SSLContext | None) -> boo
         peer.recv(4096)
     peer.sendall(_CLEARTEXT_REQUEST)
     return peer.recv(1) == b"p"
+
+
+def obtains_login(peer: socket.socket, context: ssl.SSLContext | None) -> bool:
+    """See "Protocol::HandshakeV10" in MySQL's source documentation."""
+    capabilities = 0xFFFF if context else 0xF7FF
+    greeting = b"\n8.4.0\0" + struct.pack(
+        "<I8sxHBHHB10x", 1, b"a" * 8, capabilities, 255, 2, 0xFF, 21
+    )
+    greeting += b"a" * 12 + b"\0caching_sha2_password\0"
+    peer.sendall(struct.pack("<I", len(greeting)) + greeting)
+    peer.recv(_MYSQL_SSL_REQUEST_BYTES, socket.MSG_WAITALL)
+    return obtains_request(peer, context) if context else bool(peer.recv(1))
 
 
 def obtains_request(peer: socket.socket, context: ssl.SSLContext) -> bool:
@@ -51,6 +64,8 @@ def main(port: int, pem_file: str) -> None:
             peer.settimeout(5)
             if port == _POSTGRESQL_PORT:
                 is_trusted = obtains_password(peer, next(offers))
+            elif port == _MYSQL_PORT:
+                is_trusted = obtains_login(peer, next(offers))
             else:
                 is_trusted = obtains_request(peer, context)
         sys.stdout.write("trusted\n" if is_trusted else "refused\n")

@@ -23,7 +23,7 @@ from tests.support.databases.mysql import as_root
 
 pytestmark = pytest.mark.timeout(1200)
 VERSION_0_2 = "2a5248e5"
-MEMBER_PORTS = {"postgresql": 5432, "mysql": 33061, "mongodb": 27017}
+MEMBER_PORTS = {"postgresql": 5432, "mysql": 3306, "mongodb": 27017}
 _RECORD = "/var/log/impostor"
 
 
@@ -113,26 +113,6 @@ def rotate_key(database: Database) -> None:
         database.site.each(lambda node: node.run(command))  # noqa: B023
 
 
-def assert_false_donor_is_refused(database: Database) -> None:
-    """MySQL sends the password to a donor, which must be a member. Replace their certificates."""
-    joiner = database.others(database.holder())[0]
-
-    def present(ca: str, certificate: str, key: str) -> None:
-        for node in database.others(joiner):
-            change = f"SET GLOBAL ssl_cert = '{certificate}', GLOBAL ssl_key = '{key}'"
-            change += f", GLOBAL ssl_ca = '{ca}'"
-            as_root(node.file(DATA), change, "ALTER INSTANCE RELOAD TLS")
-
-    def has_refused() -> bool:
-        query = "SELECT last_error_message FROM performance_schema.replication_connection_status"
-        return "certificate verify failed" in str(as_root(joiner.file(DATA), query))
-
-    present("ca.pem", "server-cert.pem", "server-key.pem")
-    as_root(joiner.file(DATA), "STOP GROUP_REPLICATION")
-    wait_for(has_refused, "the refusal of the donor")
-    present(*(f"{DATA}/.hamgr-tls/{name}.pem" for name in ("ca", "member", "member")))
-
-
 @KINDS
 def test_new_cluster_refuses_an_impostor_after_a_key_rotation(kind: type[Database]) -> None:
     with running(kind) as database, client(database):
@@ -141,8 +121,6 @@ def test_new_cluster_refuses_an_impostor_after_a_key_rotation(kind: type[Databas
         wait_replicating(database)
         assert_impostor_is_refused(database)
         wait_replicating(database)
-        if isinstance(database, Mysql):
-            assert_false_donor_is_refused(database)
         if isinstance(database, Postgresql):
             assert "snakeoil" in database.sql(database.nodes[1], "SHOW ssl_cert_file")[0]
             with impostor_on_primary(database) as node:
@@ -193,6 +171,12 @@ def test_upgrade_from_0_2(kind: type[Database], monkeypatch: pytest.MonkeyPatch)
             # A member that restarts before the planned outage must still be able to join.
             primary.run(
                 f"hamgr database restart {GROUP} --node {database.others(primary)[0]} --yes"
+            )
+            as_root(primary.file(DATA), "GRANT GROUP_REPLICATION_STREAM ON *.* TO hamgr@'%'")
+            grants = "SHOW GRANTS FOR hamgr@'%'"
+            wait_for(
+                lambda: all("STREAM" in str(as_root(n.file(DATA), grants)) for n in database.nodes),
+                "the privilege on all members",
             )
             database.site.each(lambda node: node.run("systemctl stop hamgr"))
             database.site.each(lambda node: node.run("systemctl start hamgr"))
