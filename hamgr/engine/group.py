@@ -820,12 +820,6 @@ class LocalGroup:
         log = self._log(Code.START_FAILED(resource=service.spec.name, detail=event.reason))
         if self.state is Lifecycle.ACTIVE or service.is_optional:
             return [log, *self._retry_later(service, now)]
-        if event.action == ServiceAction.PROMOTE and event.found is ObservedState.STARTED:
-            # The driver has refused, and a restart would not change that (rule 12.18).
-            service.assume_role(Role.STARTED)
-            self.failure_reason = Code.FAILED(service=service.spec.name, detail=event.reason)
-            self._retry_at = now + RESTART_PAUSE
-            return [log]
         return [log, *self._handle_failure(service, event, now)]
 
     def _retry_later(self, service: LocalService, now: Instant) -> list[fx.Effect]:

@@ -80,9 +80,20 @@ def proven_position(authored: Collection[Ballot], reports: Iterable[Report]) -> 
     return max((each for each in positions if each.ballot in authored), default=NO_POSITION)
 
 
+def relies_on_restarted_member(record: SyncSet, reports: Sequence[Report]) -> bool:
+    """Return whether the positions suffice only with a member that may have been restored."""
+    known = [report for report in reports if report.position]
+    running = [report.node for report in known if not report.was_stopped]
+    is_enough = has_every_commit(record, [report.node for report in known])
+    return is_enough and not has_every_commit(record, running)
+
+
 def awaited_members(own: Report, peers: Sequence[Report]) -> list[NodeName]:
-    """Return the starting members to wait for, if only the record's author has a position (R5)."""
+    """Return the starting members whose positions may show that another has lost data (R5)."""
     record = newest_sync_set((own, *peers))
+    if record and relies_on_restarted_member(record, (own, *peers)):
+        starting = (peer for peer in peers if peer.is_recovering and not peer.final)
+        return sorted(peer.node for peer in starting if peer.node in record.members)
     replicas = {*record.members} - {record.primary} if record else set()
     reports = [peer for peer in peers if peer.node in replicas]
     known = (peer.position and (peer.final or not peer.is_recovering) for peer in reports)

@@ -58,6 +58,7 @@ class LocalState:
         """See `Report.reached`. Reports share the dictionary, so it is replaced, never modified."""
         self.has_lost_data = False
         """Whether the log was found to end before `reached`, and has not caught up since."""
+        self._was_stopped = False
         self._reports: dict[NodeName, tuple[Report, Instant]] = {}
 
     def store(self, **changes: object) -> None:
@@ -123,6 +124,8 @@ class LocalState:
     def observe(self, seen: Observation) -> None:
         """Record an observation. A server that stops while it is detached keeps its position."""
         before, self.examined = self.seen, True
+        if not seen.running or seen.streaming or seen.primary:
+            self._was_stopped = not seen.running
         if not seen.running:
             self.source, self.detached = None, False
             self.final = self.final and (seen.system, seen.timeline) == (
@@ -137,6 +140,19 @@ class LocalState:
         if self._may_have_foreign_writes:
             self.store(history=())
         self.recall({self.node: self._durable_position()})
+        if seen.record_ends and seen.primary and self._end is not None:
+            self.recall(self._flushed_positions())
+
+    def _flushed_positions(self) -> dict[NodeName, Position]:
+        """Return up to where the primary and its replicas have flushed complete records."""
+        seen = self.seen
+        # A member that has lost data must be able to reach its position while it lags.
+        lost = {node for node, (report, _) in self._reports.items() if report.has_lost_data}
+        return {
+            node: history.position(self.stored.history, seen.timeline, offset) or NO_POSITION
+            for node, offset in (seen.flushed | {self.node: seen.offset}).items()
+            if offset in seen.record_ends and node not in lost
+        }
 
     def _durable_position(self) -> Position:
         """Return a position that the server would reach again after a power cut."""
@@ -261,6 +277,7 @@ class LocalState:
             problem=problem,
             is_impaired=bool(seen.problem),
             authored=stored.authored,
+            was_stopped=self._was_stopped,
             has_lost_data=self.has_lost_data,
             is_recovering=is_recovering,
             reached=self.reached,

@@ -172,6 +172,8 @@ class Observation(Struct, frozen=True, kw_only=True):
     """The primary has clients whose traffic cannot be held, because they do not use TCP."""
     awaits_flush: bool = False
     """A process of the primary waits for the local log to be written, as opposed to a replica."""
+    record_ends: frozenset[int] = frozenset()
+    """Those of a primary's `offset` and `flushed` that are certain not to be within a record."""
     serves_copies: bool = False
     """The primary can be the source of a rewind or a copy."""
     problem: str = ""
@@ -223,6 +225,8 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     is_impaired: bool = False
     """The member has a local fault, so it may be unable to take part in a failover."""
     authored: tuple[Ballot, ...] = ()
+    was_stopped: bool = False
+    """The server has not replicated since it was stopped, so its data may have been replaced."""
     has_lost_data: bool = False
     """The log ends before a position that the member once had (rule R10)."""
     is_recovering: bool = False

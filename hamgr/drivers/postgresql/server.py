@@ -364,6 +364,7 @@ class PostgresServer:
             "SELECT count(*) > 0 FROM pg_stat_get_activity(NULL) WHERE lower(wait_event) IN "
             "('walwrite', 'walsync', 'walinitwrite', 'walinitsync', 'walinsert')"
         )
+        offsets = {int(rows[0][0]), *(int(row[2] or 0) for row in rows)}
         nodes = {replica_name(node): node for node in self._files.service.policy.members}
         return replace(
             seen,
@@ -372,6 +373,7 @@ class PostgresServer:
             timeline=programs.newest_timeline(self._layout.data, seen.timeline),
             offset=int(rows[0][0]),
             flushed={nodes[name]: int(flushed) for _, name, flushed in rows if name in nodes},
+            record_ends=frozenset(filter(wal.is_record_end, offsets)),
             serves_copies=self._periodic.serves_copies,
             awaits_flush=awaits_flush,
         )

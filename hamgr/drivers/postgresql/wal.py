@@ -100,6 +100,15 @@ async def _read_to_end(layout: Layout, timeline: int, start: int, limit: int) ->
     return parse_lsn(match[1]) if match else None
 
 
+def is_record_end(flushed: int) -> bool:
+    """Return whether an offset that a primary or a replica has flushed is certain to end a record.
+
+    PostgreSQL flushes and sends WAL up to the end of a record or of a page (XLogBackgroundFlush and
+    XLogSendPhysical in its source). A page has a multiple of 1 kB, and a header of up to 40 bytes.
+    """
+    return flushed % 1024 > 40
+
+
 async def has_record(layout: Layout, offset: int, segment_bytes: int) -> bool:
     """Return whether a complete record begins at `offset`. Raises ServerError or OSError."""
     name = f"{offset >> 32:08X}{(offset & 0xFFFFFFFF) // segment_bytes:08X}"

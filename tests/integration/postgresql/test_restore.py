@@ -91,8 +91,8 @@ def test_operator_chooses_any_member_after_all_data_volumes_were_restored(databa
     for node in database.nodes:
         if "is promoting" in node.run("journalctl -b -t hamgr"):
             holder = node
-    with suppress(TimeoutError):
-        wait_for(lambda: database.member(holder)["state"] == "waiting", "a pause", within_s=15)
+    with pytest.raises(TimeoutError):
+        wait_for(lambda: database.member(holder)["state"] == "stopped", "a restart", within_s=15)
     chosen = holder if choice == "holder" else database.others(holder)[0]
     chosen.run(f"hamgr database accept-loss {GROUP} {chosen.name} --yes")
     commits += write(database, 1)

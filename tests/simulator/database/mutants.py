@@ -170,6 +170,16 @@ def starting_members_not_awaited(stack: ExitStack) -> None:
     stack.enter_context(patch.object(election, "awaited_members", lambda *_: []))
 
 
+def flushed_positions_forgotten(stack: ExitStack) -> None:
+    """Only replayed positions are remembered."""
+    stack.enter_context(patch.object(LocalState, "_flushed_positions", lambda _: {}))
+
+
+def restarted_replica_trusted(stack: ExitStack) -> None:
+    """A replica that may have been restored is promoted while the other members start."""
+    stack.enter_context(patch.object(election, "relies_on_restarted_member", lambda *_: False))
+
+
 def intact_copy_rewound(stack: ExitStack) -> None:
     """A member discards commits that the primary has lost."""
     stack.enter_context(patch.object(history, "is_lost_by_author", lambda *_: False))
@@ -252,6 +262,8 @@ MUTANTS: dict[str, Callable[[ExitStack], None]] = {
         positions_of_peers_forgotten,
         positions_of_replicas_ignored,
         starting_members_not_awaited,
+        flushed_positions_forgotten,
+        restarted_replica_trusted,
         intact_copy_rewound,
         partial_record_remembered,
         resumed_on_earlier_reports,

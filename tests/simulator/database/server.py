@@ -86,6 +86,7 @@ class Server:
     ) -> None:
         self.node = node
         self.data: Data | None = None
+        self.shows_record_ends = True
         self.lags = False
         """Whether the replica receives nothing for now."""
         self.replays = True
@@ -142,6 +143,11 @@ class Server:
         """Whether the server runs as a primary although another has been promoted since."""
         return self.primary and self._promotion != self._ledger.promotions
 
+    def _record_ends(self) -> frozenset[int]:
+        own = () if self._replayed in self._waiting else (self._replayed,)
+        is_shown = self.primary and self.shows_record_ends
+        return frozenset((*own, *self._flushed.values()) if is_shown else ())
+
     def observe(self) -> Observation:
         data = self.data
         if data is None:
@@ -163,6 +169,7 @@ class Server:
             is_changed_by_rewind=data.is_changed_by_rewind,
             unused=len(data.log) == 1,
             flushed=dict(self._flushed),
+            record_ends=self._record_ends(),
             serves_copies=self.primary,
             problem=self.problem,
             may_have_been_opened=data.is_unmarked,

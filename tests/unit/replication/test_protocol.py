@@ -402,10 +402,12 @@ def restored(
     with_state: bool = False,
     earlier_timeline: bool = False,
     replays: bool = True,
+    shows_flushes: bool = False,
 ) -> Adversary:
     """Return a database whose primary was n1, just after a member's data has been restored.
 
-    Without `replays`, replicas have only flushed the missing commits, so no position shows them.
+    Without `replays`, replicas have only flushed the missing commits, so no position shows them
+    unless the primary `shows_flushes`. The same holds for a snapshot of the last moment.
     """
     run = started(policy)
     snapshot = run.site.snapshot(name)
@@ -414,7 +416,7 @@ def restored(
         run.wait(2)
         assert run.recover() == ""
     for each in run.site.servers.values():
-        each.replays = replays
+        each.replays, each.shows_record_ends = replays, replays or shows_flushes
     assert commits_during(run, 8)
     for each in run.site.servers.values():
         each.replays = True
@@ -441,6 +443,7 @@ def promote_restored_replica() -> None:
 def promote_with_restored_machine() -> None:
     """n1 remembers nothing and n2 lacks the last commits, which are on the absent n3."""
     run = started()
+    run.site.servers["n1"].shows_record_ends = False
     snapshot = run.site.snapshot("n1")
     run.wait(3)
     run.cut("log", "n1", "n2")
@@ -649,12 +652,33 @@ def test_restored_machine_and_lagging_replica_do_not_suffice(candidate: str, is_
     refuse_promotion_without(run, candidate, "n3", is_down)
 
 
-@pytest.mark.xfail(raises=Violation, reason="limitation: only replayed positions are remembered")
-def test_restored_replica_that_had_not_replayed_the_missing_commits_is_not_promoted() -> None:
-    refuse_promotion_without(restored(WITNESSED, "n2", replays=False), "n2", "n1", is_down=False)
+def promote_restored_replica_that_had_not_replayed() -> None:
+    run = restored(WITNESSED, "n2", replays=False, shows_flushes=True)
+    refuse_promotion_without(run, "n2", "n1", is_down=True)
 
 
-@pytest.mark.xfail(raises=Violation, reason="limitation: no reachable node knows the position")
+def promote_recent_snapshot_while_the_primary_starts() -> None:
+    run = restored(WITNESSED, "n2", replays=False)
+    run.site.power_off("n1")
+    slow = run.site.servers["n1"]
+    assert slow.data is not None
+    slow.replays, slow.data.consistent_at = False, len(slow.data.log)
+    assert not try_promotion(run, "n2")
+    slow.replays = True
+    assert run.recover() == ""
+
+
+def test_restored_primary_that_committed_alone_is_not_promoted() -> None:
+    run = started(WITNESSED)
+    run.switch_off("n2")
+    run.wait(10)
+    snapshot = run.site.snapshot("n1")
+    assert commits_during(run, 2)
+    run.site.restore(snapshot, with_state=True)
+    assert not try_promotion(run, "n1")
+
+
+@pytest.mark.xfail(raises=Violation, reason="R10 assumes that a reachable node knows the position")
 def test_restored_machine_is_not_promoted_with_a_witness_that_was_down() -> None:
     run = started(WITNESSED)
     run.wait(1)
@@ -882,11 +906,11 @@ SCENARIOS: dict[str, Callable[[], object]] = {
     "partial-record-reported": fail_over_after_partial_record,
     "end-read-while-receiving": fail_over_while_lagging_member_receives,
     "own-position-forgotten": promote_restored_replica,
-    "positions-of-peers-forgotten": lambda: test_restored_machine_is_not_promoted(
-        "n2", "n1", False
-    ),
+    "positions-of-peers-forgotten": lambda: test_restored_machine_is_not_promoted("n2", "n1", True),
     "positions-of-replicas-ignored": promote_with_restored_machine,
     "starting-members-not-awaited": promote_restored_machine_while_replicas_start,
+    "flushed-positions-forgotten": promote_restored_replica_that_had_not_replayed,
+    "restarted-replica-trusted": promote_recent_snapshot_while_the_primary_starts,
     "intact-copy-rewound": rejoin_restored_machine,
     "partial-record-remembered": cut_power_during_a_write,
     "detach-forgotten-at-restart": restart_detached_member,
