@@ -92,7 +92,9 @@ def awaited_members(own: Report, peers: Sequence[Report]) -> list[NodeName]:
     """Return the starting members whose positions may show that another has lost data (R5)."""
     record = newest_sync_set((own, *peers))
     if record and relies_on_restarted_member(record, (own, *peers)):
-        starting = (peer for peer in peers if peer.is_recovering and not peer.final)
+        # A member with a longer log must also be able to send it.
+        usable = [peer for peer in peers if peer.final and (peer.ready or rank(peer) <= rank(own))]
+        starting = (peer for peer in peers if peer.is_recovering and peer not in usable)
         return sorted(peer.node for peer in starting if peer.node in record.members)
     replicas = {*record.members} - {record.primary} if record else set()
     reports = [peer for peer in peers if peer.node in replicas]

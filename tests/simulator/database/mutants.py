@@ -29,6 +29,7 @@ UNSAFE = ("lost commit", "two primaries", "damaged data")
 
 def position_read_before_detach(stack: ExitStack) -> None:
     """A member reports its position as final while it may still receive and acknowledge."""
+    flushed_positions_forgotten(stack)  # Rule R10 would raise an alarm before a commit is lost.
     observe = LocalState.observe
 
     def mutated(self: LocalState, seen: Observation) -> None:
