@@ -6,7 +6,10 @@ store. See "Crashed instances" in docs/reference/drivers/ocf.md.
 """
 
 import logging
+from collections.abc import Collection
 from enum import StrEnum
+
+from msgspec.structs import replace
 
 from hamgr.attributes.store import CLUSTER, Attributes, InvalidAttributeError, Lifetime
 from hamgr.drivers.ocf.agent import OcfService, instance_name
@@ -79,24 +82,43 @@ class CrashGuard:
         """Record that an instance works as a replica of a running primary."""
         self._set(node, Condition.REPLICA)
 
-    def obstacle(self, node: NodeName, locations: ServiceLocations) -> str:
+    def locate(self, topology: ClusterTopology) -> ServiceLocations:
+        """Return where the service runs. A holder whose promotion is refused is no primary.
+
+        An intact replica would otherwise wait for it, or copy its data.
+        """
+        locations = topology.locate(*self._service.key)
+        up = [each.node for each in topology.instances(self._service.group) or () if each.up]
+        refused = [
+            n for n in locations.promoted if n not in up and self.obstacle(n, topology.online)
+        ]
+        promoted = tuple(node for node in locations.promoted if node not in refused)
+        return replace(locations, promoted=promoted, unpromoted=(*locations.unpromoted, *refused))
+
+    def primaries(self, topology: ClusterTopology) -> set[NodeName]:
+        """Return the holders that have completed their promotion."""
+        up = [each.node for each in topology.instances(self._service.group) or () if each.up]
+        holders = topology.locate(*self._service.key).promoted
+        return {node for node in holders if node in up or self._get(node) == Condition.PRIMARY}
+
+    def obstacle(self, node: NodeName, online: Collection[NodeName]) -> str:
         """Return why an instance must not be promoted, or ""."""
         own, nodes = self._get(node), self._service.nodes
         better = []
         if own == Condition.CRASHED_PRIMARY:
             better = [each for each in nodes if self._get(each) in (*_INTACT, Condition.STOPPED)]
         elif own in (Condition.CRASHED_REPLICA, None):
-            better = [each for each in locations.active if self._get(each) in _INTACT]
+            better = [each for each in nodes if each in online and self._get(each) in _INTACT]
         if not better:
             return ""
         cause = "has crashed" if own else "has never followed a primary"
         return f"{node} {cause}, and may lack data that {' or '.join(better)} still has"
 
-    def accept_loss(self, node: NodeName, locations: ServiceLocations) -> str:
+    def accept_loss(self, node: NodeName, topology: ClusterTopology) -> str:
         """Permit the promotion of a crashed instance. Return the refusal, or ""."""
-        if locations.promoted:
+        if self.primaries(topology):
             return "the service has a primary; use `hamgr switchover` to move it"
-        if not self.obstacle(node, locations):
+        if not self.obstacle(node, topology.online):
             return f"no crash prevents the promotion of {node}; see `hamgr status`"
         self._set(node, Condition.ACCEPTED)
         return ""
@@ -105,17 +127,17 @@ class CrashGuard:
         """Describe the instances. There is an obstacle if only a crashed one could be promoted."""
         nodes, locations = self._service.nodes, topology.locate(*self._service.key)
         states = dict.fromkeys(topology.online, State.STOPPED)
-        states |= dict.fromkeys(locations.unpromoted, State.WAITING)
-        states |= dict.fromkeys(locations.promoted, State.PRIMARY)
+        states |= dict.fromkeys(locations.active, State.WAITING)
+        states |= dict.fromkeys(self.primaries(topology), State.PRIMARY)
         members = tuple(MemberSummary(node=node, state=states.get(node)) for node in nodes)
-        refused = [n for n in nodes if n in topology.online and self.obstacle(n, locations)]
+        refused = [n for n in nodes if n in topology.online and self.obstacle(n, topology.online)]
         has_candidate = any(
             each.eligible and not each.leaving and each.node not in refused
             for each in topology.instances(self._service.group) or ()
         )
         if locations.promoted or has_candidate or not refused:
             return Summary(members=members)
-        obstacle = self.obstacle(refused[0], locations)
+        obstacle = self.obstacle(refused[0], topology.online)
         return Summary(members=members, obstacle=obstacle, newest=refused[0], has_positions=False)
 
     def _name(self, node: NodeName) -> str:

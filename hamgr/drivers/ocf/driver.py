@@ -226,7 +226,7 @@ class OcfDriver(Driver[OcfSettings]):
         if service not in self._guards or operation != "accept-loss":
             return await super().operate(service, operation, node)
         self._shown_until[service] = time.monotonic() + ACCEPTED_SHOWN_S
-        return self._guards[service].accept_loss(node, self._topology().locate(*service))
+        return self._guards[service].accept_loss(node, self._topology())
 
     def replay_scores(self) -> None:
         """Post the score of every service, computed from the current attributes."""
@@ -495,7 +495,7 @@ class OcfDriver(Driver[OcfSettings]):
         """Return the other nodes' primaries that a guarded replica has been told to follow."""
         if key not in self._guards or self._notifications.is_pending(key):
             return set()
-        return {*self._topology().locate(*key).promoted} - {self._node}
+        return self._guards[key].primaries(self._topology()) - {self._node}
 
     def _record_condition(
         self,
@@ -520,7 +520,7 @@ class OcfDriver(Driver[OcfSettings]):
         """Return why the local replica must not be promoted after a crash, or ""."""
         if key not in self._guards or self._local_states.get(key) is not ObservedState.STARTED:
             return ""  # A primary keeps its score after a failed monitor, which may be tolerated.
-        return self._guards[key].obstacle(self._node, self._topology().locate(*key))
+        return self._guards[key].obstacle(self._node, self._topology().online)
 
     def _topology(self) -> ClusterTopology:
         """Return the cluster topology, corrected by the results of local actions."""
@@ -528,7 +528,11 @@ class OcfDriver(Driver[OcfSettings]):
         return replace(
             topology,
             locate=lambda *key: _with_state(
-                topology.locate(*key), self._node, self._local_states.get(key)
+                self._guards[key].locate(topology)
+                if key in self._guards
+                else topology.locate(*key),
+                self._node,
+                self._local_states.get(key),
             ),
         )
 

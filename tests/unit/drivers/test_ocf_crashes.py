@@ -8,7 +8,7 @@ import pytest
 from hamgr.drivers.ocf.agent import OcfSettings
 from hamgr.drivers.ocf.crashes import CrashGuard, is_guarded
 from hamgr.drivers.settings import ServiceConfig
-from hamgr.model.topology import ServiceLocations
+from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import ObservedState, ServiceAction
 from tests.support.attributes import LocalAttributes
 
@@ -29,7 +29,7 @@ def service(agent="redis", parameters=(), nodes=NODES, **fields):
 def simulate(seed):
     """Crash, demote and promote at random. Any action may be the first to notice a crash."""
     rng, guard = random.Random(seed), CrashGuard(service(), LocalAttributes())
-    primary, intact, locations = "", set(), ServiceLocations(unpromoted=NODES)
+    primary, intact = "", set()
     for _ in range(100):
         node, event = rng.choice(NODES), rng.choice(("crash", "follow", "follow", "change role"))
         if event == "crash":
@@ -46,13 +46,13 @@ def simulate(seed):
         elif node == primary:
             guard.record_action(node, ServiceAction.DEMOTE, True, ObservedState.STARTED)
             primary = ""
-        elif not primary and not guard.obstacle(node, locations):
+        elif not primary and not guard.obstacle(node, NODES):
             if intact and node not in intact:
                 raise DataLost
             guard.record_action(node, ServiceAction.PROMOTE, True, ObservedState.PROMOTED)
             primary = node
             intact.add(node)
-        assert not all(guard.obstacle(each, locations) for each in NODES)
+        assert not all(guard.obstacle(each, NODES) for each in NODES)
 
 
 def test_empty_instance_is_never_promoted_over_an_intact_one():
@@ -72,13 +72,15 @@ def test_only_the_crashed_primary_waits_for_an_absent_node_until_the_loss_is_acc
     for node in NODES:
         guard.record_following(node)
     guard.record_action("n1", ServiceAction.PROMOTE, True, ObservedState.PROMOTED)
-    locations = ServiceLocations(unpromoted=("n1", "n2"))
-    for node in locations.active:
+    online, locations = ("n1", "n2"), ServiceLocations(promoted=("n1",))
+    topology = ClusterTopology(nodes=NODES, online=online, locate=lambda *_: locations)
+    assert guard.accept_loss("n2", topology) and guard.locate(topology).promoted
+    for node in online:
         guard.record_action(node, ServiceAction.PROBE, True, ObservedState.STOPPED)
-    assert guard.obstacle("n1", locations) and not guard.obstacle("n2", locations)
-    assert guard.accept_loss("n1", ServiceLocations(promoted=("n2",)))
-    assert not guard.accept_loss("n1", locations)
-    assert not guard.obstacle("n1", locations)
+    assert guard.obstacle("n1", online) and not guard.obstacle("n2", online)
+    assert not guard.locate(topology).promoted
+    assert not guard.accept_loss("n1", topology)
+    assert not guard.obstacle("n1", online)
 
 
 def test_durable_and_unreplicated_services_are_not_guarded():
