@@ -59,6 +59,11 @@ class Traffic(Struct, frozen=True, kw_only=True):
     incompatible: tuple[NodeName, ...] = ()
     """The peers that are not connected, and have sent another wire format in the last minute."""
 
+    @property
+    def hides_peers(self) -> bool:
+        """Whether a peer's silence has a known cause other than its failure."""
+        return bool(self.incompatible or (self.bind_error and not self.connected))
+
 
 class Summary(Struct, frozen=True, kw_only=True):
     """A replicated database, as one node sees it."""
@@ -73,16 +78,18 @@ class Summary(Struct, frozen=True, kw_only=True):
     self_electing: bool = False
     """The database elects its primary, so a member that restarts may return in another role."""
     traffic: Traffic = Traffic()
+    has_positions: bool = True
+    """If false, the data cannot be compared, and `newest` is only a member that can be forced."""
 
     def with_traffic(self, traffic: Traffic) -> "Summary":
         """Return the summary with the state of the port, and with incompatible members marked."""
-        if not traffic.incompatible:
+        if not traffic.hides_peers:
             return replace(self, traffic=traffic)
         members = tuple(
             replace(each, problem=_INCOMPATIBLE) if each.node in traffic.incompatible else each
             for each in self.members
         )
-        # Such a peer is running and may be the primary, so nobody is advised to accept its loss.
+        # A peer that cannot be heard may be the primary, so nobody is advised to accept its loss.
         return replace(self, traffic=traffic, members=members, obstacle="", newest="")
 
 

@@ -7,7 +7,7 @@ import signal
 import struct
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import ClassVar
@@ -19,6 +19,7 @@ from hamgr.drivers.self_electing.settings import KEPT_PREFIX, ServerSettings
 from hamgr.drivers.units.processes import main_process
 from hamgr.files import sync_directory
 from hamgr.model.types import NodeName
+from hamgr.replication.data_record import Comparison, DataRecord
 from hamgr.replication.membership import Observation, Report
 
 STOP_S = 20.0
@@ -60,12 +61,22 @@ class Server(ABC):
         """Return the state of the running server within a few seconds, even if it hangs."""
 
     @abstractmethod
+    def compare(self, seen: Observation, record: DataRecord) -> Comparison | None:
+        """Compare the data that `observe` has just seen with `record`; None if it is unknown."""
+
+    def abstain(self, must_abstain: bool) -> None:  # noqa: B027 - optional
+        """Keep the member from being the primary, or end that. Called after each observation.
+
+        A database needs this if it can elect a primary without a bootstrap (rule M11).
+        """
+
+    @abstractmethod
     async def start(self) -> None:
         """Create the data directory if it is empty, and start the server outside its group."""
 
     @abstractmethod
-    def bootstrap(self) -> None:
-        """Form a group that consists of this member."""
+    def bootstrap(self, absent: Collection[NodeName]) -> None:
+        """Form a group that consists of this member. The `absent` members have not consented."""
 
     @abstractmethod
     def clone(self, source: Report) -> None:
