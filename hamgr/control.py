@@ -12,6 +12,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta, Struct, field
 
 from hamgr.model.drill import DrillResult, DrillStep
+from hamgr.model.event_log import PAGE, Entry
 from hamgr.model.probes import Expectations, ProbeStatus
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.snapshot import Snapshot
@@ -183,7 +184,8 @@ LINKS = "links"
 """The counters about heartbeat links. They are the only ones that peers receive."""
 ANOMALIES_MAX = 16
 FIRING_MAX = 256
-_Key = Annotated[str, Meta(max_length=80)]
+KEY_MAX = 80
+_Key = Annotated[str, Meta(max_length=KEY_MAX)]
 
 
 class Anomaly(Struct, frozen=True, kw_only=True):
@@ -207,6 +209,17 @@ class DeliveryRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The conditions that have had an alert and no recovery notice."""
     epochs: Annotated[dict[_Key, int], Meta(max_length=1024)] = {}
     """The epoch of the last reported failover of each group."""
+    critical: Annotated[tuple[_Key, ...], Meta(max_length=FIRING_MAX)] = ()
+    """The firing conditions that were reported as critical."""
+    restarts: Annotated[dict[_Key, float], Meta(max_length=1024)] = {}
+    """The Unix time of the last reported restart of each group."""
+
+
+class ReceiverState(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The delivery to one receiver of alerts, as one node knows it."""
+
+    record: DeliveryRecord
+    is_failing: bool = False
 
 
 class WebState(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -215,12 +228,17 @@ class WebState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     can_send: bool = False
     """The process has receivers for alerts, and its node is in contact with the cluster."""
     is_failing: bool = False
-    """The web process currently cannot deliver alerts to any receiver."""
+    """The web process currently cannot deliver alerts to one of the receivers."""
     is_running: bool = False
     """The web process has published its state recently. The agent sets this."""
     broken: Annotated[tuple[_Key, ...], Meta(max_length=16)] = ()
     """The configured integrations that could not be started."""
     record: DeliveryRecord = field(default_factory=DeliveryRecord)
+    """The record of the first receiver. Version 0.2 uses it for all receivers."""
+    receivers: tuple[ReceiverState, ...] = ()
+    """In the order of the configuration."""
+    entries: Annotated[tuple[Entry, ...], Meta(max_length=PAGE)] = ()
+    """A part of the event log, for peers that were absent."""
     anomalies: Annotated[tuple[Anomaly, ...], Meta(max_length=ANOMALIES_MAX)] = ()
 
 

@@ -26,4 +26,4 @@ class PublishedWebState:
         """Return the state. Only the record outlasts the web process, for its next run."""
         if time.monotonic_ns() < self._fresh_until:
             return replace(self._state, is_running=True)
-        return replace(self._state, is_running=False, can_send=False, anomalies=())
+        return replace(self._state, is_running=False, can_send=False, anomalies=(), entries=())

@@ -17,7 +17,7 @@ from hamgr.config.schema import Config
 from hamgr.config.web import parse_listener
 from hamgr.monitoring.alerts.delivery import receivers
 from hamgr.monitoring.alerts.notices import Notice
-from hamgr.monitoring.collector import POLL_S, Collector
+from hamgr.monitoring.collector import APPLIED_FILE, POLL_S, Collector
 from hamgr.monitoring.integration_tasks import IntegrationTasks
 from hamgr.monitoring.source import AgentSource
 
@@ -115,12 +115,12 @@ class WebServer:
 async def serve(config_file: Path, run_dir: Path, state_dir: Path) -> bool:
     """Serve until SIGTERM or SIGINT. Return True after SIGHUP, which requests a restart.
 
-    The settings come from the agent, or from `config_file` while the agent is down. Raises
+    The settings come from the agent, or else from their last copy or `config_file`. Raises
     ConfigError, and ListenError if no listener can be opened at the start.
     """
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     source = AgentSource(run_dir)
-    config = await _applied_config(source) or load(config_file)
+    config = await _applied_config(source) or _copied_config(state_dir) or load(config_file)
     collector = Collector(source, state_dir, config.web.retention_days)
     ended: asyncio.Queue[bool] = asyncio.Queue()
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
@@ -161,6 +161,13 @@ async def send_test_alert(config_file: Path, run_dir: Path) -> dict[str, str]:
         text="This is a test of the alerts of hamgr.",
     )
     return {receiver.name: await receiver.send(notice) for receiver in receivers(config.alerts)}
+
+
+def _copied_config(state_dir: Path) -> Config | None:
+    try:
+        return parse((state_dir / APPLIED_FILE).read_text(), placeholders=True).config
+    except (OSError, UnicodeError):
+        return None
 
 
 async def _applied_config(source: AgentSource) -> Config | None:

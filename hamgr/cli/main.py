@@ -61,7 +61,7 @@ COMMANDS: Mapping[str, Subcommand] = {
     "attribute": Subcommand("hamgr.cli.attribute:attribute", "Show or set node attributes."),
     "simulate": Subcommand("hamgr.cli.simulate:simulate", "Predict the effect of a failure."),
     "drill": Subcommand("hamgr.cli.drill:drill", "Inject a real fault and measure the outage."),
-    "history": Subcommand("hamgr.cli.history:history", "Show past changes and their causes."),
+    "history": Subcommand("hamgr.cli.history:history", "Show past incidents and their causes."),
     "report": Subcommand("hamgr.cli.web:report", "Report availability and failovers."),
     "web": Subcommand("hamgr.cli.web:web", "Run the dashboard and the HTTP API."),
     "doctor": Subcommand("hamgr.cli.doctor:doctor", "Check this node and its environment."),

@@ -453,7 +453,7 @@ def _write(changes: Changes, config: Config, local: NodeName, no_start: bool) ->
 
 
 def _start(changes: Changes, config: Config, local: NodeName, no_start: bool) -> None:
-    units = host.units(config, local)
+    units = (*host.units(config, local), *host.monitoring_units(config, local))
     if no_start or changes.root != _SYSTEM_ROOT:
         screen.echo(f"to start the node, run `systemctl enable --now {' '.join(units)}`")
         return

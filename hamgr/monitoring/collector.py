@@ -2,12 +2,13 @@
 
 import asyncio
 import logging
+import math
 import os
 import sqlite3
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -18,20 +19,24 @@ from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.control import (
     ANOMALIES_MAX,
     AgentStatus,
-    DeliveryRecord,
     Outage,
+    ReceiverState,
     Timeline,
     WebState,
     WebStateCommand,
 )
+from hamgr.files import write_file
+from hamgr.model.event_log import Entry, EntryKind
+from hamgr.model.probes import ProbeKind
 from hamgr.model.types import SECOND, NodeName
 from hamgr.monitoring.anomalies import AnomalyDetector, SignalReader
-from hamgr.monitoring.failovers import FailoverTracker
+from hamgr.monitoring.event_log import RECENT_MAX, EventLog, new_entry
+from hamgr.monitoring.failovers import FailoverTracker, is_in_contact
 from hamgr.monitoring.integration import RetryLog
 from hamgr.monitoring.report import Report, build_report
 from hamgr.monitoring.samples import Sample, Sampler, Series
 from hamgr.monitoring.source import TIMEOUT_S, AgentSource
-from hamgr.monitoring.store import FILE, Store
+from hamgr.monitoring.store import FILE, Checkpoint, Store
 from hamgr.ports import PEER_STATUS_TIMEOUT_S
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
@@ -41,6 +46,9 @@ log = logging.getLogger(__name__)
 
 POLL_S = 1.0
 PRUNE_S = 3600.0
+APPLIED_FILE = "applied.toml"
+"""The copy of the applied configuration, for a start while the agent is down."""
+_LOAD_S = 3.0
 _CLOCK_STEP_S = 5.0
 """A larger change of an agent's clock offset means that this machine's wall clock was set."""
 _CLOCK_DRIFT = 0.0005
@@ -61,6 +69,8 @@ class Observation:
     """The other agents that responded."""
     failovers: tuple[Outage, ...] = ()
     """The outages that have ended since the previous observation."""
+    entries: tuple[Entry, ...] = ()
+    """The recent part of the event log."""
     host: str = os.uname().nodename
     """Stands in for the node's name until the agent has responded."""
 
@@ -82,6 +92,9 @@ class Collector:
         self.node = self.latest.host
         """The local node's name, which is remembered while the agent is down."""
         self.failovers = FailoverTracker()
+        self.checkpoint = Checkpoint()
+        self._events = EventLog()
+        self._copied_revision = 0
         self.alert_failures = 0
         self.broken_integrations: list[str] = []
         self._signals, self._detector = SignalReader(), AnomalyDetector()
@@ -91,13 +104,18 @@ class Collector:
         self._offsets: dict[str, tuple[float, float]] = {}
         """For each agent run: its offset to Unix time, and when that was measured."""
         self._writer = ThreadPoolExecutor(1, "database")
-        self._writing: Future[None] | None = None
+        self._writing: Future[list[Entry]] | None = None
         self._store: Store | None = None
         self._store_error = ""
         self._pruned_at = -PRUNE_S
 
     async def run(self) -> None:
         """Poll until cancelled."""
+        with suppress(TimeoutError, sqlite3.Error):  # Alerts must work without the disk.
+            loading = asyncio.wrap_future(self._writer.submit(self._load))
+            self.checkpoint, entries = await asyncio.wait_for(loading, _LOAD_S)
+            self._events.holders = dict(self.checkpoint.holders)
+            self._events.recent = {entry.id: entry for entry in entries}
         while True:
             started = time.monotonic()
             await self.poll()
@@ -107,19 +125,77 @@ class Collector:
         """Ask the agent once. A slow or failing disk loses measurements and delays nothing."""
         self.latest, timelines = await self._observe()
         if self.latest.agent is not None and (self._writing is None or self._writing.done()):
-            self._writing = self._writer.submit(self._save, self.latest, timelines)
+            has_result = self._writing and not self._writing.exception()
+            rejected = self._writing.result() if self._writing and has_result else []
+            entries = {each.id: each for each in rejected[-RECENT_MAX:]} | self._events.unsaved
+            self._events.unsaved = {}
+            self._writing = self._writer.submit(
+                self._save, self.latest, timelines, list(entries.values()), self.checkpoint
+            )
         for subscriber in self.subscribers:
             try:
                 subscriber(self.latest)
             except Exception:
                 log.exception("internal error in a monitoring integration; please report it")
         await self._publish()
+        await self._record_configuration()
 
-    def set_alert_state(self, record: DeliveryRecord, *, can_send: bool, is_failing: bool) -> None:
-        """Set what the other nodes learn about this node's alerts after the next poll."""
+    def set_alert_state(self, receivers: tuple[ReceiverState, ...], *, can_send: bool) -> None:
+        """Set what is stored and told to the other nodes about alerts after the next poll."""
+        self.checkpoint = replace(self.checkpoint, records=tuple(r.record for r in receivers))
         self._web_state = replace(
-            self._web_state, can_send=can_send, is_failing=is_failing, record=record
+            self._web_state,
+            can_send=can_send,
+            is_failing=any(each.is_failing for each in receivers),
+            record=receivers[0].record,
+            receivers=receivers,
         )
+
+    async def _record_configuration(self) -> None:
+        local = self.latest.agent
+        if local is None or local.process.config_revision in (0, self._copied_revision):
+            return
+        try:
+            reply = await self._source.call({"do": "configuration"})
+        except (AgentDown, AgentRefused):
+            return
+        self._copied_revision = revision = local.process.config_revision
+        self._writer.submit(self._copy_configuration, reply["own"]["document"])
+        if revision != self.checkpoint.revision:
+            records = (reply["own"], reply.get("applied") or {})
+            authors = (
+                each.get("applied_by") for each in records if each.get("revision") == revision
+            )
+            author = next(filter(None, authors), "an unknown user")
+            text = f"configuration {revision} was applied by {author}"
+            self._events.add(new_entry(EntryKind.CONFIGURATION, str(revision), time.time(), text))
+            self.checkpoint = replace(self.checkpoint, revision=revision)
+
+    def _copy_configuration(self, document: str) -> None:
+        try:
+            write_file(self._state_dir.resolve() / APPLIED_FILE, document.encode())
+        except OSError as error:
+            log.error("cannot keep a copy of the configuration: %s; check the disk", error)
+
+    def _record(
+        self, now: float, inputs: StatusInputs, status: ClusterStatus
+    ) -> tuple[Outage, ...]:
+        """Update the event log, and return the outages that have just ended."""
+        if status.cluster_id and self.checkpoint.cluster_id not in ("", status.cluster_id):
+            # Epochs and revisions begin again in a new cluster.
+            self.checkpoint, self._events = Checkpoint(), EventLog()
+        failovers = self.failovers.update(inputs.agent, status)
+        if not is_in_contact(inputs.agent, status):
+            self._events.interrupt()
+            return ()
+        self._events.update(now, status, inputs.agents, failovers)
+        self.checkpoint = replace(
+            self.checkpoint,
+            cluster_id=status.cluster_id or self.checkpoint.cluster_id,
+            holders=dict(self._events.holders),
+            end_to_end=tuple(t.group for t in inputs.expected.targets if t.kind is ProbeKind.CHECK),
+        )
+        return failovers
 
     async def _publish(self) -> None:
         if self.latest.agent is None:
@@ -127,6 +203,7 @@ class Collector:
         self._web_state = replace(
             self._web_state,
             anomalies=self._detector.anomalies[:ANOMALIES_MAX],
+            entries=self._events.next_page(),
             broken=tuple(self.broken_integrations),
         )
         try:
@@ -156,7 +233,8 @@ class Collector:
             agent=local,
             samples=self._sampler.sample(local.spec, status, time.monotonic()),
             peers=inputs.peers or {},
-            failovers=self.failovers.update(local, status),
+            failovers=self._record(now, inputs, status),
+            entries=tuple(self._events.recent.values()),
         )
         self.node = local.node
         signals = self._signals.read(local, observation.peers, observation.samples)
@@ -181,7 +259,18 @@ class Collector:
             self._offsets[timeline.run] = (offset, now)
             yield timeline, offset
 
-    def _save(self, observation: Observation, timelines: list[tuple[Timeline, float]]) -> None:
+    def _load(self) -> tuple[Checkpoint, list[Entry]]:
+        self._store = store = self._store or Store(self._state_dir)
+        return store.checkpoint(), store.entries(0, math.inf, RECENT_MAX)
+
+    def _save(
+        self,
+        observation: Observation,
+        timelines: list[tuple[Timeline, float]],
+        entries: list[Entry],
+        checkpoint: Checkpoint,
+    ) -> list[Entry]:
+        """Return the entries that could not be stored."""
         try:
             self._store = store = self._store or Store(self._state_dir)
             groups = (group.name for group in observation.status.groups)
@@ -189,6 +278,7 @@ class Collector:
             store.add_drills(observation.agent.drills if observation.agent else ())
             for timeline, offset in timelines:
                 store.add_timeline(timeline, offset)
+            store.add_entries(entries, checkpoint)
             if time.monotonic() > self._pruned_at + PRUNE_S:
                 store.delete_before(observation.time - self.retention_days * 86400)
                 self._pruned_at = time.monotonic()
@@ -204,6 +294,8 @@ class Collector:
             if self._store is not None:
                 self._store.close()
             self._store, self._store_error = None, str(error)
+            return entries
+        return []
 
 
 def _without_agent(reason: str) -> Observation:

@@ -21,7 +21,7 @@ def describe(outage: Outage) -> str:
     if outage.cause is OutageCause.UNKNOWN:
         return (
             f"{outage.group} moved from {outage.origin} to {outage.target} while this node was "
-            "out of contact; run `hamgr history` for the cause"
+            "out of contact; run `hamgr history --plan` for the cause"
         )
     seconds = ((outage.ended or outage.began) - outage.began) / SECOND
     cause = ": ".join(filter(None, (outage.cause.replace("_", " "), outage.detail)))

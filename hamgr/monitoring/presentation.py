@@ -15,8 +15,8 @@ NO_DATA = "no data"
 
 
 def as_text(report: Report) -> str:
-    """Return the figures and the failovers of each group."""
-    lines = [_title(report)]
+    """Return the summary, and then the figures and the failovers of each group."""
+    lines = [_title(report), *_summary(report)]
     for group in report.groups:
         lines += ["", f"group {group.name}"]
         lines += (f"  {label:<15} {value}" for label, value in figures(group))
@@ -44,12 +44,14 @@ def as_html(report: Report) -> str:
             f'<section><h2>{escape(group.name)}</h2><dl class="figures">{rows}</dl>'
             f'<div class="plots">{images}</div><ol>{failovers}</ol><ul>{drills}</ul></section>'
         )
+    summary = escape("\n".join(_summary(report)))
     style = (files("hamgr.monitoring") / "style.css").read_text()
     return (
         '<!doctype html><html lang="en"><meta charset="utf-8">'
         '<meta name="viewport" content="width=device-width, initial-scale=1">'
         f"<title>hamgr availability report</title><style>{style}</style><main>"
-        f"<h1>{escape(_title(report))}</h1>{''.join(sections) or '<p>There is no data.</p>'}"
+        f"<h1>{escape(_title(report))}</h1><pre>{summary}</pre>"
+        f"{''.join(sections) or '<p>There is no data.</p>'}"
         "</main></html>\n"
     )
 
@@ -57,8 +59,7 @@ def as_html(report: Report) -> str:
 def figures(group: GroupReport) -> Iterator[tuple[str, str]]:
     """Yield the label and the formatted value of each figure of a group."""
     uptime = group.uptime_percent
-    # Rounding down keeps a group with any downtime from showing 100 %.
-    yield "uptime", NO_DATA if uptime is None else f"{math.floor(uptime * 1e4) / 1e4:.4f} %"
+    yield "uptime", _percent(uptime)
     yield "downtime", NO_DATA if uptime is None else format_duration(group.down_s)
     yield "unknown", format_duration(group.unknown_s)
     response = NO_DATA
@@ -80,6 +81,35 @@ def figures(group: GroupReport) -> Iterator[tuple[str, str]]:
 def drill_lines(group: GroupReport) -> list[str]:
     """Return the time and the description of each drill of a group."""
     return [f"{_local_time(drill.at)}  {describe_drill(drill)}" for drill in group.drills]
+
+
+def _summary(report: Report) -> Iterator[str]:
+    if not report.groups:
+        return
+    summary, checked = report.summary, ", ".join(report.summary.end_to_end)
+    basis = f"the end-to-end check of {checked}" if checked else "the probes of all groups"
+    yield f"Users served: {_percent(summary.uptime_percent)}, according to {basis}"
+    if summary.outages:
+        total, longest = format_duration(summary.down_s), format_duration(summary.longest_s)
+        yield f"Outages: {summary.outages}, {total} in total, the longest {longest}"
+    rows = [("GROUP", "UPTIME", "DOWNTIME", "UNKNOWN")] + [
+        (
+            g.name,
+            _percent(g.uptime_percent),
+            format_duration(g.down_s),
+            format_duration(g.unknown_s),
+        )
+        for g in report.groups
+    ]
+    width = max(len(row[0]) for row in rows)
+    yield ""
+    for name, *values in rows:
+        yield name.ljust(width) + "".join(value.rjust(13) for value in values)
+
+
+def _percent(uptime: float | None) -> str:
+    # Rounding down keeps a group with any downtime from showing 100 %.
+    return NO_DATA if uptime is None else f"{math.floor(uptime * 1e4) / 1e4:.4f} %"
 
 
 def _title(report: Report) -> str:

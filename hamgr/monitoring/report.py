@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import groupby, pairwise
 from statistics import fmean
-from typing import Literal, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -15,6 +14,8 @@ from msgspec.structs import replace
 from hamgr.control import OutageCause
 from hamgr.model.drill import DrillResult
 from hamgr.model.types import GroupName
+from hamgr.monitoring.availability import BOOT_S, Interval, State, clip, overlay, served
+from hamgr.monitoring.incidents import Incident, incidents
 from hamgr.monitoring.samples import Metric, Series
 from hamgr.monitoring.store import BUCKET_S, ObservedOutage, ObservedPeriod, Point, Store
 
@@ -25,16 +26,6 @@ _SAME_OUTAGE_S = 0.05
 _GROUP_SEEN_S = 10.0
 """How long after its last mention a group is assumed to have existed."""
 _UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
-
-State = Literal["up", "down", "unknown"]
-
-
-class Interval(NamedTuple):
-    """A period, in Unix time, in which a group had one state."""
-
-    start: float
-    end: float
-    state: State
 
 
 class Plot(Struct, frozen=True, kw_only=True):
@@ -52,7 +43,7 @@ class GroupReport(Struct, frozen=True, kw_only=True):
 
     name: GroupName
     uptime_percent: float | None
-    """The share of the time with data in which the group was active."""
+    """The share of the time with data in which the group served its clients."""
     up_s: float
     down_s: float
     unknown_s: float
@@ -73,6 +64,17 @@ class GroupReport(Struct, frozen=True, kw_only=True):
     """The drills of the group, oldest first. Their outages count like any other."""
 
 
+class Summary(Struct, frozen=True, kw_only=True):
+    """The availability for users, who are served while all groups that count are."""
+
+    end_to_end: tuple[GroupName, ...]
+    """The groups with an end-to-end check. If there are none, all groups count."""
+    uptime_percent: float | None
+    down_s: float
+    outages: int
+    longest_s: float | None
+
+
 class Report(Struct, frozen=True, kw_only=True):
     """The availability of all groups in a period. Times are Unix times in seconds."""
 
@@ -82,7 +84,9 @@ class Report(Struct, frozen=True, kw_only=True):
     first_step: float
     """The start of the first step of each plot."""
     step_s: int
+    summary: Summary
     groups: tuple[GroupReport, ...]
+    incidents: tuple[Incident, ...]
 
 
 def parse_time(text: str, now: float) -> float:
@@ -102,20 +106,48 @@ def build_report(store: Store, since: float, until: float) -> Report:
     """Return the report for a period, which must not be empty. Raises sqlite3.Error."""
     step_s = math.ceil((until - since) / STEPS_MAX / BUCKET_S) * BUCKET_S
     steps = range(int(since) // step_s * step_s, math.ceil(until), step_s)
-    periods, points = store.periods(since, until), store.points(since, until, step_s)
-    groups = []
+    points = store.points(since, until, step_s)
+    # A power cut of all nodes is recognized by what precedes and follows it.
+    context = store.surrounding(since, until)
+    periods, entries = store.periods(*context), store.entries(context[0], context[1] + BOOT_S)
+    groups, states = [], {}
     for name, (first_seen, last_seen) in store.groups(since, until).items():
         outages = store.outages(name, since, until)
         start, end = max(since, first_seen), min(until, last_seen + _GROUP_SEEN_S)
-        known = list(intervals(periods, outages, start, end))
+        active = list(intervals(periods, store.outages(name, *context), *context))
+        known = states[name] = clip(served(name, active, entries), start, end)
         own = {series: line for series, line in points.items() if series.group == name}
-        failovers = _failovers(periods, outages, known)
+        failovers = _failovers(periods, outages, clip(active, start, end))
         if since <= first_seen and _begins_with_first_start(known, failovers):
             del known[0]
         group = _group(name, until - since, known, failovers, own, steps)
         groups.append(replace(group, drills=store.drills(name, since, until)))
     return Report(
-        since=since, until=until, first_step=steps.start, step_s=step_s, groups=tuple(groups)
+        since=since,
+        until=until,
+        first_step=steps.start,
+        step_s=step_s,
+        summary=_summary(states, store.checkpoint().end_to_end),
+        groups=tuple(groups),
+        incidents=tuple(
+            incidents([e for e in entries if e.ended >= since and e.began <= until], states)
+        ),
+    )
+
+
+def _summary(states: Mapping[GroupName, list[Interval]], checked: Sequence[GroupName]) -> Summary:
+    end_to_end = tuple(name for name in checked if name in states)
+    parts = [part for name in end_to_end or states for part in states[name]]
+    known = overlay(
+        *([p for p in parts if p.state == state] for state in ("down", "unknown", "up"))
+    )
+    outages = [part.end - part.start for part in known if part.state == "down"]
+    return Summary(
+        end_to_end=end_to_end,
+        uptime_percent=_uptime_percent(known, 0, math.inf),
+        down_s=sum(outages),
+        outages=len(outages),
+        longest_s=max(outages, default=None),
     )
 
 

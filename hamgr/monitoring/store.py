@@ -1,4 +1,4 @@
-"""The SQLite database of outages and measurements. All times are Unix times in seconds.
+"""The SQLite database with the event log and measurements. Times are Unix times in seconds.
 
 Each node stores what all nodes have observed, so the data survives the loss of any of them.
 """
@@ -11,8 +11,9 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from hamgr.control import Outage, OutageCause, Timeline
+from hamgr.control import DeliveryRecord, Outage, OutageCause, Timeline
 from hamgr.model.drill import DrillResult
+from hamgr.model.event_log import Entry
 from hamgr.model.types import SECOND, GroupName, Instant, NodeName
 from hamgr.monitoring.samples import Metric, Sample, Series
 
@@ -27,6 +28,8 @@ CREATE TABLE IF NOT EXISTS outage (
 CREATE TABLE IF NOT EXISTS period (
     run TEXT, online INTEGER, id INTEGER, start REAL, "end" REAL, PRIMARY KEY (run, online, id));
 CREATE TABLE IF NOT EXISTS "group" (name TEXT PRIMARY KEY, first_seen REAL, last_seen REAL);
+CREATE TABLE IF NOT EXISTS entry (id TEXT PRIMARY KEY, began REAL, ended REAL, data TEXT);
+CREATE TABLE IF NOT EXISTS checkpoint (id INTEGER PRIMARY KEY, data TEXT);
 CREATE TABLE IF NOT EXISTS drill (id TEXT PRIMARY KEY, "group" TEXT, at REAL, data TEXT);
 CREATE TABLE IF NOT EXISTS sample (
     bucket INTEGER, metric TEXT, "group" TEXT, source TEXT, count REAL, total REAL, maximum REAL,
@@ -69,6 +72,19 @@ class Point(NamedTuple):
     maximum: float
     weight: float
     """The sum of the weights of the samples."""
+
+
+class Checkpoint(Struct, frozen=True, kw_only=True):
+    """What a web process needs to continue the event log and the alerts after a restart."""
+
+    cluster_id: str = ""
+    revision: int = 0
+    """The last revision of the configuration that the log has."""
+    holders: dict[GroupName, NodeName] = {}
+    records: tuple[DeliveryRecord, ...] = ()
+    """One for each receiver."""
+    end_to_end: tuple[GroupName, ...] = ()
+    """The groups that have an end-to-end check."""
 
 
 class Store:
@@ -129,6 +145,38 @@ class Store:
                 ((bucket, *series, *sample) for series, sample in values.items()),
             )
 
+    def add_entries(self, entries: Iterable[Entry], checkpoint: Checkpoint) -> None:
+        """Add or extend entries of the event log, and make all earlier changes durable.
+
+        After a power cut of all nodes, the last flush marks the beginning of the outage.
+        """
+        self._db.execute("PRAGMA synchronous=FULL")
+        with self._db:
+            self._db.executemany(
+                "INSERT INTO entry VALUES (?1, ?2, ?3, ?4) ON CONFLICT DO UPDATE SET "
+                "ended = ?3, data = ?4 WHERE ended < ?3",
+                ((e.id, e.began, e.ended, msgspec.json.encode(e).decode()) for e in entries),
+            )
+            self._db.execute(
+                "INSERT INTO checkpoint VALUES (0, :data) ON CONFLICT DO UPDATE SET data = :data",
+                {"data": msgspec.json.encode(checkpoint).decode()},
+            )
+        self._db.execute("PRAGMA synchronous=NORMAL")
+
+    def entries(self, since: float, until: float, limit: int = -1) -> list[Entry]:
+        """Return the latest `limit` entries that overlap a period, ordered by their beginning."""
+        rows = self._db.execute(
+            "SELECT data FROM entry WHERE ended >= ? AND began <= ? ORDER BY ended DESC LIMIT ?",
+            (since, until, limit),
+        )
+        entries = (msgspec.json.decode(data, type=Entry) for (data,) in rows)
+        return sorted(entries, key=lambda entry: entry.began)
+
+    def checkpoint(self) -> Checkpoint:
+        """Return the checkpoint that was stored last, or an empty one."""
+        row = self._db.execute("SELECT data FROM checkpoint").fetchone()
+        return msgspec.json.decode(row[0], type=Checkpoint) if row else Checkpoint()
+
     def add_drills(self, results: Iterable[DrillResult]) -> None:
         """Add or update the results of drills."""
         with self._db:
@@ -152,6 +200,7 @@ class Store:
     def delete_before(self, time: float) -> None:
         """Delete everything older than `time`. SQLite reuses the space."""
         with self._db:
+            self._db.execute("DELETE FROM entry WHERE ended < ?", (time,))
             self._db.execute("DELETE FROM drill WHERE at < ?", (time,))
             self._db.execute("DELETE FROM sample WHERE bucket < ?", (time,))
             self._db.execute('DELETE FROM period WHERE "end" < ?', (time,))
@@ -170,6 +219,15 @@ class Store:
             (since, until),
         )
         return {name: (first_seen, last_seen) for name, first_seen, last_seen in rows}
+
+    def surrounding(self, since: float, until: float) -> tuple[float, float]:
+        """Return a period, extended at both ends to a second within the nearest observation."""
+        before, after = self._db.execute(
+            'SELECT (SELECT max("end") FROM period WHERE start < ?), '
+            '(SELECT min(start) FROM period WHERE "end" > ?)',
+            (since, until),
+        ).fetchone()
+        return min(since, before or since) - 1, max(until, after or until) + 1
 
     def periods(self, since: float, until: float) -> list[ObservedPeriod]:
         """Return the periods of observation that overlap the given one."""

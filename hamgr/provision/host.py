@@ -11,6 +11,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Sequence
+from importlib.util import find_spec
 from pathlib import Path
 
 from hamgr.config.load import IdentityError, host_names, identify_node, local_node_addresses
@@ -45,6 +46,14 @@ def is_virtual_machine() -> bool:
     """Return whether systemd detects a hypervisor."""
     program = shutil.which("systemd-detect-virt")
     return program is not None and subprocess.call([program, "--quiet", "--vm"]) == 0
+
+
+def monitoring_units(config: Config, node: NodeName) -> tuple[str, ...]:
+    """Return the unit that keeps the event log and sends alerts, if the node can run it."""
+    unit = "hamgr-web.service"
+    directories = (_UNIT_DIRECTORY, Path("/usr/lib/systemd/system"))
+    is_installed = find_spec("aiohttp") and any((each / unit).is_file() for each in directories)
+    return (unit,) if is_installed and not config.node[node].witness else ()
 
 
 def units(config: Config, node: NodeName) -> tuple[str, ...]:

@@ -5,20 +5,25 @@ import time
 from functools import partial
 
 from hamgr.config.monitoring import AlertSettings
-from hamgr.control import DeliveryRecord
+from hamgr.control import DeliveryRecord, ReceiverState
 from hamgr.model.types import SECOND
 from hamgr.monitoring.alerts.delivery import Outbox, receivers
 from hamgr.monitoring.alerts.policy import AlertPolicy
 from hamgr.monitoring.collector import Collector, Observation
+from hamgr.monitoring.failovers import is_in_contact
 
 
 class Alerter:
-    """Sends this node's share of the cluster's notices."""
+    """Sends this node's share of the cluster's notices. Each receiver has its own record."""
 
     def __init__(self, settings: AlertSettings, cluster: str, collector: Collector) -> None:
         """Raises IntegrationError if the receivers cannot be read."""
         self._outboxes = [Outbox(receiver) for receiver in receivers(settings)]
-        self._policy = AlertPolicy(cluster, settings.delay / SECOND)
+        self._policies = [
+            AlertPolicy(cluster, settings.delay / SECOND, index)
+            for index in range(len(self._outboxes))
+        ]
+        self._is_restored = False
         self._collector = collector
 
     async def run(self) -> None:
@@ -30,29 +35,37 @@ class Alerter:
             await asyncio.gather(*(outbox.run() for outbox in self._outboxes))
         finally:
             self._collector.subscribers.remove(self._observe)
-            self._policy.can_send = False
+            for policy in self._policies:
+                policy.can_send = policy.is_failing = False
             self._publish()
 
     def _observe(self, observation: Observation) -> None:
-        policy, now_s = self._policy, time.monotonic()
-        policy.is_failing = all(outbox.is_failing(now_s) for outbox in self._outboxes)
-        if all(outbox.is_idle for outbox in self._outboxes):
-            policy.repeat_undelivered()
-        for notice, record in policy.update(observation, now_s):
-            for outbox in self._outboxes:
-                outbox.put(
-                    notice, partial(self._delivered, record), partial(policy.is_current, record)
-                )
+        now_s = time.monotonic()
+        # Only in contact does the collector know whether its checkpoint is of this cluster.
+        if not self._is_restored and is_in_contact(observation.agent, observation.status):
+            self._is_restored = True
+            for policy, saved in zip(
+                self._policies, self._collector.checkpoint.records, strict=False
+            ):
+                policy.delivered(saved)
+        for policy, outbox in zip(self._policies, self._outboxes, strict=True):
+            policy.is_failing = outbox.is_failing(now_s)
+            if outbox.is_idle:
+                policy.repeat_undelivered()
+            for notice, record in policy.update(observation, now_s):
+                on_delivery = partial(self._delivered, policy, record)
+                outbox.put(notice, on_delivery, partial(policy.is_current, record))
         self._collector.alert_failures = sum(outbox.failures for outbox in self._outboxes)
         self._publish()
 
-    def _delivered(self, record: DeliveryRecord | None) -> None:
+    def _delivered(self, policy: AlertPolicy, record: DeliveryRecord | None) -> None:
         if record is not None:
-            self._policy.delivered(record)
+            policy.delivered(record)
             self._publish()
 
     def _publish(self) -> None:
-        policy = self._policy
-        self._collector.set_alert_state(
-            policy.published, can_send=policy.can_send, is_failing=policy.is_failing
-        )
+        if self._is_restored:
+            states = (
+                ReceiverState(record=p.published, is_failing=p.is_failing) for p in self._policies
+            )
+            self._collector.set_alert_state(tuple(states), can_send=self._policies[0].can_send)

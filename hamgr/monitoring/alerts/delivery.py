@@ -163,6 +163,7 @@ async def _run_apprise(url: str, notice: Notice) -> str:
     options = (f"--title={notice.title}", f"--notification-type={kind}", "--storage-mode=memory")
     when = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(notice.time))
     body = f"{notice.text}\n\nReported by {notice.sender} at {when}."
+    body += f"\nSee {notice.link}" if notice.link else ""
     # Other users can read a command line, but not the environment.
     error = await _run((*_APPRISE, *options, "-v"), body.encode(), {"APPRISE_URLS": url})
     return error.replace(url, "the URL")

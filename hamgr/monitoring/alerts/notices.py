@@ -1,21 +1,18 @@
 """Defines notices, and derives the conditions that deserve one from the cluster status."""
 
+import hashlib
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
+from hamgr.control import KEY_MAX
+from hamgr.model.event_log import EntryKind
 from hamgr.monitoring.collector import Observation
 from hamgr.status.model import Health, ProblemCode
 
 Severity = Literal["info", "warning", "critical"]
-_NO_ALERT = (
-    # These have a condition for each node or group.
-    ProblemCode.NODE_OFFLINE,
-    ProblemCode.GROUP_NOT_RUNNING,
-    # An operator has asked for this.
-    ProblemCode.MAINTENANCE,
-)
+TROUBLESHOOTING = "file:///usr/share/doc/hamgr/manual/reference/troubleshooting.md"
 
 
 class Notice(Struct, frozen=True, kw_only=True):
@@ -31,6 +28,8 @@ class Notice(Struct, frozen=True, kw_only=True):
     """Identifies the condition or event, such as "node_offline/n1" or "failover/crm/8"."""
     severity: Severity
     text: str
+    link: str = ""
+    """The entry of the troubleshooting page, if there is one."""
 
     @property
     def title(self) -> str:
@@ -44,12 +43,16 @@ class Condition(NamedTuple):
 
     severity: Severity
     text: str
+    link: str = ""
+    outage_s: float = 0.0
+    """For how long clients have not been served, whether for this reason or for earlier ones."""
 
 
 def conditions(observation: Observation) -> dict[str, Condition]:
     """Return the current conditions by key. All nodes use the same key for the same condition."""
     found: dict[str, Condition] = {}
-    for key, condition in _conditions(observation):
+    for name, condition in _conditions(observation):
+        key = _shortened(name)
         if earlier := found.get(key):
             severity = "critical" if earlier.severity == "critical" else condition.severity
             found[key] = Condition(severity, f"{earlier.text}\n{condition.text}")
@@ -62,30 +65,31 @@ def recovery_text(key: str) -> str:
     """Return the text of the notice that the condition with this key has ended."""
     kind, _, subject = key.partition("/")
     texts: dict[str, str] = {
-        ProblemCode.NODE_OFFLINE: f"{subject} is online again",
+        ProblemCode.NODE_OFFLINE: f"{subject} is online again, or was removed",
         ProblemCode.GROUP_NOT_RUNNING: f"{subject} is running again, in maintenance, or removed",
         "anomaly": f"{subject} is within its usual range again",
     }
     return texts.get(kind, f"`hamgr status` no longer shows the problem {key}")
 
 
+def _shortened(key: str) -> str:
+    if len(key) <= KEY_MAX:
+        return key
+    return f"{key[: KEY_MAX - 9]}~{hashlib.sha256(key.encode()).hexdigest()[:8]}"
+
+
 def _conditions(observation: Observation) -> Iterator[tuple[str, Condition]]:
-    status = observation.status
-    for node in status.nodes:
-        if not node.alive:
-            key = f"{ProblemCode.NODE_OFFLINE}/{node.name}"
-            yield key, Condition("warning", f"{node.name} is {node.state}")
-    for group in status.groups:
-        if not group.active and not group.in_maintenance:
-            text = ": ".join(filter(None, (f"{group.name} is not running", group.reason)))
-            yield f"{ProblemCode.GROUP_NOT_RUNNING}/{group.name}", Condition("critical", text)
-    for problem in status.problems:
-        if problem.code not in _NO_ALERT:
-            is_critical = problem.severity is Health.FAILED
-            yield (
-                problem.code.value,
-                Condition("critical" if is_critical else "warning", problem.message),
-            )
+    outages = {
+        entry.subject: entry.ended - entry.began
+        for entry in observation.entries
+        if entry.kind is EntryKind.OUTAGE and entry.ended == observation.time
+    }
+    for problem in observation.status.problems:
+        if problem.code is not ProblemCode.MAINTENANCE:  # An operator has asked for it.
+            severity: Severity = "critical" if problem.severity is Health.FAILED else "warning"
+            link = f"{TROUBLESHOOTING}#{problem.code}"
+            outage_s = outages.get(problem.subject.partition("/")[0], 0) if problem.is_outage else 0
+            yield problem.key, Condition(severity, problem.message, link, outage_s)
     for name, agent in observation.agents.items():
         for anomaly in agent.web.anomalies:
             yield f"anomaly/{anomaly.signal}", Condition("warning", f"{name}: {anomaly.text}")

@@ -12,19 +12,23 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from hamgr.control import FIRING_MAX, DeliveryRecord, Outage, OutageCause
-from hamgr.model.types import GroupName, NodeName
+from hamgr.control import FIRING_MAX, DeliveryRecord, ReceiverState, WebState
+from hamgr.model.event_log import EntryKind
+from hamgr.model.types import NodeName
 from hamgr.monitoring.alerts.notices import Condition, Notice, conditions, recovery_text
 from hamgr.monitoring.collector import Observation
-from hamgr.monitoring.failovers import describe, is_in_contact
+from hamgr.monitoring.failovers import is_in_contact
 
 TAKEOVER_S = 3.0
 """How long the sender must be absent, and how long a new sender waits for a concurrent takeover."""
 PEER_MEMORY_S = 10.0
 """How long a live node still counts as able to send although its status does not arrive."""
-CONTACT_GRACE_S = 20.0
+CONTACT_GRACE_S = 15.0
 """Added to the delay before a node reports its own loss of contact, to allow for a restart."""
-_FAILOVERS_MAX = 256
+EVENT_AGE_MAX_S = 86400.0
+"""Older events are not sent."""
+_SAME_RESTART_S = 3.0
+"""How much the times that two nodes give for one restart may differ."""
 
 
 class Due(NamedTuple):
@@ -40,15 +44,16 @@ def _rank(record: DeliveryRecord) -> tuple[int, NodeName, int]:
 
 
 class AlertPolicy:
-    """The alerting state of one node."""
+    """The alerting state of one node for one receiver."""
 
-    def __init__(self, cluster: str, delay_s: float) -> None:
+    def __init__(self, cluster: str, delay_s: float, receiver: int = 0) -> None:
+        self._receiver = receiver
         self._cluster, self._delay_s = cluster, delay_s
         self.published = DeliveryRecord()
         """The record for the other nodes. It omits notices that no receiver has accepted yet."""
         self.can_send = False
         self.is_failing = False
-        """Set by the caller while this node reaches no receiver."""
+        """Set by the caller while this node does not reach the receiver."""
         self._record = self.published
         self._node = ""
         self._able_at: dict[NodeName, tuple[float, bool]] = {}
@@ -59,9 +64,6 @@ class AlertPolicy:
         self._has_reported_no_contact = False
         self._present_since: dict[str, float] = {}
         self._absent_since: dict[str, float] = {}
-        self._failovers: list[Outage] = []
-        self._holders: dict[GroupName, NodeName] = {}
-        self._moved_at: dict[GroupName, float] = {}
 
     def delivered(self, record: DeliveryRecord) -> None:
         """Note that a receiver has accepted the notice that came with this record."""
@@ -97,27 +99,26 @@ class AlertPolicy:
             for key in self._record.firing
             if key not in current
         }
-        moves = list(self._moves(observation, now_s))
-        self._failovers = [
-            outage
-            for outage in (*self._failovers, *observation.failovers, *moves)
-            if outage.origin != outage.target
-            and outage.epoch > self.published.epochs.get(outage.group, 0)
-        ][-_FAILOVERS_MAX:]
         if self._record.sender == self._node and now_s >= self._send_from:
-            due += self._failover_notices(observation)
+            due += self._event_notices(observation)
             due += self._condition_notices(observation, current, now_s)
         return due
 
+    def _state_of(self, web: WebState) -> ReceiverState | None:
+        if not web.receivers:  # Version 0.2 has one state for all receivers.
+            return ReceiverState(record=web.record, is_failing=web.is_failing)
+        return web.receivers[self._receiver] if self._receiver < len(web.receivers) else None
+
     def _adopt_record(self, observation: Observation) -> None:
         for agent in observation.agents.values():
-            self.delivered(agent.web.record)
+            if state := self._state_of(agent.web):
+                self.delivered(state.record)
         self._record = max(self._record, self.published, key=_rank)
 
     def _elect(self, observation: Observation, now_s: float) -> None:
         for name, agent in observation.peers.items():
-            if agent.web.can_send:
-                self._able_at[name] = now_s, agent.web.is_failing
+            if agent.web.can_send and (state := self._state_of(agent.web)):
+                self._able_at[name] = now_s, state.is_failing
             else:
                 self._able_at.pop(name, None)
         alive = {node.name for node in observation.status.nodes if node.alive}
@@ -137,56 +138,52 @@ class AlertPolicy:
             self._record = self.published = taken
             self._send_from = now_s + TAKEOVER_S
 
-    def _moves(self, observation: Observation, now_s: float) -> Iterator[Outage]:
-        """Yield each change of a holder, in case this node has not observed the outage.
-
-        The delay lets an observed outage, which has the same epoch, take precedence.
-        """
-        for group in observation.status.groups:
-            name, holder = group.name, group.holder
-            if not holder or group.active != (holder,):
-                continue
-            if self._holders.setdefault(name, holder) == holder:
-                self._moved_at.pop(name, None)
-            elif now_s - self._moved_at.setdefault(name, now_s) >= TAKEOVER_S:
-                yield Outage(
-                    group=name,
-                    cause=OutageCause.UNKNOWN,
-                    origin=self._holders[name],
-                    target=holder,
-                    epoch=group.epoch or 0,
-                    began=0,
-                )
-                self._holders[name] = holder
-
-    def _failover_notices(self, observation: Observation) -> Iterator[Due]:
+    def _event_notices(self, observation: Observation) -> Iterator[Due]:
         groups = {group.name for group in observation.status.groups}
-        for outage in self._failovers:
-            if outage.epoch <= self._record.epochs.get(outage.group, 0):
+        for entry in sorted(observation.entries, key=lambda each: (each.epoch, each.ended)):
+            group, record = entry.subject, self._record
+            if group not in groups or observation.time - entry.ended > EVENT_AGE_MAX_S:
                 continue
-            epochs: dict[GroupName, int] = {**self._record.epochs, outage.group: outage.epoch}
-            is_planned = outage.cause is OutageCause.PLANNED
+            is_new = entry.ended > record.restarts.get(group, 0) + _SAME_RESTART_S
+            if entry.epoch > record.epochs.get(group, 0):
+                record = replace(record, epochs={**record.epochs, group: entry.epoch})
+            elif entry.kind is EntryKind.RESTART and is_new:
+                record = replace(record, restarts={**record.restarts, group: entry.ended})
+            else:
+                continue
             notice = self._notice(
                 observation,
                 state="event",
-                key=f"{'switchover' if is_planned else 'failover'}/{outage.group}/{outage.epoch}",
-                severity="info" if is_planned else "warning",
-                text=describe(outage),
+                key=f"{entry.kind}/{group}/{entry.epoch or int(entry.ended)}",
+                severity="info" if entry.kind is EntryKind.SWITCHOVER else "warning",
+                text=entry.text,
             )
-            yield self._due(notice, epochs={n: e for n, e in epochs.items() if n in groups})
+            yield self._due(
+                notice,
+                epochs={name: at for name, at in record.epochs.items() if name in groups},
+                restarts={name: at for name, at in record.restarts.items() if name in groups},
+            )
 
     def _condition_notices(
         self, observation: Observation, current: dict[str, Condition], now_s: float
     ) -> Iterator[Due]:
         for key, since in self._present_since.items():
-            firing = self._record.firing
-            if key not in firing and now_s - since >= self._delay_s:
-                if len(firing) >= FIRING_MAX:
-                    break
+            firing, critical = self._record.firing, self._record.critical
+            severity, text, link, outage_s = current[key]
+            is_critical = severity == "critical"
+            if key in (critical if is_critical else firing):
+                continue
+            # Warnings leave room for critical alerts.
+            has_room = key in firing or len(firing) < FIRING_MAX // (1 if is_critical else 2)
+            if has_room and max(now_s - since, outage_s) >= self._delay_s:
                 notice = self._notice(
-                    observation, state="firing", key=key, **current[key]._asdict()
+                    observation, state="firing", key=key, severity=severity, text=text, link=link
                 )
-                yield self._due(notice, firing=(*firing, key))
+                yield self._due(
+                    notice,
+                    firing=firing if key in firing else (*firing, key),
+                    critical=(*critical, key) if is_critical else critical,
+                )
         for key, since in self._absent_since.items():
             if now_s - since >= self._delay_s:
                 text = recovery_text(key)
@@ -194,7 +191,8 @@ class AlertPolicy:
                     observation, state="resolved", key=key, severity="info", text=text
                 )
                 remaining = tuple(other for other in self._record.firing if other != key)
-                yield self._due(notice, firing=remaining)
+                critical = tuple(other for other in self._record.critical if other != key)
+                yield self._due(notice, firing=remaining, critical=critical)
 
     def _contact_notices(self, observation: Observation, unchanged_s: float) -> Iterator[Due]:
         node = self._node or observation.host

@@ -1,0 +1,174 @@
+"""Turns consecutive statuses into the entries of the event log. It performs no I/O.
+
+Each web process records what it sees while its node is in contact with the cluster, and copies
+from its peers what they saw in its absence. Readers combine the entries of all observers.
+"""
+
+import secrets
+from collections.abc import Iterable, Iterator, Mapping
+
+from msgspec.structs import replace
+
+from hamgr.control import AgentStatus, Outage, OutageCause
+from hamgr.model.event_log import PAGE, TEXT_MAX, Entry, EntryKind
+from hamgr.model.types import SECOND, GroupName, NodeName
+from hamgr.monitoring.failovers import describe
+from hamgr.status.model import ClusterStatus, GroupRow, Problem, ProblemCode, RequirementState
+
+RECENT_MAX = 600
+"""The number of entries that are kept in memory, for alerts and for peers."""
+_UNSAVED_MAX = 20_000
+_GAP_S = 10.0
+"""A state does not continue across a longer pause between two statuses."""
+_CAUSE_WAIT_S = 3.0
+"""How long the entry for a move waits for an agent to report the cause."""
+_PAGE_POLLS = 2
+"""Peers poll at the same rate, so they could miss a page that is offered only once."""
+
+
+class EventLog:
+    """The recent entries. Alerts read them here, so that a failed disk suppresses none."""
+
+    def __init__(self) -> None:
+        self.recent: dict[str, Entry] = {}
+        """By ID, in the order of their last change."""
+        self.unsaved: dict[str, Entry] = {}
+        self.holders: dict[GroupName, NodeName] = {}
+        """The node on which each group was last seen active."""
+        self._open: dict[tuple[EntryKind, str], Entry] = {}
+        self._causes: dict[GroupName, str] = {}
+        """The key of the requirement behind each current outage."""
+        self._moved_at: dict[GroupName, float] = {}
+        self._peers: set[NodeName] = set()
+        self._pages: list[tuple[Entry, ...]] = []
+        self._updated_at = 0.0
+
+    def add(self, entry: Entry) -> None:
+        """Add an entry, or extend the known one with its ID."""
+        if (known := self.recent.get(entry.id)) and known.ended >= entry.ended:
+            return
+        for entries, limit in ((self.recent, RECENT_MAX), (self.unsaved, _UNSAVED_MAX)):
+            entries.pop(entry.id, None)
+            entries[entry.id] = entry
+            if len(entries) > limit:
+                del entries[next(iter(entries))]
+
+    def interrupt(self) -> None:
+        """End all lasting states, because this node cannot judge the cluster."""
+        self._open, self._causes, self._peers = {}, {}, set()
+
+    def update(
+        self,
+        now: float,
+        status: ClusterStatus,
+        agents: Mapping[NodeName, AgentStatus],
+        failovers: Iterable[Outage],
+    ) -> None:
+        """Record the status, at the Unix time `now`, of a node that is in contact."""
+        if not 0 <= now - self._updated_at <= _GAP_S:
+            self.interrupt()
+        previous, self._open, self._updated_at = self._open, {}, now
+        for kind, subject, text, age_s in self._states(status):
+            entry = previous.get((kind, subject)) or new_entry(kind, subject, now - age_s, text)
+            self._open[kind, subject] = entry = replace(entry, ended=now)
+            self.add(entry)
+        for outage in failovers:
+            self._add_move(outage, now)
+        for group in status.groups:
+            self._follow_holder(group, agents, now)
+        self._exchange({name: each for name, each in agents.items() if name != status.node})
+
+    def next_page(self) -> tuple[Entry, ...]:
+        """Return the entries to offer to the peers until the next poll."""
+        return self._pages.pop(0) if self._pages else ()
+
+    def _states(self, status: ClusterStatus) -> Iterator[tuple[EntryKind, str, str, float]]:
+        yield EntryKind.OBSERVED, status.node or "", "", 0
+        for problem in status.problems[: RECENT_MAX // 2]:
+            yield EntryKind.PROBLEM, problem.key, problem.text, problem.violated_for_s or 0
+        causes, self._causes = self._causes, {}
+        served = {
+            _group_of(each) for each in status.met if each.code is ProblemCode.END_TO_END_FAILING
+        }
+        for group in (each for each in status.groups if each.name not in served):
+            own = [each for each in status.problems if _group_of(each) == group.name]
+            # Only evidence ends an outage. A probe has none just after a move, for example.
+            failing = [each for each in own if each.is_outage] or [
+                each
+                for each in own
+                if each.state is RequirementState.UNKNOWN and each.key == causes.get(group.name)
+            ]
+            if failing:
+                cause = max(failing, key=lambda each: each.violated_for_s or 0)
+                self._causes[group.name] = cause.key
+                yield EntryKind.OUTAGE, group.name, cause.text, cause.violated_for_s or 0
+            elif group.is_unmonitored or any(each.state == "blocked" for each in group.services):
+                yield EntryKind.UNVERIFIED, group.name, "", 0
+
+    def _follow_holder(
+        self, group: GroupRow, agents: Mapping[NodeName, AgentStatus], now: float
+    ) -> None:
+        """Record a move that happened while this process was stopped or out of contact."""
+        name, holder = group.name, group.holder
+        if not holder or group.active != (holder,):
+            return
+        if (origin := self.holders.setdefault(name, holder)) == holder:
+            self._moved_at.pop(name, None)
+        elif now - self._moved_at.setdefault(name, now) >= _CAUSE_WAIT_S:
+            self.holders[name], epoch = holder, group.epoch or 0
+            timeline = agents[holder].timeline if holder in agents else None
+            for outage in timeline.outages if timeline else ():
+                is_move = outage.origin not in ("", holder) and outage.group == name
+                if timeline and is_move and outage.ended and outage.epoch == epoch:
+                    self._add_move(outage, now - (timeline.now - outage.ended) / SECOND)
+            cause = OutageCause.UNKNOWN
+            self._add_move(
+                Outage(group=name, cause=cause, origin=origin, target=holder, epoch=epoch, began=0),
+                self._moved_at.pop(name),
+            )
+
+    def _add_move(self, outage: Outage, ended: float) -> None:
+        is_planned = outage.cause is OutageCause.PLANNED
+        kind = EntryKind.SWITCHOVER if is_planned else EntryKind.FAILOVER
+        if outage.origin == outage.target or not outage.epoch:
+            if is_planned:
+                return
+            kind = EntryKind.RESTART
+        elif any(
+            (e.subject, e.epoch) == (outage.group, outage.epoch) for e in self.recent.values()
+        ):
+            return
+        began = ended - ((outage.ended or outage.began) - outage.began) / SECOND
+        entry = new_entry(kind, outage.group, began, describe(outage))
+        self.add(
+            replace(entry, ended=ended, epoch=0 if kind is EntryKind.RESTART else outage.epoch)
+        )
+
+    def _exchange(self, peers: Mapping[NodeName, AgentStatus]) -> None:
+        recording = {name for name, peer in peers.items() if peer.web.is_running}
+        if recording - self._peers:
+            entries = sorted(self.recent.values(), key=lambda each: each.ended, reverse=True)
+            pages = (tuple(entries[at : at + PAGE]) for at in range(0, len(entries), PAGE))
+            self._pages = [page for page in pages for _ in range(_PAGE_POLLS)]
+        self._peers = recording
+        node = next(subject for kind, subject in self._open if kind is EntryKind.OBSERVED)
+        own = [e for e in self.recent.values() if (e.kind, e.subject) == (EntryKind.OBSERVED, node)]
+        for entry in (entry for name in recording for entry in peers[name].web.entries):
+            if not any(seen.began <= entry.began and entry.ended <= seen.ended for seen in own):
+                self.add(entry)
+
+
+def new_entry(kind: EntryKind, subject: str, at: float, text: str) -> Entry:
+    """Return an entry with a new ID and no duration."""
+    return Entry(
+        id=secrets.token_hex(8),
+        kind=kind,
+        subject=subject[:TEXT_MAX],
+        began=at,
+        ended=at,
+        text=text[:TEXT_MAX],
+    )
+
+
+def _group_of(problem: Problem) -> str:
+    return problem.subject.partition("/")[0]
