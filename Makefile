@@ -32,6 +32,7 @@ FUZZ ?=
 FAULTS ?= 100
 SEED ?= 1
 DATABASE ?= postgresql
+crm-soak: DATABASE = $(if $(filter synchronous,$(MODE)),crm,postgresql)
 MODE ?= synchronous
 SOAK ?=
 # The Debian release of the package and the installed nodes. The default is this machine's.
@@ -139,8 +140,8 @@ fence-soak: $(VENV) ## inject FAULTS=100 random faults into a lab with fencing (
 	@.ci/setup --suites fencing
 	@$(BIN)/python -m tests.integration.fencing.fence_soak --faults $(FAULTS) --seed $(SEED)
 
-crm-soak: $(VENV) ## inject FAULTS=100 random faults into a DATABASE=postgresql cluster (needs root)
-	@.ci/setup --suites $(DATABASE)
+crm-soak: $(VENV) ## inject FAULTS=100 random faults into the CRM example, or DATABASE=mysql (needs root)
+	@.ci/setup --suites $(DATABASE:crm=drills)
 	@$(BIN)/python -m tests.soak --database $(DATABASE) --mode $(MODE) --faults $(FAULTS) --seed $(SEED) $(SOAK)
 
 bench: $(VENV) ## compare with Keepalived and Pacemaker; SCENARIOS=node_crash RUNS=5 for a part (needs root)

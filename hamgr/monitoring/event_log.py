@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from hamgr.control import AgentStatus, Outage, OutageCause
 from hamgr.model.event_log import PAGE, TEXT_MAX, Entry, EntryKind
-from hamgr.model.types import SECOND, GroupName, NodeName
+from hamgr.model.probes import GRACE_S
+from hamgr.model.types import SECOND, GroupName, InstanceState, NodeName
 from hamgr.monitoring.failovers import describe
 from hamgr.status.model import ClusterStatus, GroupRow, Problem, ProblemCode, RequirementState
 
@@ -68,8 +69,11 @@ class EventLog:
         if not 0 <= now - self._updated_at <= _GAP_S:
             self.interrupt()
         previous, self._open, self._updated_at = self._open, {}, now
+        # A node that returns has failed its own probes, which only its peers can contradict.
+        is_complete = all(node.name in agents for node in status.nodes if node.alive)
         for kind, subject, text, age_s in self._states(status):
-            entry = previous.get((kind, subject)) or new_entry(kind, subject, now - age_s, text)
+            began = now - (age_s if is_complete else min(age_s, GRACE_S))
+            entry = previous.get((kind, subject)) or new_entry(kind, subject, began, text)
             self._open[kind, subject] = entry = replace(entry, ended=now)
             self.add(entry)
         for outage in failovers:
@@ -102,7 +106,9 @@ class EventLog:
                 cause = max(failing, key=lambda each: each.violated_for_s or 0)
                 self._causes[group.name] = cause.key
                 yield EntryKind.OUTAGE, group.name, cause.text, cause.violated_for_s or 0
-            elif group.is_unmonitored or any(each.state == "blocked" for each in group.services):
+            elif group.is_unmonitored or any(
+                each.state is InstanceState.BLOCKED for each in group.services
+            ):
                 yield EntryKind.UNVERIFIED, group.name, "", 0
 
     def _follow_holder(

@@ -23,14 +23,16 @@ from pathlib import Path
 from hamgr.model.types import SECOND
 from hamgr.replication.model import Mode
 from tests.integration.install import images
+from tests.soak.crm import Crm
 from tests.soak.database import Database, Options, running
-from tests.soak.faults import KINDS, Fault, sequence, single
+from tests.soak.faults import CRM_KINDS, KINDS, Fault, sequence, single
 from tests.soak.known_failures import KNOWN_FAILURES, REPORTED_ONLY
 from tests.soak.postgresql import Postgresql
 from tests.soak.run import FINDINGS, Miss, Run
 from tests.soak.self_electing import Mongodb, Mysql
 
 DATABASES: dict[str, type[Database]] = {
+    "crm": Crm,
     "postgresql": Postgresql,
     "mysql": Mysql,
     "mongodb": Mongodb,
@@ -64,18 +66,22 @@ def run_cluster(
     run: Run, faults: deque[tuple[int, Fault]], totals: Counter[str], arguments: argparse.Namespace
 ) -> None:
     """Inject faults until none is left or the cluster does not recover."""
-    number = faults[0][0]
+    number = faults[0][0] if faults else 0
     try:
         run.start()
         if arguments.plant_fsync_off:
             assert isinstance(run.database, Postgresql)
             run.database.plant_fsync_off()
             run.recover()
+        if arguments.quiet:
+            run.stay_quiet(arguments.quiet * 60)
         while faults:
             number, fault = faults.popleft()
             totals["faults"] += 1
             run_fault(run, number, fault, arguments.logs)
         run.check_all_members()
+        for line in run.check_monitoring():
+            log(f"downtime of {line}")
     except Miss as error:
         log(f"giving this cluster up: {error}; see {arguments.logs / f'fault-{number}'}")
         if not run.events:
@@ -98,6 +104,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--kinds", nargs="+", choices=list(KINDS), metavar="KIND", help=", ".join(KINDS))
     add("--all-kinds", action="store_true", help="include the kinds that are known to fail")
     add("--each", action="store_true", help="inject each kind once and alone, in the given order")
+    add("--quiet", type=float, metavar="MINUTES", help="inject no faults, and count the alerts")
     add("--first", type=int, default=1, help="skip the earlier faults")
     add("--within", type=float, default=120, help="seconds allowed for a recovery")
     add("--timing", default=Options().timing, help="as for `hamgr init`")
@@ -108,15 +115,20 @@ def parse_arguments() -> argparse.Namespace:
         parser.error("--faults and --first must be at least 1")
     needs_postgresql = arguments.plant_fsync_off or arguments.mode is not Mode.SYNCHRONOUS
     if needs_postgresql and arguments.database != "postgresql":
-        parser.error("--mode and --plant-fsync-off apply only to PostgreSQL")
+        parser.error("--mode and --plant-fsync-off need --database postgresql")
+    if arguments.database != "crm" and CRM_KINDS.keys() & set(arguments.kinds or ()):
+        parser.error("these kinds need --database crm")
     arguments.logs /= f"{arguments.database}-{images.RELEASE}-{arguments.mode}-{arguments.seed}"
     return arguments
 
 
 def choose_faults(arguments: argparse.Namespace) -> deque[tuple[int, Fault]]:
     """Return the numbered faults of this run, and print the kinds that are known to fail."""
+    if arguments.quiet:
+        return deque()
     known = KNOWN_FAILURES[arguments.database]
     kinds = arguments.kinds or [kind for kind in KINDS if arguments.all_kinds or kind not in known]
+    kinds = [kind for kind in kinds if arguments.database == "crm" or kind not in CRM_KINDS]
     for kind, failure in known.items():
         log(f"known to fail, {'included' if kind in kinds else 'excluded'}: {kind}: {failure}")
     faults = map(single, kinds) if arguments.each else sequence(arguments.seed, kinds)
@@ -129,17 +141,20 @@ def main() -> int:
     arguments = parse_arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Remove the nodes in that case too.
     shutil.rmtree(arguments.logs, ignore_errors=True)
-    faults, options = choose_faults(arguments), Options(arguments.mode, arguments.timing)
+    faults, options = (
+        choose_faults(arguments),
+        Options(arguments.mode, arguments.timing, alerts=True),
+    )
     allowed = [*REPORTED_ONLY, *(["lost"] if arguments.mode is Mode.ASYNCHRONOUS else [])]
     log(f"reported only: {', '.join(allowed)}")
     totals, is_complete = Counter[str](), False
     try:
         with suppress(KeyboardInterrupt):
-            while faults:
+            while not is_complete:
                 log(f"starting a {arguments.database} cluster on Debian {images.RELEASE}")
                 with running(DATABASES[arguments.database], options) as database:
                     run_cluster(Run(database, arguments.within), faults, totals, arguments)
-            is_complete = True
+                is_complete = not faults
     finally:
         log(f"the logs are in {arguments.logs}" + "; the run is incomplete" * (not is_complete))
         counts = ("faults", "acknowledged", *FINDINGS, "decisions")

@@ -1,14 +1,18 @@
 """The whole CRM example on installed nodes: PostgreSQL, Tryton and HAProxy."""
 
 import socket
+import time
+from collections.abc import Callable
 from contextlib import suppress
 
 from hamgr.lab import netns
+from hamgr.model.types import Instant
 from tests.integration.drills import crm_site
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql import tryton
 from tests.integration.postgresql import writer as client
 from tests.integration.postgresql.crm import WEB_GROUP, WEB_PORT
+from tests.soak.background import repeating
 from tests.soak.database import GROUP, example
 from tests.soak.postgresql import Postgresql
 
@@ -53,6 +57,24 @@ class Crm(Postgresql):
 
         wait_for(log_in, f"a login at {address}")
         return api
+
+    def start_users(self) -> dict[str, Callable[[], list[Instant]]]:
+        served: list[Instant] = []
+
+        def request() -> None:
+            user = netns.open_socket(self.site.switch, socket.AF_INET, socket.SOCK_STREAM)
+            with suppress(OSError), user:
+                user.settimeout(1)
+                user.connect((WEB_VIP, WEB_PORT))
+                user.sendall(b"GET /rpc/ HTTP/1.0\r\nHost: crm\r\n\r\n")
+                if b" 405 " in user.recv(16):  # Only Tryton gives this answer.
+                    served.append(time.monotonic_ns())
+
+        self.create_opportunities(1)
+        # One request that waits for a hung backend must not hide that the others answer.
+        for _ in range(3):
+            self.cleanup.enter_context(repeating(request, 0.4))
+        return {WEB_GROUP: lambda: sorted(served)}
 
     def create_opportunities(self, per_second: float) -> client.Writer:
         """Start a client of the users' VIP."""

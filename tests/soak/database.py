@@ -20,16 +20,19 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from hamgr.lab import control, netns
 from hamgr.lab.spec import LabError
+from hamgr.model.types import Instant
 from hamgr.replication.model import Mode
 from tests.integration.install.cluster import NODES, VIP, Cluster, install_package
 from tests.integration.install.images import ROOT
-from tests.integration.install.nodes import Node, Site, fresh_nodes, wait_for
+from tests.integration.install.nodes import CLIENT_ADDRESS, Node, Site, fresh_nodes, wait_for
 from tests.integration.postgresql.writer import Commit, Writer
 
 D = TypeVar("D", bound="Database")
 
 GROUP, SERVICE = "crm", "db"
 STATE_VOLUME = "/var/lib/hamgr"
+WEBHOOK_PORT = 8099
+_URLS = "/etc/hamgr/web/alerts"
 _STATE_MB, _DATA_MB = 64, 2048
 _ZOOKEEPER_PORT = 2281
 
@@ -42,6 +45,8 @@ class Options(NamedTuple):
     """The argument of `hamgr init --timing`."""
     keys: str = ""
     """Further lines for the end of the service's table."""
+    alerts: bool = False
+    """Send alerts to a webhook on the client."""
 
 
 class Database(Cluster, ABC):
@@ -108,10 +113,12 @@ class Database(Cluster, ABC):
         """Install and start hamgr, and wait for a primary with the writers' table."""
         self.site.each(install_package)
         self.site.each(self.prepare)
+        alerts = f'\n[alerts]\nurls_file = "{_URLS}"\n' if self.options.alerts else ""
+        if alerts:
+            url = f"json://{CLIENT_ADDRESS}:{WEBHOOK_PORT}/"
+            self.site.each(lambda node: node.run(f"echo {url} | install -Dm600 /dev/stdin {_URLS}"))
         self.site.each(Node.flush)  # Whatever hamgr writes from now on, it must flush itself.
-        self.create(NODES + self.configuration(), self.options.timing)
-        enable = "systemctl enable --now hamgr-web; sync /etc/systemd/system/*.wants"
-        self.site.each(lambda node: node.run(enable))
+        self.create(NODES + self.configuration() + alerts, self.options.timing)
 
         def has_schema() -> bool:
             with suppress(LabError):
@@ -124,6 +131,10 @@ class Database(Cluster, ABC):
     def write(self, address: str = VIP, per_second: float = 10) -> Writer:
         """Start a client that inserts rows from outside the cluster."""
         return self.start_writer(lambda record: self.writer_command(address, record, per_second))
+
+    def start_users(self) -> dict[str, Callable[[], list[Instant]]]:
+        """Start the clients of other groups. Return, by group, when each has succeeded."""
+        return {}
 
     def start_writer(self, command: Callable[[Path], list[str]]) -> Writer:
         """Start a client. `command` gets the path of its record."""

@@ -15,6 +15,7 @@ from tests.integration.install.cluster import VIP
 from tests.integration.install.disks import Disk
 from tests.integration.install.nodes import CLIENT, Node
 from tests.soak.background import repeating
+from tests.soak.crm_faults import APPLICATION, PROXY, signalled, unreachable_vip
 from tests.soak.database import STATE_VOLUME, Database
 
 Undo = Callable[[], object]
@@ -184,7 +185,21 @@ _DISK_FAULTS: dict[str, Callable[[Disk], None]] = {
     "full": Disk.fill,
     "failing": Disk.fail,
 }
+CRM_KINDS = {
+    name: Kind(inject, targets=(), onset_s=onset_s)
+    for name, inject, onset_s in (
+        ("killed-application", partial(signalled, APPLICATION, signal.SIGKILL), 3),
+        ("frozen-application", partial(signalled, APPLICATION, signal.SIGSTOP), 15),
+        ("frozen-applications", partial(signalled, APPLICATION, signal.SIGSTOP, on_all=True), 35),
+        ("killed-proxy", partial(signalled, PROXY, signal.SIGKILL), 3),
+        ("frozen-proxy", partial(signalled, PROXY, signal.SIGSTOP), 20),
+        ("unreachable-vip", partial(unreachable_vip, on_all=False), 20),
+        ("users-network-down", partial(unreachable_vip, on_all=True), 35),
+    )
+}
+"""These need the whole CRM example. The database must continue to commit during each."""
 KINDS = {
+    **CRM_KINDS,
     "power-cut": Kind(power_cut),
     "isolation": Kind(isolation),
     "partition": Kind(partition),

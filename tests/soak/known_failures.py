@@ -7,11 +7,12 @@ also in docs/reference/limitations.md. Remove an entry in the commit that fixes 
 _NOT_DETECTED = "commits wait, and no failover occurs"
 
 KNOWN_FAILURES: dict[str, dict[str, str]] = {
+    "crm": {},
     "postgresql": {},
     "mysql": {"hung-data-disk": _NOT_DETECTED},
     "mongodb": {},
 }
 """What goes wrong, by driver and kind of fault."""
 
-REPORTED_ONLY = ("false healthy", "needless clones")
+REPORTED_ONLY = ("needless clones",)
 """The counts that do not fail a run yet."""

@@ -15,13 +15,22 @@ from hamgr.replication.model import Mode
 from tests.integration.install.cluster import VIP
 from tests.integration.install.nodes import Node
 from tests.integration.postgresql.writer import Commit, by_former_primaries
-from tests.soak import health
+from tests.soak import health, monitoring
 from tests.soak.background import repeating
 from tests.soak.database import GROUP, Database, member_of, running
 from tests.soak.faults import KINDS, Fault, Step, Target
 from tests.soak.known_failures import REPORTED_ONLY
 
-FINDINGS = ("lost", "two primaries", "manual repairs", "false healthy", "needless clones")
+FINDINGS = (
+    "lost",
+    "two primaries",
+    "manual repairs",
+    "false healthy",
+    "needless clones",
+    "missed alerts",
+    "false alerts",
+    "wrong downtime",
+)
 RECHECKED = 10 * SECOND
 """The check after a fault includes the commits of this time before it. The last check has all."""
 _FIRST_START_S = 300.0
@@ -52,6 +61,17 @@ class Run:
         self._within_s = within_s
         addresses = (VIP, *(node.address for node in database.nodes))
         self._writers = [database.write(address) for address in addresses]
+        self._clients = {
+            GROUP: lambda: [commit.acknowledged for commit in self._writers[0].commits()],
+            **database.start_users(),
+        }
+        """When the client of each group has succeeded."""
+        self._alerts = monitoring.receive_alerts(database) if database.options.alerts else []
+        self._missed_alerts: list[monitoring.Span] = []
+        self._false_alerts: list[monitoring.Alert] = []
+        self._wrong_downtime: list[str] = []
+        self._cold_starts: list[monitoring.Span] = []
+        self._started = self._injections = 0
         self._roles = dict(zip(Target, (node.name for node in database.nodes), strict=True))
         self._clones: set[str] = set()
         self._damaged: set[Node] = set()
@@ -66,6 +86,29 @@ class Run:
             raise Miss("the logs do not show the clones that created the replicas")
         self._wait(self._missing_healthy, time.monotonic() + self._within_s)
         self.database.cleanup.enter_context(repeating(self._collect_statements, 1))
+        self._started = time.monotonic_ns()
+
+    def stay_quiet(self, seconds: float) -> None:
+        """Inject nothing, and count each alert as false."""
+        time.sleep(monitoring.DELIVERY / SECOND)  # Alerts about the installation may be queued.
+        earlier = len(self._alerts)
+        time.sleep(seconds)
+        self._false_alerts += self._alerts[earlier:]
+
+    def check_monitoring(self) -> list[str]:
+        """Judge the alerts and each node's report since the start. Return the downtimes."""
+        time.sleep(monitoring.DELIVERY / SECOND)
+        lines, nodes = [], self.database.nodes
+        reports = {node: monitoring.reported_downtime(node, self._started) for node in nodes}
+        for group, successes in self._clients.items():
+            spans = monitoring.outages(successes(), self._started)
+            self._missed_alerts += monitoring.missed(spans, self._alerts, self._cold_starts)
+            observed_s = sum(ended - began for began, ended in spans) / SECOND
+            for node, down_s in reports.items():
+                lines.append(f"{group}: client {observed_s:.1f} s, {node} {down_s[group]:.1f} s")
+                if not monitoring.agrees(down_s[group], observed_s, self._injections):
+                    self._wrong_downtime.append(lines[-1])
+        return lines
 
     def commits(self, since: Instant = 0) -> list[Commit]:
         """Return the commits that were acknowledged after `since`, and that no fault erased."""
@@ -79,8 +122,11 @@ class Run:
     def false_healthy(self) -> dict[Instant, list[health.Statement]]:
         """Return the statements that the client contradicts, by the start of their outage."""
         now = time.monotonic_ns()
-        times = [commit.acknowledged for commit in self._writers[0].commits()]
-        return health.false_healthy(list(self.statements), times, now)
+        return {
+            began: said
+            for successes in self._clients.values()
+            for began, said in health.false_healthy(list(self.statements), successes(), now).items()
+        }
 
     def findings(self) -> Counter[str]:
         """Return those counts of `FINDINGS` that are not 0."""
@@ -103,6 +149,9 @@ class Run:
             raise LabError("a writer has exited, so the checks are incomplete; see its output")
         began = time.monotonic_ns()
         miss = self._disturb(fault)
+        self._injections += 1
+        if any(step.kind == "cold-start" for step in fault.steps):
+            self._cold_starts.append((began, time.monotonic_ns()))
         try:
             if len(self._damaged) > 1:
                 self._decide_if_asked(began)
@@ -171,6 +220,9 @@ class Run:
             self.misses,
             list(self.false_healthy().values()),
             self.needless_clones,
+            self._missed_alerts,
+            self._false_alerts,
+            self._wrong_downtime,
         )
         return dict(zip(FINDINGS, cases, strict=True))
 
@@ -246,7 +298,7 @@ class Run:
         return "" if [each.health for each in said] == expected else f"the nodes say {said}"
 
     def _collect_statements(self) -> None:
-        last = self._writers[0].commits()[-1].acknowledged
+        last = min(successes()[-1] for successes in self._clients.values())
         outage = time.monotonic_ns() - last
         if outage < health.OUTAGE or last in self.false_healthy():
             return
@@ -282,6 +334,9 @@ class Run:
             yield f"the members are {states}"
         if obstacle := settled.obstacle(statuses, database.groups, database.clone_groups):
             yield obstacle
+        for group, successes in self._clients.items():
+            if time.monotonic_ns() - max(successes(), default=0) > health.RECONNECTION:
+                yield f"the client of {group} is not served"
         for node in database.nodes:
             if not health.api_health(node):
                 yield f"the API on {node} does not answer"

@@ -11,7 +11,7 @@ from tests.integration.install.nodes import wait_for
 pytestmark = pytest.mark.timeout(1200)
 
 BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
-HISTORY = "hamgr history --last 1000"
+HISTORY = "hamgr history --plan --last 1000"
 
 
 def passed(crm, node, arguments):
@@ -63,9 +63,7 @@ def test_switchover_under_load_exceeds_an_impossible_limit_and_is_recorded(crm):
 
     del result["schema"]
     wait_for(lambda: recorded() == result, "the result in the history")
-    old.run("systemctl start hamgr-web")
     wait_for(lambda: result["id"] in old.attempt("hamgr report --json").stdout, "the report")
-    old.run("systemctl stop hamgr-web")
 
 
 def test_fence(crm):

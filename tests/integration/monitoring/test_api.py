@@ -32,7 +32,7 @@ def test_role_endpoints_follow_a_switchover_that_the_history_records(web: WebLab
     assert web.act(holder, "switchover", group=GROUP, to=target).status == 200
     expected = ((503, 200, 200), (200, 503, 200))
     wait_until(lambda: (roles(web, holder), roles(web, target)) == expected, "the roles swap")
-    assert f"web:127.0.0.1@{holder}" in web.lab.hamgr(holder, "history").stdout
+    assert f"web:127.0.0.1@{holder}" in web.lab.hamgr(holder, "history", "--plan").stdout
 
 
 @pytest.mark.parametrize(
@@ -42,7 +42,9 @@ def test_history_names_the_client_of_each_action(
     web: WebLab, action: str, subject: dict[str, str]
 ) -> None:
     def mentions() -> int:
-        return web.lab.hamgr("n1", "history", "-n", "1000").stdout.count("web:127.0.0.1@n2")
+        return web.lab.hamgr("n1", "history", "--plan", "-n", "1000").stdout.count(
+            "web:127.0.0.1@n2"
+        )
 
     for on in (True, False):
         before = mentions()

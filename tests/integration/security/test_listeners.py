@@ -58,7 +58,7 @@ def cluster():
         site.each(install_package)
         cluster = Cluster(site)
         cluster.create(CONFIGURATION)
-        site.each(lambda node: node.run("systemctl start hamgr-web"))
+        site.each(lambda node: node.run("systemctl restart hamgr-web"))
         cluster.wait_healthy()
         yield cluster
 

@@ -7,7 +7,17 @@ import pytest
 from hamgr.control import DeliveryRecord, Outage, OutageCause, WebState
 from hamgr.monitoring.alerts.policy import AlertPolicy
 from hamgr.monitoring.collector import Observation
-from hamgr.status.model import ClusterStatus, GroupRow, Health, NodeRow
+from hamgr.monitoring.event_log import EventLog
+from hamgr.status.model import (
+    ClusterStatus,
+    GroupRow,
+    Health,
+    NodeRow,
+    Problem,
+    ProblemCode,
+    degraded,
+    failed,
+)
 from tests.unit.status.cluster import snapshot, status
 
 NODES = ("n1", "n2", "n3")
@@ -24,6 +34,8 @@ class Cluster:
         self.sent: Counter[tuple[str, str]] = Counter()
         self.without_receivers: set[str] = set()
         self.queued: list[tuple[str, DeliveryRecord | None]] = []
+        self.logs = {node: EventLog() for node in NODES}
+        self.problems: list[Problem] = []
         self._now = 0
         self.run(20)
 
@@ -55,7 +67,10 @@ class Cluster:
         reachable = {node} if node in self.isolated else states.keys() - self.isolated
         view = snapshot(lease_left=0)
         agents = {name: status(view, node=name, web=states[name]) for name in reachable}
+        problems = [degraded(ProblemCode.NODE_OFFLINE, n, "") for n in NODES if n not in reachable]
+        problems += [failed(ProblemCode.GROUP_NOT_RUNNING, "crm", "")] * (not self.is_running)
         cluster = ClusterStatus(
+            problems=(*problems, *self.problems),
             source="agent",
             source_detail="",
             cluster="crm",
@@ -76,9 +91,11 @@ class Cluster:
                 ),
             ),
         )
-        local = agents.pop(node)
+        if len(reachable) > 1:
+            self.logs[node].update(self._now, cluster, agents, failovers)
+        local, entries = agents.pop(node), tuple(self.logs[node].recent.values())
         return Observation(
-            time=0, status=cluster, agent=local, samples={}, peers=agents, failovers=failovers
+            time=self._now, status=cluster, agent=local, samples={}, peers=agents, entries=entries
         )
 
 
@@ -181,3 +198,33 @@ def test_move_is_reported_once_even_if_no_node_has_observed_it(is_observed: bool
     cluster.isolated, cluster.holder, cluster.epoch = set(), "n3", 8
     cluster.run(60, *[failover("n2")] * is_observed)
     assert cluster.sent == {FAILOVER: 1}
+
+
+def test_each_subject_alerts_and_escalates_once_across_senders() -> None:
+    cluster, code = Cluster(), ProblemCode.NO_BACKEND
+    for first in (degraded, failed, degraded, failed):
+        cluster.problems = [first(code, "a", ""), degraded(code, "b", "")]
+        cluster.run(20)
+    cluster.crash("n1")
+    cluster.run(30)
+    assert [cluster.sent["firing", f"{code}/{subject}"] for subject in "ab"] == [2, 1]
+
+
+def test_outage_alerts_although_its_cause_keeps_changing() -> None:
+    cluster = Cluster()
+    for code in (ProblemCode.GROUP_NOT_RUNNING, ProblemCode.NOT_COMMITTING) * 2:
+        cluster.problems = [failed(code, "crm", "")]
+        cluster.run(5)
+    assert cluster.sent
+
+
+@pytest.mark.parametrize("origin", ["n2", "n3"], ids=["failover", "restart"])
+def test_event_is_sent_once_after_new_alert_settings(origin: str) -> None:
+    cluster = Cluster()
+    cluster.is_delivering = False
+    cluster.run(2, failover(origin))
+    cluster.is_delivering = True
+    for _ in range(2):
+        cluster.policies = {node: AlertPolicy("crm", 10) for node in NODES}
+        cluster.run(20)
+    assert cluster.sent.total() == 1

@@ -1,0 +1,78 @@
+"""Compares the alerts and the reported downtime with what the clients experienced."""
+
+import json
+import time
+from collections.abc import Iterable, Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+from hamgr.lab import netns
+from hamgr.model.probes import INTERVAL_S
+from hamgr.model.types import SECOND, Instant
+from tests.integration.install.nodes import CLIENT_ADDRESS, Node
+from tests.soak.background import repeating
+from tests.soak.database import WEBHOOK_PORT, Database
+from tests.unit.monitoring.receivers import webhook
+
+MUST_ALERT = 30 * SECOND
+DELIVERY = 30 * SECOND
+"""How long after an outage its alert may arrive. The fault may have cut off the receiver."""
+_PAUSE_MAX = SECOND
+"""A longer time between two successes of a client is an outage."""
+Span = tuple[Instant, Instant]
+
+
+class Alert(NamedTuple):
+    """A notice that asks for attention."""
+
+    at: Instant
+    title: str
+
+    @property
+    def is_about_outage(self) -> bool:
+        return any(mark in self.title for mark in ("] critical:", "failover/", "restart/"))
+
+
+def receive_alerts(database: Database) -> list[Alert]:
+    """Start the webhook of `Options.alerts`, and return the list to which it appends."""
+    alerts: list[Alert] = []
+    with netns.entered(database.site.switch):
+        inbox = database.cleanup.enter_context(webhook((CLIENT_ADDRESS, WEBHOOK_PORT)))
+
+    def collect() -> None:
+        while inbox.received:
+            if (body := inbox.received.pop(0))["type"] in ("warning", "failure"):
+                alerts.append(Alert(time.monotonic_ns(), body["title"]))
+
+    database.cleanup.enter_context(repeating(collect, 0.2))
+    return alerts
+
+
+def outages(successes: Sequence[Instant], since: Instant) -> list[Span]:
+    """Return the outages of a client that began after `since` and have ended."""
+    return [(a, b) for a, b in pairwise(successes) if a >= since and b - a > _PAUSE_MAX]
+
+
+def missed(spans: Iterable[Span], alerts: Sequence[Alert], excused: Sequence[Span]) -> list[Span]:
+    """Return the long outages without an alert. No node was left in the `excused` periods."""
+    return [
+        (began, ended)
+        for began, ended in spans
+        if ended - began > MUST_ALERT
+        and not any(start < ended and began < end for start, end in excused)
+        and not any(
+            each.is_about_outage and began <= each.at <= ended + DELIVERY for each in alerts
+        )
+    ]
+
+
+def reported_downtime(node: Node, since: Instant) -> dict[str, float]:
+    """Return the seconds of downtime of each group according to a node. Raises LabError."""
+    age_s = max(1, (time.monotonic_ns() - since) // SECOND)
+    report = json.loads(node.run(f"hamgr report --json --since {age_s + 1}s"))
+    return {group["name"]: group["down_s"] for group in report["groups"]}
+
+
+def agrees(reported_s: float, observed_s: float, faults: int) -> bool:
+    """Whether two downtimes differ by at most 10 %, or one probe interval per fault."""
+    return abs(reported_s - observed_s) <= max(observed_s / 10, max(1, faults) * INTERVAL_S)

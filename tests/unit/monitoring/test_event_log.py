@@ -1,0 +1,118 @@
+"""From statuses through the stored event log to the report and the history."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from hamgr.cli.history import history
+from hamgr.control import WebState
+from hamgr.model.event_log import EntryKind
+from hamgr.model.types import Maintenance
+from hamgr.monitoring.event_log import EventLog, new_entry
+from hamgr.monitoring.report import build_report
+from hamgr.monitoring.store import Checkpoint, Store
+from hamgr.status.model import ClusterStatus, GroupRow, Health, ProblemCode, failed, met, unverified
+from tests.unit.monitoring.test_report import START, observe, outage, report, times
+from tests.unit.status.cluster import snapshot, status
+
+GROUP = GroupRow(name="crm", holder="n1", active=("n1",), epoch=1)
+GOOD = ClusterStatus(
+    source="agent",
+    source_detail="",
+    cluster="crm",
+    node="n1",
+    health=Health.HEALTHY,
+    groups=(GROUP,),
+)
+CHECK = ProblemCode.END_TO_END_FAILING, "crm/users"
+BAD = replace(GOOD, problems=(replace(failed(*CHECK, "status 503"), violated_for_s=4),))
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Store]:
+    store = Store(tmp_path)
+    for at in (START, START + 1000):
+        store.add_samples(at, ["crm"], {})
+    yield store
+    store.close()
+
+
+def record(*phases: tuple[int, int, ClusterStatus]) -> EventLog:
+    log = EventLog()
+    for first, last, seen in phases:
+        for second in range(first, last + 1):
+            log.update(START + second, seen, {}, ())
+    return log
+
+
+def save(store: Store, log: EventLog) -> None:
+    store.add_entries(log.unsaved.values(), Checkpoint())
+
+
+def test_outage_lasts_from_the_first_failed_probe_until_there_is_evidence(store: Store) -> None:
+    observe(store, "a", [(0, 1000)])
+    unsure = replace(GOOD, problems=(unverified(*CHECK, ""),))
+    save(store, record((0, 103, unsure), (104, 130, BAD), (131, 140, unsure), (141, 200, GOOD)))
+    assert times(report(store)) == (960, 40, 0)
+    assert build_report(store, START, START + 1000).summary.uptime_percent == 96
+
+
+def test_passing_end_to_end_check_outranks_other_probes(store: Store) -> None:
+    observe(store, "a", [(0, 1000)])
+    port = failed(ProblemCode.PORT_UNREACHABLE, "crm/10.0.0.1:80", "")
+    save(store, record((10, 50, replace(GOOD, problems=(port,), met=(met(*CHECK),)))))
+    assert report(store).down_s == 0
+
+
+def test_unmonitored_group_is_not_counted_as_up(store: Store) -> None:
+    observe(store, "a", [(0, 1000)])
+    group = replace(GROUP, active=(), maintenance=Maintenance.ON)
+    save(store, record((10, 50, replace(GOOD, groups=(group,)))))
+    assert times(report(store)) == (960, 0, 40)
+
+
+@pytest.mark.parametrize(("has_peer_seen_it_up", "down_s"), [(False, 420), (True, 20)])
+def test_power_cut_is_downtime_only_if_it_hit_all_nodes(
+    store: Store, has_peer_seen_it_up: bool, down_s: int
+) -> None:
+    observe(store, "a", [(0, 100)])
+    observe(store, "b", [(500, 1000)], outage(500.01, 520.01, "unknown"))
+    save(store, record((0, 100, GOOD), (510, 600, GOOD)))
+    if has_peer_seen_it_up:
+        save(store, record((0, 600, replace(GOOD, node="n2"))))
+    assert round(report(store).down_s) == down_s
+    within = build_report(store, START + 200, START + 300).summary
+    assert within.uptime_percent == 100 * has_peer_seen_it_up
+
+
+def test_returning_node_copies_what_it_missed(store: Store) -> None:
+    observe(store, "a", [(0, 1000)])
+    peer, own = record((104, 140, BAD), (141, 199, GOOD)), EventLog()
+    for now in range(START + 200, START + 204):
+        agent = status(snapshot(), web=WebState(is_running=True, entries=peer.next_page()))
+        own.update(now, replace(GOOD, node="n2"), {"n1": agent}, ())
+        peer.update(now, GOOD, {"n2": replace(agent, web=WebState(is_running=True))}, ())
+    save(store, own)
+    assert report(store).down_s == 40
+
+
+def test_history_has_one_line_for_what_two_nodes_saw(
+    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    observe(store, "a", [(0, 1000)])
+    for _ in range(2):
+        log = record((104, 140, BAD))
+        log.add(new_entry(EntryKind.CONFIGURATION, "2", START + 900, "by alice"))
+        save(store, log)
+    monkeypatch.setattr("time.time", lambda: START + 1000)
+
+    def shown(*options: str) -> list[tuple[str, object]]:
+        result = CliRunner().invoke(history, ["--json", f"--web-state-dir={tmp_path}", *options])
+        return [(e["cause"], e["down_s"]) for e in map(json.loads, result.output.splitlines())]
+
+    assert shown() == [("status 503", {"crm": 40}), ("by alice", {})]
+    assert shown("--since", "5m") == [("by alice", {})]

@@ -1,0 +1,66 @@
+"""A collector and its alerter across restarts, with a database but without peers."""
+
+import asyncio
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from hamgr.config.monitoring import AlertSettings
+from hamgr.model.event_log import EntryKind
+from hamgr.monitoring import collector
+from hamgr.monitoring.alerts import alerter, policy
+from hamgr.monitoring.alerts.delivery import Receiver
+from hamgr.monitoring.alerts.notices import Notice
+from hamgr.monitoring.store import Store
+from tests.unit.status.cluster import snapshot, status
+
+
+class Agent:
+    """Its peers do not respond, which is a problem. It forgets what is published."""
+
+    async def call(self, command: Any, *_: float) -> dict[str, Any]:
+        if command == {"do": "configuration"}:
+            return {"own": {"revision": 4, "document": "applied", "applied_by": "alice"}}
+        own = status(snapshot())
+        own = replace(own, process=replace(own.process, config_revision=4))
+        return {"status": msgspec.json.decode(msgspec.json.encode(own))}
+
+
+def test_restart_sends_each_receiver_only_what_it_lacks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    received: dict[str, list[str]] = {"mail": [], "pager": []}
+
+    async def run(*working: str) -> None:
+        def receiver(name: str) -> Receiver:
+            async def send(notice: Notice) -> str:
+                if name not in working:
+                    return "refused"
+                received[name].append(notice.key)
+                return ""
+
+            return Receiver(name, send)
+
+        monkeypatch.setattr(alerter, "receivers", lambda _: list(map(receiver, received)))
+        running = collector.Collector(Agent(), tmp_path, 1)
+        sender = alerter.Alerter(AlertSettings(delay=0), "crm", running)
+        tasks = [asyncio.create_task(each.run()) for each in (running, sender)]
+        async with asyncio.timeout(30):
+            while sum(bool(r.firing) for r in store.checkpoint().records) < len(working):  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        for task in tasks:
+            task.cancel()
+
+    monkeypatch.setattr(collector, "POLL_S", 0.02)
+    monkeypatch.setattr(policy, "TAKEOVER_S", 0)
+    with closing(Store(tmp_path)) as store:
+        asyncio.run(run("mail"))
+        asyncio.run(run("mail", "pager"))
+        (change,) = (e for e in store.entries(0, 2**36) if e.kind is EntryKind.CONFIGURATION)
+    assert received["mail"] == received["pager"]
+    assert "alice" in change.text
+    assert (tmp_path / collector.APPLIED_FILE).read_text() == "applied"

@@ -1,0 +1,18 @@
+"""The soak test's judgment of alerts and downtime."""
+
+from hamgr.model.types import SECOND
+from tests.soak.monitoring import Alert, agrees, missed, outages
+
+
+def test_long_outage_needs_an_alert_about_it_if_a_node_was_left() -> None:
+    short, long = spans = outages([each * SECOND for each in (0, 1, 9, 10, 50)], 0)
+    early = Alert(short[0], "[hamgr crm] critical: no_backend/lb")
+    unrelated = Alert(long[1], "[hamgr crm] warning: anomaly/lag")
+    assert missed(spans, [early, unrelated], []) == [long]
+    assert not missed(spans, [early._replace(at=long[1])], [])
+    assert not missed(spans, [], [long])
+
+
+def test_downtime_may_differ_by_a_tenth_or_one_interval_per_fault() -> None:
+    assert agrees(91, 100, 1) and agrees(5, 10, 3)
+    assert not agrees(89, 100, 1)
