@@ -84,6 +84,11 @@ def _totals(
         if backend.requests is not None:
             yield Series(Metric.THROUGHPUT_PER_S, *key), (backend.requests, now_s)
             yield Series(Metric.ERROR_RATIO, *key), (backend.errors or 0, backend.requests)
+    for group in status.groups:
+        for proxy in (service for service in group.services if service.backends):
+            unserved = float(proxy.details.get("unserved") or 0)
+            source = f"{proxy.name}@{proxy.node}{_BACKEND_SEPARATOR}no backend"
+            yield Series(Metric.ERROR_RATIO, group.name, source), (unserved, unserved)
     tracked = {group.name: {check.name for check in group.checks} for group in spec.groups}
     checks = {node.name: node.checks or () for node in status.nodes}
     for group in status.groups:

@@ -200,10 +200,14 @@ class Haproxy(Proxy[HaproxySettings]):
         )
 
     def _servers(self) -> dict[str, Row]:
-        answer = self._command(f"show stat {self._backend} 4 -1")
+        answer = self._command(f"show stat {self._backend} 6 -1")  # The pool and its servers.
         if not answer.startswith("# "):
             raise ProviderError(f"cannot list the servers of backend {self._backend}: {answer}")
-        return {row["svname"]: row for row in csv.DictReader(answer[2:].splitlines())}
+        rows = {row["svname"]: row for row in csv.DictReader(answer[2:].splitlines())}
+        if pool := rows.pop("BACKEND", None):
+            of_servers = sum(int(row["econ"] or 0) for row in rows.values())
+            self.unserved = max(0, int(pool["econ"] or 0) - of_servers)
+        return rows
 
     def _command(self, command: str) -> str:
         try:

@@ -245,6 +245,10 @@ class Nginx(Proxy[NginxSettings]):
         )
         if not self.settings.listen:
             return traffic
+        # Without a live server, NGINX logs the name of the upstream instead of an address.
+        self.unserved = sum(
+            t.requests for name, t in self._log.totals.items() if ":" not in name and name != "-"
+        )
         totals = self._log.totals[backend.endpoint]
         return traffic._replace(
             requests=totals.requests, errors=totals.errors, response_time_ms=totals.response_time_ms

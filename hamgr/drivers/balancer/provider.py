@@ -58,6 +58,8 @@ class Provider(ABC, Generic[SettingsT]):
     """The time between two calls of `apply` while nothing changes."""
     transition_interval_s: ClassVar[float] = 0.1
     """The same while a backend is draining or starting, or after an error."""
+    unserved = 0
+    """The requests that failed because no backend was available, as of the last `apply`."""
 
     def __init__(self, setup: Setup) -> None:
         self.directory = Path(setup.directory)

@@ -260,7 +260,10 @@ class Reconciler:
         self.interval_s = provider.transition_interval_s if is_changing else provider.interval_s
         in_use = tuple(row.name for row in rows if row.state != "out")
         source = provider.settings.backends.group or None
-        self.report = Report(ServiceDetails(values={"backends": source}, backends=rows), in_use)
+        details = ServiceDetails(
+            values={"backends": source, "unserved": provider.unserved or None}, backends=rows
+        )
+        self.report = Report(details, in_use)
 
     def _row(self, backend: Backend, traffic: Traffic) -> BackendStatus:
         if backend.is_active and backend.name in self._unchecked:

@@ -75,6 +75,17 @@ def test_round_robin_spreads_evenly_and_is_counted(balancer, listen, port, proto
     assert all(row.response_time_ms is not None for row in balancer.details.backends)
 
 
+def test_requests_without_a_backend_are_counted(balancer, listen):
+    def errors():
+        details = balancer.details
+        return (details.values.get("unserved") or 0) + sum(row.errors for row in details.backends)
+
+    balancer.start(keys(listen, free_port()))
+    balancer.wait_states(**dict.fromkeys(NODES, "down"))
+    assert all(request(listen).error for _ in range(10))
+    wait_until(lambda: errors() >= 10, "all count")
+
+
 def test_least_connections_avoids_a_busy_backend(balancer, listen, port):
     balancer.start(keys(listen, port, 'algorithm = "least-connections"\ndrain_timeout = "1s"'))
     with ExitStack() as stack:

@@ -144,7 +144,7 @@ def test_unprivileged_web_unit_uses_private_files_and_the_bundled_integrations(n
             f"echo json://{CLIENT_ADDRESS}:{hook.port}/ >alerts; "
             "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost "
             "-addext subjectAltName=DNS:localhost -keyout key.pem -out cert.pem; "
-            "systemctl start hamgr-zookeeper hamgr hamgr-web"
+            "systemctl start hamgr-zookeeper hamgr; systemctl restart hamgr-web"
         )
         wait_for(lambda: metric("hamgr_group_active{"), "the group to be active")
         assert metric("hamgr_broken_integrations") == 0
