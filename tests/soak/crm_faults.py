@@ -3,7 +3,8 @@
 import signal
 from collections.abc import Callable
 
-from tests.integration.install.nodes import Node, run
+from hamgr.lab.netns import run
+from tests.integration.install.nodes import Node
 from tests.soak.crm import WEB_VIP
 from tests.soak.database import Database
 
