@@ -406,7 +406,8 @@ class GroupController:
         for group in groups:
             plan = self._plan(group.name)
             effects += self._act_on_group(group, plan, now, shutting_down)
-            effects += group.preparation.act(self._preparation_order(group, plan, now), now)
+            order = self._preparation_order(group, plan, now)
+            effects += group.preparation.act(order, now, self._view.is_standby())
             if plan is not None and not shutting_down:
                 request_for_stop_failures(
                     self._intents,

@@ -47,7 +47,7 @@ class Preparation:
         """Whether a `prepare` action is in progress."""
         return self._run is not None
 
-    def act(self, order: PreparationOrder | None, now: Instant) -> list[Effect]:
+    def act(self, order: PreparationOrder | None, now: Instant, is_standby: bool) -> list[Effect]:
         """Begin, continue or end the preparation. `order` is None if none is wanted."""
         effects: list[Effect] = []
         if order != self.order:
@@ -62,7 +62,8 @@ class Preparation:
         for service in reversed(self._local.spec.services):
             if service.prepare_timeout and service.name not in self._begun:
                 self._begun.append(service.name)
-                action = self._action(service, ServiceAction.PREPARE)
+                leaving = is_standby or order.revision == SHUTDOWN_REVISION
+                action = self._action(service, ServiceAction.PREPARE, leaving)
                 self._run = action.run
                 log = self._log(Code.PREPARING(service=service.name, target=order.target))
                 return [*effects, log, action]
@@ -92,7 +93,9 @@ class Preparation:
         self._begun, self._run, self._is_ready = [], None, False
         return effects
 
-    def _action(self, service: ServiceSpec, action: ServiceAction) -> RunService:
+    def _action(
+        self, service: ServiceSpec, action: ServiceAction, leaving: bool = False
+    ) -> RunService:
         assert self.order is not None
         return RunService(
             run=self._next_id(),
@@ -104,6 +107,7 @@ class Preparation:
             origin=self._node,
             target=self.order.target,
             planned=True,
+            leaving=leaving,
         )
 
     def _log(self, reason: Reason) -> Log:

@@ -156,6 +156,8 @@ class RunService(Struct, frozen=True, kw_only=True):
     """For `promote` of a self-electing service: ask the database to make this member primary."""
     suspend: bool = False
     """For `demote`: the driver may hold the primary's clients instead of stopping it (rule 32)."""
+    leaving: bool = False
+    """For `prepare`: this node will run no replica after the move (standby or shutdown)."""
 
 
 class CancelService(Struct, frozen=True, kw_only=True):

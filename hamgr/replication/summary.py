@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from hamgr.model.types import NodeName
 from hamgr.replication import election, history
-from hamgr.replication.model import NO_BALLOT, NO_POSITION, Policy, Position, Report, State
+from hamgr.replication.model import NO_BALLOT, NO_POSITION, Mode, Policy, Position, Report, State
 
 ERROR = "error"
 """The detail that holds an error of the driver's background work."""
@@ -98,8 +98,11 @@ def _replay_problem(policy: Policy, report: Report) -> str:
     if report.is_replaying and report.backlog:
         return f"{left} are left to replay; wait for the replay to finish"
     if report.is_lagging and report.node not in policy.never_promote:
+        effect = "delay a failover"
+        if policy.mode is Mode.STRICT:
+            effect = "make all commits wait after a failover, until it has caught up"
         return (
-            f"the replay lags ({left} left), which can delay a failover; check the node's disk, "
+            f"the replay lags ({left} left), which can {effect}; check the node's disk, "
             "load and long queries"
         )
     return ""

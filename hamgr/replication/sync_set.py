@@ -76,6 +76,8 @@ class SyncSetManager:
         self._committed: SyncSet | None = None
         self._waiting_since: Instant | None = None
         """Since when no replica that commits wait for has been streaming."""
+        self._replaying: list[NodeName] = []
+        """The members that must finish their replay before they can stream."""
 
     def problem(self, policy: Policy, record: SyncSet, now: Instant) -> str:
         """Return a message if commits have waited for longer than the sync set takes to shrink."""
@@ -90,6 +92,8 @@ class SyncSetManager:
             if policy.mode is Mode.STRICT
             else f"if most voters are lost, run `hamgr database accept-loss` for {record.primary}"
         )
+        if replaying := " or ".join(node for node in replicas if node in self._replaying):
+            return f"commits wait until {replaying} has replayed its log; wait, or {remedy}"
         return (
             "commits wait because no synchronous replica is streaming; bring back "
             f"{' or '.join(replicas)}, or {remedy}"
@@ -108,6 +112,7 @@ class SyncSetManager:
         `reports` are the current reports of all nodes, including the primary's own.
         """
         target = self._target(policy, record, seen, reports, now)
+        self._replaying = [node for node, report in reports.items() if report.is_replaying]
         setting = self.sync_replicas or sync_replicas_for(policy, record.primary, record.members)
         if not setting.required or any(name in seen.flushed for name in setting.names):
             self._waiting_since = None

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from hamgr.drivers.postgresql.session import Session
 from hamgr.drivers.postgresql.settings import replica_name
@@ -19,8 +19,9 @@ POLL_S = 0.02
 class Handover:
     """One attempt to make the move to `target` quick."""
 
-    def __init__(self, conninfo: str, target: NodeName) -> None:
-        self._session, self._target = Session(conninfo), target
+    def __init__(self, conninfo: str, target: NodeName, others: Sequence[NodeName] | None) -> None:
+        """Unless `others` is None, the target can commit only when one of them has caught up."""
+        self._session, self._target, self._others = Session(conninfo), target, others
         self._obstacle = "the primary does not answer"
 
     async def prepare(self, checkpoint: Callable[[], Awaitable[None]], within_s: float) -> None:
@@ -47,22 +48,33 @@ class Handover:
             )
             deadline = time.monotonic() + REPLAY_MAX_S
             while time.monotonic() < deadline:
-                if await self._replayed() > goal:
+                if await self._has_reached(goal):
                     return
                 await asyncio.sleep(POLL_S)
 
-    async def _replayed(self) -> int:
-        """Return the offset up to which the target has replayed, or 0 if it is not connected."""
+    async def _has_reached(self, goal: int) -> bool:
+        offset, self._obstacle = await self._replayed(self._target)
+        if offset <= goal or self._others is None:
+            return offset > goal
+        replicas = [await self._replayed(node) for node in self._others]
+        offset, state = max(replicas, default=(0, "no other member can acknowledge them"))
+        self._obstacle = (
+            f"in strict mode, commits on {self._target} would wait, because {state}; "
+            'wait for a current replica, or set replication = "synchronous"'
+        )
+        if not offset:  # A shutdown must not wait for a member that is down.
+            raise ServerError(self._obstacle)
+        return offset > goal
+
+    async def _replayed(self, node: NodeName) -> tuple[int, str]:
+        """Return a member's replayed offset, or 0 if it is not connected, and a description."""
         [(offset, lag)] = await self._session.query(
             "SELECT max(replay_lsn - '0/0'), "
             "pg_size_pretty(min(pg_current_wal_flush_lsn() - replay_lsn)) "
             "FROM pg_stat_replication WHERE application_name = %s",
-            (replica_name(self._target),),
+            (replica_name(node),),
             timeout_s=None,
         )
-        self._obstacle = (
-            f"{self._target} has {lag} of WAL left to replay"
-            if offset
-            else f"{self._target} does not replicate"
-        )
-        return int(offset or 0)
+        if not offset:
+            return 0, f"{node} does not replicate"
+        return int(offset), f"{node} has {lag} of WAL left to replay"

@@ -152,12 +152,16 @@ class PostgresServer:
         }
         return {name: value for name, value in details.items() if value}
 
-    async def prepare_handover(self, target: NodeName, within_s: float) -> None:
+    async def prepare_handover(self, target: NodeName, within_s: float, leaving: bool) -> None:
         """Wait for `target` to catch up, and make a checkpoint. Raises ServerError."""
+        service = self._files.service
+        policy, others = service.policy, None
+        if leaving and policy.mode is Mode.STRICT:
+            others = sorted({*policy.members} - {service.node, target, *policy.never_promote})
         # After a promotion, commits wait while a replica fetches the current WAL file twice.
-        is_synchronous = self._files.service.policy.mode is not Mode.ASYNCHRONOUS
+        is_synchronous = policy.mode is not Mode.ASYNCHRONOUS
         checkpoint = partial(self._periodic.checkpoint, switch_wal=is_synchronous)
-        await Handover(self._conninfo, target).prepare(checkpoint, within_s)
+        await Handover(self._conninfo, target, others).prepare(checkpoint, within_s)
 
     async def check_clone(self, source: NodeName) -> None:
         """Raise ServerError or OSError if a clone does not fit, or could not be installed."""

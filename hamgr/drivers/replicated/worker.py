@@ -70,7 +70,7 @@ class Server(Protocol):
     async def perform(self, action: Action) -> None:
         """Perform an action. Raises ServerError or OSError. May be cancelled."""
 
-    async def prepare_handover(self, target: NodeName, within_s: float) -> None:
+    async def prepare_handover(self, target: NodeName, within_s: float, leaving: bool) -> None:
         """Make the primary's move to `target` quick. Raises ServerError if it would not be."""
 
     async def check_clone(self, source: NodeName) -> None:
@@ -168,7 +168,9 @@ class Runtime(BaseRuntime[Report, Server]):
             try:
                 # The obstacle must reach the agent before the action times out.
                 within_s = 0.9 * run.timeout / SECOND
-                await self._thread.run(self._server.prepare_handover(run.target, within_s))
+                await self._thread.run(
+                    self._server.prepare_handover(run.target, within_s, run.leaving)
+                )
             except ServerError as error:
                 return Result(False, ObservedState.UNKNOWN, str(error))
         return Result(True, ObservedState.UNKNOWN)

@@ -102,6 +102,23 @@ def test_crash_during_the_preparation_fails_over_to_the_successor(cluster: Clust
         assert cluster.primary(other_than=primary) == successor, cluster.dump()
 
 
+def test_strict_primary_stays_in_standby_while_the_last_replica_lags(cluster: Cluster) -> None:
+    """The successor is current, but could not commit without the other replica."""
+    primary = cluster.primary()
+    [other] = set(cluster.replicas()) - {cluster.wait(cluster.successor, "a successor")}
+    modes = "prepare_timeout", 'replication = "strict"\nprepare_timeout'
+    cluster.apply(*modes)
+    with cluster.checked():
+        with lagging(cluster, other):
+            result = cluster.lab.hamgr(primary, "standby", primary, "--yes")
+            assert result.returncode == 4, result.stdout + result.stderr
+            assert cluster.primary() == primary
+            cluster.wait_writing(cluster.writers[0])
+        cluster.primary(other_than=primary)
+        cluster.hamgr(primary, "resume", primary)
+    cluster.apply(*reversed(modes))
+
+
 def test_agent_prepares_before_it_shuts_down(cluster: Cluster) -> None:
     primary = cluster.primary()
     before = preparations(cluster, primary)

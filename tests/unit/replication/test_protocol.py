@@ -889,9 +889,11 @@ def test_only_replica_reports_progress_while_it_replays() -> None:
 
 def test_strict_mode_does_not_commit_without_the_lagging_replica() -> None:
     run = lagging("n3", replace(THREE, mode=Mode.STRICT))
+    assert [each.node for each in summary(run, "n1").members if "commits" in each.problem] == ["n3"]
     run.switch_off("n1")
     run.promote("n2")
     assert commits_during(run, 10) == 0
+    assert "replay" in member(run, "n2").problem(run.now)
     assert member(run, "n2").is_primary
 
 
