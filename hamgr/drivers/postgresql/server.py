@@ -10,7 +10,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.drivers.postgresql import listeners, programs, reserves, tls_files, wal
+from hamgr.drivers.postgresql import listeners, programs, reserves, tls_files, volumes, wal
 from hamgr.drivers.postgresql.configuration import Configuration, Role
 from hamgr.drivers.postgresql.connections import observe_connections
 from hamgr.drivers.postgresql.handover import Handover
@@ -62,8 +62,6 @@ BACKLOG_MIN = 1 << 20
 _IDLE = "RecoveryRetrieveRetryInterval"
 """The wait event of a startup process that has no WAL receiver. It reloads before it starts one."""
 _POLL_S = 0.003
-_CHECK_FILE = "pgsql_tmp.hamgr"
-"""pg_basebackup, pg_rewind and pg_checksums skip files with this prefix."""
 
 
 class _Age:
@@ -87,7 +85,7 @@ class PostgresServer:
         self._layout = layout
         self._files = files = Configuration(layout, configure)
         self._postmaster = Postmaster(files, unit)
-        self.disk_check = DiskCheck(layout.data / d / _CHECK_FILE for d in ("pg_wal", "global"))
+        self.disk_check = DiskCheck(partial(volumes.check_files, layout.data))
         self._conninfo = conninfo = (
             f"host='{layout.sockets}' port={files.settings.port} user={files.settings.user} "
             f"dbname=postgres application_name=hamgr options='{SUPERUSER_OPTIONS}'"

@@ -7,6 +7,7 @@ import os
 import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +20,8 @@ MB = 1 << 20
 RESERVE = 64 * MB
 """The space that a rewind or clone must leave free on each file system."""
 RETENTION_MIN, RETENTION_MAX = 128 * MB, 10240 * MB
+CHECK_FILE = "pgsql_tmp.hamgr"
+"""pg_basebackup, pg_rewind and pg_checksums skip files with this prefix."""
 _LISTING_TIMEOUT_S = 120.0
 _SIZES = """
 WITH RECURSIVE files (path, size, isdir) AS (
@@ -62,6 +65,16 @@ def linked(data: Path) -> dict[str, Path]:
     links = (data / WAL, *data.glob("pg_tblspc/*"))
     targets = {str(link.relative_to(data)): link.resolve() for link in links if link.is_symlink()}
     return {link: path for link, path in targets.items() if not path.is_relative_to(data)}
+
+
+def check_files(data: Path) -> Iterator[Path]:
+    """Yield the files for the disk test, first that of the WAL. This raises no error.
+
+    A tablespace has its file beside the version's directory, where DROP TABLESPACE ignores it.
+    """
+    yield from (data / directory / CHECK_FILE for directory in (WAL, "global"))
+    with suppress(OSError):
+        yield from (link / CHECK_FILE for link in sorted((data / "pg_tblspc").iterdir()))
 
 
 def contents(link: str, location: Path, version: object) -> list[Path]:

@@ -2,7 +2,7 @@
 
 import errno
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,16 +14,16 @@ _REPORTED_ELSEWHERE = (errno.ENOENT, errno.ENOTDIR, errno.ENOSPC, errno.EDQUOT)
 class DiskCheck:
     """Overwrites and flushes one block in place, as a database does with its log."""
 
-    def __init__(self, files: Iterable[Path]) -> None:
-        """Of several `files` on one file system, only the first is used."""
-        self._files = tuple(files)
+    def __init__(self, files: Callable[[], Iterable[Path]]) -> None:
+        """Each run calls `files`, and uses only the first file on each file system."""
+        self._files = files
         self._device: int | None = None
         """The device for which `run` is waiting."""
 
     def run(self) -> str:
         """Return the error, or "". This blocks for as long as a disk hangs."""
         devices = set()
-        for file in self._files:
+        for file in self._files():
             try:
                 self._device = device = file.parent.stat().st_dev
                 if device not in devices:

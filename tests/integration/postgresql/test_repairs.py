@@ -129,7 +129,7 @@ def test_unarchived_wal_and_volumes_survive_a_rewind_and_a_clone(
     links = (cluster.path(old) / "pg_wal", *cluster.path(old).glob("pg_tblspc/*"))
     targets = [os.readlink(link) for link in links if link.is_symlink()]
     assert targets == ([WAL, TABLESPACE] if old in LINKED else [TABLESPACE])
-    assert len(os.listdir(cluster.path(old, TABLESPACE))) == 1
+    assert len({*os.listdir(cluster.path(old, TABLESPACE))} - {"pgsql_tmp.hamgr"}) == 1
     assert "archive_command" in error(cluster, old)
 
     cluster.path(old, HOLD).unlink()
