@@ -215,7 +215,7 @@ class MongodbServer(Server):
     # Observation
 
     def observe(self) -> Observation:
-        """Return the state of the running server. This needs no authentication."""
+        """Return the state of the running server, even if authentication fails."""
         if self.has_argument(self._examine_argument):
             return self._examine()
         hello = self._hello = command(self._local(), "hello")
@@ -243,6 +243,8 @@ class MongodbServer(Server):
             phase, problem = Phase.PRIMARY, ""
         elif hello["secondary"]:
             phase, problem = Phase.REPLICA, "" if "primary" in hello else "there is no primary"
+            if not problem and hello.get("passive") and self._awaits_vote(hello["me"]):
+                problem = "the new member has no vote yet; wait before you stop another member"
         # An election ID ends with the term.
         term = int.from_bytes(hello["electionId"].binary[4:]) if "electionId" in hello else 0
         return Observation(
@@ -253,6 +255,13 @@ class MongodbServer(Server):
             problem=problem,
             credential=self._tls.mode,
         )
+
+    def _awaits_vote(self, host: str) -> bool:
+        """Return whether the member is still `newlyAdded`, which replSetGetConfig omits."""
+        query = {"members": {"$elemMatch": {"host": host, "newlyAdded": True}}}
+        with suppress(ServerError), _translated("reading the configuration"):
+            return self._privileged().local["system.replset"].find_one(query) is not None
+        return False  # `compare` uses the same client, and reports its error.
 
     def compare(self, seen: Observation, record: DataRecord) -> Comparison | None:
         """Look for the recorded entry in the oplog."""
