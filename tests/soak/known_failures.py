@@ -13,5 +13,5 @@ KNOWN_FAILURES: dict[str, dict[str, str]] = {
 }
 """What goes wrong, by driver and kind of fault."""
 
-REPORTED_ONLY = ("false healthy", "needless clones")
+REPORTED_ONLY = ("false healthy",)
 """The counts that do not fail a run yet."""

@@ -25,6 +25,8 @@ from tests.integration.postgresql.writer import conninfo
 
 LAG_BYTES = 200_000_000
 SATURATION_S = 600
+MOVE_HAS_HELPED_S = 9
+"""hamgr does not leave a disk that hangs right after it has left another (replication rule R12)."""
 REPLICA_REMOVED_S = 6.5
 """By this time after a replica's failure, hamgr has removed the replica from the sync set."""
 API_WRITES_PER_SECOND = 10
@@ -90,6 +92,7 @@ def primary_cut_under_load(system: System) -> float:
 
 def hung_disk(system: System) -> float:
     """Return the write outage when the primary's data disk completes no more writes."""
+    time.sleep(MOVE_HAS_HELPED_S)
     disk, began = system.cluster.disks[system.primary()], time.monotonic_ns()
     disk.hang()
     try:
