@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.drivers.postgresql.configuration import Configuration
+from hamgr.drivers.postgresql.configuration import REPLICATION_USER, Configuration
 from hamgr.drivers.postgresql.programs import WAL_FILE
 from hamgr.drivers.replicated.system import ServerError, last_lines
 from hamgr.drivers.replicated.unit_client import UnitClient
@@ -25,6 +25,7 @@ IMMEDIATE_STOP_S = 2.0
 START_S = 25.0
 _POLL_S = 0.003
 _CLIENT_TITLE = re.compile(r"postgres: (?!(\S+: )?walsender ).* (\[local\]|\S+\(\d+\))( |$)")
+_FOREIGN_SENDER_TITLE = re.compile(rf"postgres: (\S+: )?walsender (?!{REPLICATION_USER} )")
 _STARTUP_TITLE = re.compile(r"postgres: (\S+: )?startup( |$)")
 _APPEND_OUTPUT = 'exec "$@" >>"$0" 2>&1'
 """systemd would open the log as root, and follow a link that the database's user has made."""
@@ -113,7 +114,8 @@ class Postmaster:
         reader, writer = await asyncio.open_unix_connection(self._socket)
         try:
             writer.write_eof()
-            await asyncio.wait_for(reader.read(), within_s)
+            async with asyncio.timeout(within_s):
+                await reader.read()
         except TimeoutError:
             raise ServerError(f"the postmaster did not answer in {within_s:g} s") from None
         finally:
@@ -172,6 +174,7 @@ class Postmaster:
                 if await is_shut_down():
                     await self._has_exited(LINGER_S)
                     break
+                _end_foreign_senders(process.pid)
         await self.stop_immediately()
 
     async def stop_immediately(self) -> None:
@@ -205,6 +208,16 @@ class Postmaster:
         ]:
             send_signal(remaining, signal.SIGKILL)
             await asyncio.sleep(_POLL_S)
+
+
+def _end_foreign_senders(postmaster: int) -> None:
+    """End the WAL senders of other programs, which can keep a shutdown checkpoint from starting.
+
+    A logical sender waits until its client has confirmed everything, and any sender until its
+    client reads. A sender whose buffer is full needs a second call.
+    """
+    senders = [pid for pid in children(postmaster) if _FOREIGN_SENDER_TITLE.match(_title(pid))]
+    send_signal(senders, signal.SIGTERM)
 
 
 def _tail(log: Path | None) -> str:

@@ -431,8 +431,8 @@ class PostgresServer:
 
     async def _stop_periodic(self) -> None:
         task, self._periodic_task = self._periodic_task, None
-        if task is not None and task.cancel():
-            await asyncio.wait([task])
+        while task is not None and task.cancel():  # A library may ignore one cancellation.
+            await asyncio.wait([task], timeout=PERIODIC_INTERVAL_S)
 
     async def _restart_periodic(self) -> None:
         await self._stop_periodic()

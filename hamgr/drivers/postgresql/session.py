@@ -35,14 +35,23 @@ class Session:
 
     async def reconnect(self) -> "psycopg.AsyncConnection[Row]":
         """Replace the connection, keeping the old one if that fails. Raises ServerError."""
-        try:
-            connection = await psycopg.AsyncConnection.connect(
+        attempt = asyncio.create_task(
+            psycopg.AsyncConnection.connect(
                 self._conninfo,
                 autocommit=True,
                 connect_timeout=CONNECT_TIMEOUT_S,
                 client_encoding="UTF8",
                 prepare_threshold=None,
             )
+        )
+        try:
+            # psycopg uses asyncio.wait_for. In Python 3.11, that ignores a cancellation which
+            # coincides with the server's answer, and the caller would then never end.
+            connection = await asyncio.shield(attempt)
+        except asyncio.CancelledError:
+            attempt.add_done_callback(_discard_attempt)
+            attempt.cancel()
+            raise
         except psycopg.Error as error:
             raise ServerError(_one_line(error)) from None
         self.close()
@@ -98,6 +107,11 @@ def _discard(task: "asyncio.Task[list[Row]]", connection: "psycopg.AsyncConnecti
     if not task.cancelled():
         task.exception()
     connection.pgconn.finish()
+
+
+def _discard_attempt(attempt: "asyncio.Task[psycopg.AsyncConnection[Row]]") -> None:
+    if not (attempt.cancelled() or attempt.exception()):
+        attempt.result().pgconn.finish()
 
 
 def _one_line(error: Exception) -> str:

@@ -5,21 +5,25 @@ import os
 import signal
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
+import psycopg
 import pytest
 
 from hamgr.drivers.units.processes import members
+from hamgr.lab import netns
 from hamgr.lab.node import AGENT
 from tests.integration.postgresql.cluster import GROUP, SMALL, Cluster, example, running_cluster
+from tests.integration.postgresql.writer import DATABASE, PASSWORD, USER
 
 STARTED = "SELECT pg_postmaster_start_time(), pg_is_in_recovery()"
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with running_cluster("planned", example(f'{SMALL}prepare_timeout = "10s"\n')) as running:
+    keys = SMALL.replace(" }", ', wal_level = "logical" }') + 'prepare_timeout = "10s"\n'
+    with running_cluster("planned", example(keys)) as running:
         running.write(per_second=10)
         yield running
 
@@ -90,6 +94,32 @@ def test_switchover_waits_for_the_replay_while_the_primary_serves(cluster: Clust
             signal_process(cluster, target, "startup", signal.SIGCONT)
     assert cluster.primary() == target, cluster.dump()
     assert cluster.server_log(primary).count("immediate force wait") > checkpoints
+
+
+@pytest.mark.parametrize("unread_mb", [0, 20])
+def test_stalled_logical_client_does_not_block_a_shutdown(cluster: Cluster, unread_mb: int) -> None:
+    """The client confirms nothing. With unread data, its WAL sender also blocks in a write."""
+    primary = cluster.primary()
+    cluster.sql(primary, f"ALTER ROLE {USER} REPLICATION")
+    with netns.entered(cluster.lab.nodes[primary].namespace):
+        client = psycopg.connect(
+            f"host=127.0.0.1 user={USER} password={PASSWORD} dbname={DATABASE} "
+            "replication=database options=-cwal_sender_timeout=0"
+        )
+    with closing(client), cluster.checked():
+        send = client.pgconn.exec_
+        send(b"DROP PUBLICATION IF EXISTS changes; CREATE PUBLICATION changes")
+        send(b"CREATE_REPLICATION_SLOT stalled TEMPORARY LOGICAL pgoutput")
+        send(b"SELECT pg_logical_emit_message(true, 'test', repeat('x', %d))" % (unread_mb << 20))
+        result = send(
+            b"START_REPLICATION SLOT stalled LOGICAL 0/0 "
+            b"(proto_version '1', publication_names 'changes', messages 'on')"
+        )
+        assert result.status == psycopg.pq.ExecStatus.COPY_BOTH, result.error_message
+        checkpoints = cluster.server_log(primary).count("checkpoint starting: shutdown")
+        cluster.lab.hamgr(primary, "switchover", GROUP, "--yes")
+        cluster.primary(other_than=primary)
+    assert cluster.server_log(primary).count("checkpoint starting: shutdown") > checkpoints
 
 
 def test_crash_during_the_preparation_fails_over_to_the_successor(cluster: Cluster) -> None:

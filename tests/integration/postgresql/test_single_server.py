@@ -455,6 +455,17 @@ def test_monitor_does_not_succeed_while_the_postmaster_hangs(machine: Machine) -
     asyncio.run(scenario())
 
 
+def test_primary_fails_when_its_data_directory_disappears(machine: Machine) -> None:
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            machine.data.rename(machine.base / "moved")
+            await machine.wait(lambda own: own.state == "stopped")
+            assert (await machine.act("monitor", 1)).state is ObservedState.FAILED
+
+    asyncio.run(scenario())
+
+
 def test_private_configuration_file_is_read_without_the_capabilities_of_root(
     machine: Machine,
 ) -> None:
