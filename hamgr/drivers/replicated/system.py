@@ -52,8 +52,12 @@ async def run(
 
 
 def last_lines(output: str) -> str:
-    """Return the last lines of a program's output as one line."""
+    """Return the last lines of a program's output, or its earlier errors, as one line."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]
+    # A program may report its cleanup after the cause, as pg_basebackup does.
+    errors = [line for line in lines if ": error: " in line]
+    if errors and errors[-1] not in lines[-3:]:
+        lines = errors
     return " / ".join(lines[-3:])[-400:]
 
 

@@ -14,6 +14,7 @@ from hamgr.drivers.postgresql.layout import LayoutError, find_layout, read_param
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.store import SLOT_BYTES, StateFile
+from hamgr.drivers.replicated.system import last_lines
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.drivers.units import definition
 from hamgr.model.types import SECOND
@@ -233,3 +234,8 @@ def test_certificate_is_issued_only_if_tls_is_off(
     files = configuration(settings_for(debian))
     files.write()
     assert ("ssl_cert_file" in files.file.read_text()) == is_issued
+
+
+def test_cleanup_messages_do_not_hide_the_error_of_a_program() -> None:
+    output = "pg_basebackup: error: cannot read\n" + "pg_basebackup: removing a directory\n" * 3
+    assert "cannot read" in last_lines(output)
