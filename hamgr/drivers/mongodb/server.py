@@ -244,6 +244,7 @@ class MongodbServer(Server):
         elif hello["secondary"]:
             phase, problem = Phase.REPLICA, "" if "primary" in hello else "there is no primary"
             if not problem and hello.get("passive") and self._awaits_vote(hello["me"]):
+                phase = Phase.RECOVERING
                 problem = "the new member has no vote yet; wait before you stop another member"
         # An election ID ends with the term.
         term = int.from_bytes(hello["electionId"].binary[4:]) if "electionId" in hello else 0
