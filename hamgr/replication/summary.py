@@ -105,8 +105,11 @@ def _replay_problem(policy: Policy, report: Report) -> str:
     if report.is_replaying and report.backlog:
         return f"{left} are left to replay; wait for the replay to finish"
     if report.is_lagging and report.node not in policy.never_promote:
+        effect = "delay a failover"
+        if policy.mode is Mode.STRICT:
+            effect = "make all commits wait after a failover, until it has caught up"
         return (
-            f"the replay lags ({left} left), which can delay a failover; check the node's disk, "
+            f"the replay lags ({left} left), which can {effect}; check the node's disk, "
             "load and long queries"
         )
     return ""

@@ -14,5 +14,5 @@ KNOWN_FAILURES: dict[str, dict[str, str]] = {
 }
 """What goes wrong, by driver and kind of fault."""
 
-REPORTED_ONLY = ("needless clones",)
+REPORTED_ONLY: tuple[str, ...] = ()
 """The counts that do not fail a run yet."""

@@ -10,7 +10,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.drivers.postgresql import listeners, programs, reserves, tls_files, wal
+from hamgr.drivers.postgresql import listeners, programs, reserves, tls_files, volumes, wal
 from hamgr.drivers.postgresql.configuration import Configuration, Role
 from hamgr.drivers.postgresql.connections import observe_connections
 from hamgr.drivers.postgresql.handover import Handover
@@ -62,8 +62,6 @@ BACKLOG_MIN = 1 << 20
 _IDLE = "RecoveryRetrieveRetryInterval"
 """The wait event of a startup process that has no WAL receiver. It reloads before it starts one."""
 _POLL_S = 0.003
-_CHECK_FILE = "pgsql_tmp.hamgr"
-"""pg_basebackup, pg_rewind and pg_checksums skip files with this prefix."""
 
 
 class _Age:
@@ -87,7 +85,7 @@ class PostgresServer:
         self._layout = layout
         self._files = files = Configuration(layout, configure)
         self._postmaster = Postmaster(files, unit)
-        self.disk_check = DiskCheck(layout.data / d / _CHECK_FILE for d in ("pg_wal", "global"))
+        self.disk_check = DiskCheck(partial(volumes.check_files, layout.data))
         self._conninfo = conninfo = (
             f"host='{layout.sockets}' port={files.settings.port} user={files.settings.user} "
             f"dbname=postgres application_name=hamgr options='{SUPERUSER_OPTIONS}'"
@@ -152,12 +150,16 @@ class PostgresServer:
         }
         return {name: value for name, value in details.items() if value}
 
-    async def prepare_handover(self, target: NodeName, within_s: float) -> None:
+    async def prepare_handover(self, target: NodeName, within_s: float, leaving: bool) -> None:
         """Wait for `target` to catch up, and make a checkpoint. Raises ServerError."""
+        service = self._files.service
+        policy, others = service.policy, None
+        if leaving and policy.mode is Mode.STRICT:
+            others = sorted({*policy.members} - {service.node, target, *policy.never_promote})
         # After a promotion, commits wait while a replica fetches the current WAL file twice.
-        is_synchronous = self._files.service.policy.mode is not Mode.ASYNCHRONOUS
+        is_synchronous = policy.mode is not Mode.ASYNCHRONOUS
         checkpoint = partial(self._periodic.checkpoint, switch_wal=is_synchronous)
-        await Handover(self._conninfo, target).prepare(checkpoint, within_s)
+        await Handover(self._conninfo, target, others).prepare(checkpoint, within_s)
 
     async def check_clone(self, source: NodeName) -> None:
         """Raise ServerError or OSError if a clone does not fit, or could not be installed."""
@@ -429,8 +431,8 @@ class PostgresServer:
 
     async def _stop_periodic(self) -> None:
         task, self._periodic_task = self._periodic_task, None
-        if task is not None and task.cancel():
-            await asyncio.wait([task])
+        while task is not None and task.cancel():  # A library may ignore one cancellation.
+            await asyncio.wait([task], timeout=PERIODIC_INTERVAL_S)
 
     async def _restart_periodic(self) -> None:
         await self._stop_periodic()
