@@ -213,6 +213,8 @@ class DeliveryRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The firing conditions that were reported as critical."""
     restarts: Annotated[dict[_Key, float], Meta(max_length=1024)] = {}
     """The Unix time of the last reported restart of each group."""
+    complete_until: float = 0.0
+    """The Unix time before which no problem has ended without a notice; 0 if it is not known."""
 
 
 class ReceiverState(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -6,6 +6,7 @@ import math
 import os
 import sqlite3
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -20,6 +21,7 @@ from hamgr.control import (
     ANOMALIES_MAX,
     AgentStatus,
     Outage,
+    OutageCause,
     ReceiverState,
     Timeline,
     WebState,
@@ -28,10 +30,9 @@ from hamgr.control import (
 from hamgr.files import write_file
 from hamgr.model.event_log import Entry, EntryKind
 from hamgr.model.probes import ProbeKind
-from hamgr.model.types import SECOND, NodeName
+from hamgr.model.types import SECOND, GroupName, NodeName
 from hamgr.monitoring.anomalies import AnomalyDetector, SignalReader
-from hamgr.monitoring.event_log import RECENT_MAX, EventLog, new_entry
-from hamgr.monitoring.failovers import FailoverTracker, is_in_contact
+from hamgr.monitoring.event_log import RECENT_MAX, EventLog, is_in_contact, new_entry
 from hamgr.monitoring.integration import RetryLog
 from hamgr.monitoring.report import Report, build_report
 from hamgr.monitoring.samples import Sample, Sampler, Series
@@ -91,7 +92,8 @@ class Collector:
         """Called in the event loop with each observation. They must not block."""
         self.node = self.latest.host
         """The local node's name, which is remembered while the agent is down."""
-        self.failovers = FailoverTracker()
+        self.failover_counts = Counter[tuple[GroupName, OutageCause]]()
+        """The outages that this process has seen end."""
         self.checkpoint = Checkpoint()
         self._events = EventLog()
         self._copied_revision = 0
@@ -184,16 +186,17 @@ class Collector:
         if status.cluster_id and self.checkpoint.cluster_id not in ("", status.cluster_id):
             # Epochs and revisions begin again in a new cluster.
             self.checkpoint, self._events = Checkpoint(), EventLog()
-        failovers = self.failovers.update(inputs.agent, status)
         if not is_in_contact(inputs.agent, status):
             self._events.interrupt()
             return ()
-        self._events.update(now, status, inputs.agents, failovers)
+        failovers = self._events.update(now, status, inputs.agents)
+        self.failover_counts.update((each.group, each.cause) for each in failovers)
         self.checkpoint = replace(
             self.checkpoint,
             cluster_id=status.cluster_id or self.checkpoint.cluster_id,
             holders=dict(self._events.holders),
             end_to_end=tuple(t.group for t in inputs.expected.targets if t.kind is ProbeKind.CHECK),
+            databases=tuple(group for group, _ in inputs.expected.databases),
         )
         return failovers
 

@@ -12,7 +12,7 @@ from hamgr.config.monitoring import DatadogSettings
 from hamgr.config.web import parse_listener
 from hamgr.control import Outage, OutageCause
 from hamgr.monitoring.collector import Collector, Observation
-from hamgr.monitoring.failovers import describe
+from hamgr.monitoring.event_log import describe
 from hamgr.monitoring.integration import RetryLog
 from hamgr.monitoring.metrics import Family, Value, current_values
 from hamgr.status.model import Health

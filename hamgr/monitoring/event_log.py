@@ -5,15 +5,14 @@ from its peers what they saw in its absence. Readers combine the entries of all 
 """
 
 import secrets
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
-from hamgr.control import AgentStatus, Outage, OutageCause
+from hamgr.control import AgentStatus, Outage, OutageCause, Timeline
 from hamgr.model.event_log import PAGE, TEXT_MAX, Entry, EntryKind
 from hamgr.model.probes import GRACE_S
-from hamgr.model.types import SECOND, GroupName, InstanceState, NodeName
-from hamgr.monitoring.failovers import describe
+from hamgr.model.types import SECOND, GroupName, InstanceState, Instant, NodeName
 from hamgr.status.model import ClusterStatus, GroupRow, Problem, ProblemCode, RequirementState
 
 RECENT_MAX = 600
@@ -23,6 +22,8 @@ _GAP_S = 10.0
 """A state does not continue across a longer pause between two statuses."""
 _CAUSE_WAIT_S = 3.0
 """How long the entry for a move waits for an agent to report the cause."""
+_OVERDUE_S = 3.0
+"""A working primary has a more recent proof that it can commit."""
 _PAGE_POLLS = 2
 """Peers poll at the same rate, so they could miss a page that is offered only once."""
 
@@ -40,6 +41,11 @@ class EventLog:
         self._causes: dict[GroupName, str] = {}
         """The key of the requirement behind each current outage."""
         self._moved_at: dict[GroupName, float] = {}
+        self._stalls: dict[GroupName, Entry] = {}
+        """The overdue proofs of commits. One counts as an outage if a failure follows."""
+        self._first_timeline: Timeline | None = None
+        """The local agent's timeline when the contact began."""
+        self._ended: set[tuple[GroupName, Instant]] = set()
         self._peers: set[NodeName] = set()
         self._pages: list[tuple[Entry, ...]] = []
         self._updated_at = 0.0
@@ -57,15 +63,15 @@ class EventLog:
     def interrupt(self) -> None:
         """End all lasting states, because this node cannot judge the cluster."""
         self._open, self._causes, self._peers = {}, {}, set()
+        self._stalls, self._first_timeline = {}, None
 
     def update(
-        self,
-        now: float,
-        status: ClusterStatus,
-        agents: Mapping[NodeName, AgentStatus],
-        failovers: Iterable[Outage],
-    ) -> None:
-        """Record the status, at the Unix time `now`, of a node that is in contact."""
+        self, now: float, status: ClusterStatus, agents: Mapping[NodeName, AgentStatus]
+    ) -> tuple[Outage, ...]:
+        """Record the status, at the Unix time `now`, of a node that is in contact.
+
+        Return the outages whose end the local agent has just observed.
+        """
         if not 0 <= now - self._updated_at <= _GAP_S:
             self.interrupt()
         previous, self._open, self._updated_at = self._open, {}, now
@@ -73,18 +79,60 @@ class EventLog:
         is_complete = all(node.name in agents for node in status.nodes if node.alive)
         for kind, subject, text, age_s in self._states(status):
             began = now - (age_s if is_complete else min(age_s, GRACE_S))
+            if kind is EntryKind.OUTAGE and subject in self._stalls:
+                began = min(began, self._stalls[subject].began)
             entry = previous.get((kind, subject)) or new_entry(kind, subject, began, text)
             self._open[kind, subject] = entry = replace(entry, ended=now)
             self.add(entry)
+        local = agents.get(status.node or "")
+        failovers = self._newly_ended(local.timeline) if local else ()
         for outage in failovers:
             self._add_move(outage, now)
+            if stall := self._stalls.pop(outage.group, None):
+                self.add(replace(stall, ended=now))
+        self._follow_commits(status, now)
         for group in status.groups:
             self._follow_holder(group, agents, now)
         self._exchange({name: each for name, each in agents.items() if name != status.node})
+        return failovers
 
     def next_page(self) -> tuple[Entry, ...]:
         """Return the entries to offer to the peers until the next poll."""
         return self._pages.pop(0) if self._pages else ()
+
+    def _newly_ended(self, timeline: Timeline) -> tuple[Outage, ...]:
+        """Return each outage once, and only if this node was in contact throughout.
+
+        An isolated or frozen node sees its own failure as an outage of every group.
+        """
+        if self._first_timeline is None or self._first_timeline.run != timeline.run:
+            self._first_timeline = timeline
+        running_since = timeline.running[-1].start if timeline.running else timeline.now
+        ended = {
+            (each.group, each.began): each
+            for each in timeline.outages
+            if each.ended is not None and each.target and each.cause is not OutageCause.UNKNOWN
+            if each.began >= max(self._first_timeline.now, running_since)
+        }
+        known, self._ended = self._ended, set(ended)
+        return tuple(outage for key, outage in ended.items() if key not in known)
+
+    def _follow_commits(self, status: ClusterStatus, now: float) -> None:
+        ages: dict[GroupName, float] = {}
+        for each in (*status.problems, *status.met):
+            if each.code is ProblemCode.NOT_COMMITTING and each.age_s is not None:
+                group = _group_of(each)
+                ages[group] = max(ages.get(group, 0), each.violated_for_s or each.age_s)
+        self._stalls = {
+            group: stall
+            for group, stall in self._stalls.items()
+            if group not in ages and now - stall.ended <= _GAP_S
+        }
+        for group, age_s in ages.items():
+            if age_s >= _OVERDUE_S:
+                text = f"the database of {group} did not commit"
+                stall = new_entry(EntryKind.OUTAGE, group, now - age_s, text)
+                self._stalls[group] = replace(stall, ended=now)
 
     def _states(self, status: ClusterStatus) -> Iterator[tuple[EntryKind, str, str, float]]:
         yield EntryKind.OBSERVED, status.node or "", "", 0
@@ -94,8 +142,10 @@ class EventLog:
         served = {
             _group_of(each) for each in status.met if each.code is ProblemCode.END_TO_END_FAILING
         }
-        for group in (each for each in status.groups if each.name not in served):
+        for group in status.groups:
             own = [each for each in status.problems if _group_of(each) == group.name]
+            if group.name in served:  # A check that only reads passes while commits wait.
+                own = [each for each in own if each.code is ProblemCode.NOT_COMMITTING]
             # Only evidence ends an outage. A probe has none just after a move, for example.
             failing = [each for each in own if each.is_outage] or [
                 each
@@ -106,8 +156,9 @@ class EventLog:
                 cause = max(failing, key=lambda each: each.violated_for_s or 0)
                 self._causes[group.name] = cause.key
                 yield EntryKind.OUTAGE, group.name, cause.text, cause.violated_for_s or 0
-            elif group.is_unmonitored or any(
-                each.state is InstanceState.BLOCKED for each in group.services
+            elif group.name not in served and (
+                group.is_unmonitored
+                or any(each.state is InstanceState.BLOCKED for each in group.services)
             ):
                 yield EntryKind.UNVERIFIED, group.name, "", 0
 
@@ -162,6 +213,32 @@ class EventLog:
         for entry in (entry for name in recording for entry in peers[name].web.entries):
             if not any(seen.began <= entry.began and entry.ended <= seen.ended for seen in own):
                 self.add(entry)
+
+
+def is_in_contact(agent: AgentStatus | None, status: ClusterStatus) -> bool:
+    """Return whether the local node reaches a majority of the voters, or has a valid lease."""
+    if agent is None or agent.snapshot is None:
+        return False
+    return (
+        2 * (status.voters_reachable or 0) > (status.voters or 0) or agent.snapshot.lease_left > 0
+    )
+
+
+def describe(outage: Outage) -> str:
+    """Return one sentence about an outage that has ended."""
+    if outage.cause is OutageCause.UNKNOWN:
+        return (
+            f"{outage.group} moved from {outage.origin} to {outage.target} while this node was "
+            "out of contact; run `hamgr history --plan` for the cause"
+        )
+    seconds = ((outage.ended or outage.began) - outage.began) / SECOND
+    cause = ": ".join(filter(None, (outage.cause.replace("_", " "), outage.detail)))
+    event = (
+        f"restarted on {outage.target}"
+        if outage.origin == outage.target
+        else f"moved from {outage.origin} to {outage.target}"
+    )
+    return f"{outage.group} {event} and was down for {seconds:.2f} s ({cause})"
 
 
 def new_entry(kind: EntryKind, subject: str, at: float, text: str) -> Entry:

@@ -12,7 +12,7 @@ from hamgr.control import AgentStatus, OutageCause
 from hamgr.model.types import CheckState, InstanceState
 from hamgr.monitoring.anomalies import SIGNALS
 from hamgr.monitoring.collector import Collector, Observation
-from hamgr.monitoring.failovers import is_in_contact
+from hamgr.monitoring.event_log import is_in_contact
 from hamgr.monitoring.links import link_counts, round_trips_s, zookeeper_latency_s
 from hamgr.ports import BackendState, BackendStatus
 from hamgr.status.model import (
@@ -103,7 +103,7 @@ def current_values(collector: Collector) -> Iterator[Value]:
     for group in status.groups:
         for cause in OutageCause:
             if cause is not OutageCause.UNKNOWN:
-                count = collector.failovers.counts[group.name, cause]
+                count = collector.failover_counts[group.name, cause]
                 yield Value(Family.GROUP_FAILOVERS_TOTAL, count, (group.name, cause.value))
     anomalies = Counter(anomaly.signal for anomaly in agent.web.anomalies)
     for signal in SIGNALS:

@@ -87,7 +87,11 @@ def _summary(report: Report) -> Iterator[str]:
     if not report.groups:
         return
     summary, checked = report.summary, ", ".join(report.summary.end_to_end)
-    basis = f"the end-to-end check of {checked}" if checked else "the probes of all groups"
+    basis = (
+        f"the end-to-end check of {checked} and any databases"
+        if checked
+        else "the probes of all groups"
+    )
     yield f"Users served: {_percent(summary.uptime_percent)}, according to {basis}"
     if summary.outages:
         total, longest = format_duration(summary.down_s), format_duration(summary.longest_s)

@@ -17,7 +17,14 @@ from hamgr.model.types import GroupName
 from hamgr.monitoring.availability import BOOT_S, Interval, State, clip, overlay, served
 from hamgr.monitoring.incidents import Incident, incidents
 from hamgr.monitoring.samples import Metric, Series
-from hamgr.monitoring.store import BUCKET_S, ObservedOutage, ObservedPeriod, Point, Store
+from hamgr.monitoring.store import (
+    BUCKET_S,
+    Checkpoint,
+    ObservedOutage,
+    ObservedPeriod,
+    Point,
+    Store,
+)
 
 STEPS_MAX = 120
 """The largest number of points in a plot."""
@@ -68,7 +75,7 @@ class Summary(Struct, frozen=True, kw_only=True):
     """The availability for users, who are served while all groups that count are."""
 
     end_to_end: tuple[GroupName, ...]
-    """The groups with an end-to-end check. If there are none, all groups count."""
+    """The groups with an end-to-end check. They and the databases count, or else all groups."""
     uptime_percent: float | None
     down_s: float
     outages: int
@@ -127,7 +134,7 @@ def build_report(store: Store, since: float, until: float) -> Report:
         until=until,
         first_step=steps.start,
         step_s=step_s,
-        summary=_summary(states, store.checkpoint().end_to_end),
+        summary=_summary(states, store.checkpoint()),
         groups=tuple(groups),
         incidents=tuple(
             incidents([e for e in entries if e.ended >= since and e.began <= until], states)
@@ -135,9 +142,11 @@ def build_report(store: Store, since: float, until: float) -> Report:
     )
 
 
-def _summary(states: Mapping[GroupName, list[Interval]], checked: Sequence[GroupName]) -> Summary:
-    end_to_end = tuple(name for name in checked if name in states)
-    parts = [part for name in end_to_end or states for part in states[name]]
+def _summary(states: Mapping[GroupName, list[Interval]], checkpoint: Checkpoint) -> Summary:
+    end_to_end = tuple(name for name in checkpoint.end_to_end if name in states)
+    # A check misses a brief failover, and one that only reads also misses commits that wait.
+    counted = states.keys() & {*end_to_end, *checkpoint.databases} if end_to_end else states
+    parts = [part for name in counted for part in states[name]]
     known = overlay(
         *([p for p in parts if p.state == state] for state in ("down", "unknown", "up"))
     )

@@ -85,6 +85,8 @@ class Checkpoint(Struct, frozen=True, kw_only=True):
     """One for each receiver."""
     end_to_end: tuple[GroupName, ...] = ()
     """The groups that have an end-to-end check."""
+    databases: tuple[GroupName, ...] = ()
+    """The groups that have a database."""
 
 
 class Store:

@@ -52,7 +52,9 @@ def monitoring_units(config: Config, node: NodeName) -> tuple[str, ...]:
     """Return the unit that keeps the event log and sends alerts, if the node can run it."""
     unit = "hamgr-web.service"
     directories = (_UNIT_DIRECTORY, Path("/usr/lib/systemd/system"))
-    is_installed = find_spec("litestar") and any((each / unit).is_file() for each in directories)
+    # A masked unit is a link to /dev/null, and `systemctl enable` fails for it.
+    file = next((each / unit for each in directories if (each / unit).exists()), None)
+    is_installed = find_spec("litestar") and file and file.is_file()
     return (unit,) if is_installed and not config.node[node].witness else ()
 
 

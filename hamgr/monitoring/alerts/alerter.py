@@ -10,7 +10,7 @@ from hamgr.model.types import SECOND
 from hamgr.monitoring.alerts.delivery import Outbox, receivers
 from hamgr.monitoring.alerts.policy import AlertPolicy
 from hamgr.monitoring.collector import Collector, Observation
-from hamgr.monitoring.failovers import is_in_contact
+from hamgr.monitoring.event_log import is_in_contact
 
 
 class Alerter:

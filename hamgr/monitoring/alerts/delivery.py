@@ -64,6 +64,10 @@ def receivers(settings: AlertSettings) -> list[Receiver]:
             if url and not url.startswith("#"):
                 name = f"line {number} of {settings.urls_file}"
                 found.append(Receiver(name, partial(_run_apprise, url)))
+        if not found:
+            raise IntegrationError(
+                f"{settings.urls_file} has no URL; add one, and run `systemctl restart hamgr-web`"
+            )
     return found
 
 
@@ -140,7 +144,7 @@ class Outbox:
                 "cannot send %s to %s: %s; retrying in %g s", notice.key, name, error, pause_s
             )
             await asyncio.sleep(pause_s)
-        log.info("not sending %s to %s, because the sender has changed", notice.key, name)
+        log.info("not sending %s to %s, because the queue is outdated", notice.key, name)
 
     def _log_dropped(self, notice: Notice) -> None:
         log.error(

@@ -1,18 +1,24 @@
 """Defines notices, and derives the conditions that deserve one from the cluster status."""
 
 import hashlib
-from collections.abc import Iterator
+import time
+from collections.abc import Collection, Iterator, Sequence
 from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
 from hamgr.control import KEY_MAX
-from hamgr.model.event_log import EntryKind
+from hamgr.model.event_log import Entry, EntryKind
 from hamgr.monitoring.collector import Observation
+from hamgr.status.codes import OUTAGES
+from hamgr.status.formatting import format_duration
 from hamgr.status.model import Health, ProblemCode
 
 Severity = Literal["info", "warning", "critical"]
 TROUBLESHOOTING = "file:///usr/share/doc/hamgr/manual/reference/troubleshooting.md"
+OVERFLOW = "too_many_alerts"
+"""The key of the condition that stands for those beyond the size of the delivery record."""
+_LISTED_MAX = 20
 
 
 class Notice(Struct, frozen=True, kw_only=True):
@@ -61,12 +67,53 @@ def conditions(observation: Observation) -> dict[str, Condition]:
     return found
 
 
+def ended_problems(
+    observation: Observation, since: float, minimum_s: float, known: Collection[str]
+) -> Condition | None:
+    """Summarize the problems and outages of at least `minimum_s` that ended after `since`.
+
+    The conditions with the `known` keys have their own notices, and are omitted.
+    """
+    parts = (key.split("/") for key in known)
+    down = {group for code, *subject in parts if code in OUTAGES for group in subject[:1]}
+
+    def is_unreported(entry: Entry) -> bool:
+        if entry.kind is EntryKind.OUTAGE:
+            return entry.subject not in down
+        is_wanted = entry.subject.partition("/")[0] == ProblemCode.MAINTENANCE
+        is_known = _shortened(entry.subject) in known
+        return entry.kind is EntryKind.PROBLEM and not (is_wanted or is_known)
+
+    found = {
+        (entry.kind, entry.subject): Condition(
+            "critical" if entry.kind is EntryKind.OUTAGE else "warning",
+            f"{entry.kind} at {time.strftime('%H:%M:%S %Z', time.localtime(entry.began))} "
+            f"for {format_duration(entry.ended - entry.began)}: {entry.text}",
+        )
+        for entry in observation.entries
+        if since < entry.ended < observation.time and entry.ended - entry.began >= minimum_s
+        if is_unreported(entry)
+    }
+    heading = "these problems ended before an alert was delivered; run `hamgr history`"
+    return combined(heading, list(found.values())) if found else None
+
+
+def combined(heading: str, several: Sequence[Condition]) -> Condition:
+    """Return one condition that lists the most severe of one or more."""
+    ordered = sorted(several, key=lambda each: each.severity != "critical")
+    lines = [heading, *(each.text for each in ordered[:_LISTED_MAX])]
+    if len(ordered) > _LISTED_MAX:
+        lines.append(f"and {len(ordered) - _LISTED_MAX} more")
+    return Condition(ordered[0].severity, "\n".join(lines))
+
+
 def recovery_text(key: str) -> str:
     """Return the text of the notice that the condition with this key has ended."""
     kind, _, subject = key.partition("/")
     texts: dict[str, str] = {
         ProblemCode.NODE_OFFLINE: f"{subject} is online again, or was removed",
         ProblemCode.GROUP_NOT_RUNNING: f"{subject} is running again, in maintenance, or removed",
+        OVERFLOW: "each problem has its own alert again",
         "anomaly": f"{subject} is within its usual range again",
     }
     return texts.get(kind, f"`hamgr status` no longer shows the problem {key}")

@@ -15,9 +15,17 @@ from msgspec.structs import replace
 from hamgr.control import FIRING_MAX, DeliveryRecord, ReceiverState, WebState
 from hamgr.model.event_log import EntryKind
 from hamgr.model.types import NodeName
-from hamgr.monitoring.alerts.notices import Condition, Notice, conditions, recovery_text
+from hamgr.monitoring.alerts.notices import (
+    OVERFLOW,
+    Condition,
+    Notice,
+    combined,
+    conditions,
+    ended_problems,
+    recovery_text,
+)
 from hamgr.monitoring.collector import Observation
-from hamgr.monitoring.failovers import is_in_contact
+from hamgr.monitoring.event_log import is_in_contact
 
 TAKEOVER_S = 3.0
 """How long the sender must be absent, and how long a new sender waits for a concurrent takeover."""
@@ -27,8 +35,8 @@ CONTACT_GRACE_S = 15.0
 """Added to the delay before a node reports its own loss of contact, to allow for a restart."""
 EVENT_AGE_MAX_S = 86400.0
 """Older events are not sent."""
-_SAME_RESTART_S = 3.0
-"""How much the times that two nodes give for one restart may differ."""
+_SAME_EVENT_S = 3.0
+"""How much the times that two nodes give for one event may differ."""
 
 
 class Due(NamedTuple):
@@ -59,7 +67,7 @@ class AlertPolicy:
         self._able_at: dict[NodeName, tuple[float, bool]] = {}
         """When each peer last reported that it can send, and whether its attempts were failing."""
         self._no_sender_since: float | None = None
-        self._send_from = 0.0
+        self._send_from = self._started_at = 0.0
         self._contact_changed_at: float | None = None
         self._has_reported_no_contact = False
         self._present_since: dict[str, float] = {}
@@ -70,8 +78,14 @@ class AlertPolicy:
         self.published = max(self.published, record, key=_rank)
 
     def is_current(self, record: DeliveryRecord | None) -> bool:
-        """Return whether a queued notice is still this node's to send."""
-        return record is None or _rank(record)[:2] == _rank(self._record)[:2]
+        """Return whether the first queued notice is still this node's to send.
+
+        It is not if an earlier notice was given up, because its record lists that as delivered.
+        """
+        return record is None or (
+            _rank(record)[:2] == _rank(self._record)[:2]
+            and record.sequence <= self.published.sequence + 1
+        )
 
     def repeat_undelivered(self) -> None:
         """Make the notices that no receiver has accepted due again. None may be queued."""
@@ -80,6 +94,7 @@ class AlertPolicy:
     def update(self, observation: Observation, now_s: float) -> list[Due]:
         """Return the notices that have become due at the monotonic time `now_s`."""
         self._node = observation.status.node or self._node
+        self._started_at = self._started_at or observation.time
         in_contact = is_in_contact(observation.agent, observation.status)
         if in_contact != self.can_send or self._contact_changed_at is None:
             self._contact_changed_at = now_s
@@ -93,6 +108,9 @@ class AlertPolicy:
             return due
         self._elect(observation, now_s)
         current = conditions(observation)
+        if surplus := [each for key, each in current.items() if not self._has_room(key, each)]:
+            heading = "too many alerts fire, so these problems have none; run `hamgr status`"
+            current[OVERFLOW] = combined(heading, surplus)
         self._present_since = {key: self._present_since.get(key, now_s) for key in current}
         self._absent_since = {
             key: self._absent_since.get(key, now_s)
@@ -101,6 +119,7 @@ class AlertPolicy:
         }
         if self._record.sender == self._node and now_s >= self._send_from:
             due += self._event_notices(observation)
+            due += self._late_notices(observation, current)
             due += self._condition_notices(observation, current, now_s)
         return due
 
@@ -134,7 +153,12 @@ class AlertPolicy:
         elif self._no_sender_since is None:
             self._no_sender_since = now_s
         elif now_s - self._no_sender_since >= TAKEOVER_S:
-            taken = replace(self.published, takeovers=self._record.takeovers + 1, sender=self._node)
+            taken = replace(
+                self.published,
+                takeovers=self._record.takeovers + 1,
+                sender=self._node,
+                complete_until=self.published.complete_until or self._started_at,
+            )
             self._record = self.published = taken
             self._send_from = now_s + TAKEOVER_S
 
@@ -144,7 +168,7 @@ class AlertPolicy:
             group, record = entry.subject, self._record
             if group not in groups or observation.time - entry.ended > EVENT_AGE_MAX_S:
                 continue
-            is_new = entry.ended > record.restarts.get(group, 0) + _SAME_RESTART_S
+            is_new = entry.ended > record.restarts.get(group, 0) + _SAME_EVENT_S
             if entry.epoch > record.epochs.get(group, 0):
                 record = replace(record, epochs={**record.epochs, group: entry.epoch})
             elif entry.kind is EntryKind.RESTART and is_new:
@@ -164,6 +188,28 @@ class AlertPolicy:
                 restarts={name: at for name, at in record.restarts.items() if name in groups},
             )
 
+    def _late_notices(
+        self, observation: Observation, current: dict[str, Condition]
+    ) -> Iterator[Due]:
+        record, now = self._record, observation.time
+        since = max(record.complete_until or self._started_at, now - EVENT_AGE_MAX_S)
+        minimum_s = self._delay_s + _SAME_EVENT_S
+        if ended := ended_problems(observation, since, minimum_s, {*record.firing, *current}):
+            notice = self._notice(
+                observation,
+                state="event",
+                key=f"ended/{int(now)}",
+                severity=ended.severity,
+                text=ended.text,
+            )
+            yield self._due(notice, complete_until=now)
+
+    def _has_room(self, key: str, condition: Condition) -> bool:
+        """Warnings leave room for critical alerts, and those for the notice of the overflow."""
+        firing = self._record.firing
+        limit = FIRING_MAX - 1 if condition.severity == "critical" else FIRING_MAX // 2
+        return len(firing) < (FIRING_MAX if key == OVERFLOW else limit) or key in firing
+
     def _condition_notices(
         self, observation: Observation, current: dict[str, Condition], now_s: float
     ) -> Iterator[Due]:
@@ -173,9 +219,7 @@ class AlertPolicy:
             is_critical = severity == "critical"
             if key in (critical if is_critical else firing):
                 continue
-            # Warnings leave room for critical alerts.
-            has_room = key in firing or len(firing) < FIRING_MAX // (1 if is_critical else 2)
-            if has_room and max(now_s - since, outage_s) >= self._delay_s:
+            if self._has_room(key, current[key]) and max(now_s - since, outage_s) >= self._delay_s:
                 notice = self._notice(
                     observation, state="firing", key=key, severity=severity, text=text, link=link
                 )
@@ -192,7 +236,9 @@ class AlertPolicy:
                 )
                 remaining = tuple(other for other in self._record.firing if other != key)
                 critical = tuple(other for other in self._record.critical if other != key)
-                yield self._due(notice, firing=remaining, critical=critical)
+                yield self._due(
+                    notice, firing=remaining, critical=critical, complete_until=observation.time
+                )
 
     def _contact_notices(self, observation: Observation, unchanged_s: float) -> Iterator[Due]:
         node = self._node or observation.host

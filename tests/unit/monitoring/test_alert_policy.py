@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from hamgr.control import DeliveryRecord, Outage, OutageCause, WebState
+from hamgr.control import FIRING_MAX, DeliveryRecord, Outage, OutageCause, Timeline, WebState
 from hamgr.monitoring.alerts.policy import AlertPolicy
 from hamgr.monitoring.collector import Observation
 from hamgr.monitoring.event_log import EventLog
@@ -66,7 +66,10 @@ class Cluster:
     ) -> Observation:
         reachable = {node} if node in self.isolated else states.keys() - self.isolated
         view = snapshot(lease_left=0)
-        agents = {name: status(view, node=name, web=states[name]) for name in reachable}
+        timeline = Timeline(now=0, outages=failovers)
+        agents = {
+            name: status(view, node=name, web=states[name], timeline=timeline) for name in reachable
+        }
         problems = [degraded(ProblemCode.NODE_OFFLINE, n, "") for n in NODES if n not in reachable]
         problems += [failed(ProblemCode.GROUP_NOT_RUNNING, "crm", "")] * (not self.is_running)
         cluster = ClusterStatus(
@@ -92,7 +95,7 @@ class Cluster:
             ),
         )
         if len(reachable) > 1:
-            self.logs[node].update(self._now, cluster, agents, failovers)
+            self.logs[node].update(self._now, cluster, agents)
         local, entries = agents.pop(node), tuple(self.logs[node].recent.values())
         return Observation(
             time=self._now, status=cluster, agent=local, samples={}, peers=agents, entries=entries
@@ -228,3 +231,37 @@ def test_event_is_sent_once_after_new_alert_settings(origin: str) -> None:
         cluster.policies = {node: AlertPolicy("crm", 10) for node in NODES}
         cluster.run(20)
     assert cluster.sent.total() == 1
+
+
+def test_problem_that_ended_without_an_alert_is_sent_once_after_a_restart() -> None:
+    cluster = Cluster()
+    cluster.is_delivering = cluster.is_running = False
+    cluster.run(40)
+    cluster.is_running = True
+    cluster.run(20)
+    cluster.is_delivering = True
+    for _ in range(2):
+        cluster.policies = {node: AlertPolicy("crm", 10) for node in NODES}
+        cluster.run(20)
+    assert [key.partition("/")[0] for _, key in cluster.sent.elements()] == ["ended"]
+
+
+def test_later_notice_does_not_mark_a_dropped_one_as_delivered() -> None:
+    cluster = Cluster()
+    cluster.without_receivers, cluster.is_running = set(NODES), False
+    cluster.run(20, failover("n2"))
+    (node, first), (_, second) = cluster.queued
+    assert not cluster.policies[node].is_current(second)
+    cluster.policies[node].delivered(first)
+    assert cluster.policies[node].is_current(second)
+
+
+def test_problems_beyond_the_limit_share_one_alert_that_escalates() -> None:
+    cluster = Cluster()
+    for times, severity in enumerate((degraded, failed), 1):
+        cluster.problems = [
+            severity(ProblemCode.CHECK_FAILING, str(n), "") for n in range(FIRING_MAX + 1)
+        ]
+        cluster.run(25)
+        assert cluster.sent["firing", "too_many_alerts"] == times
+    assert len(cluster.states["n1"].record.firing) <= FIRING_MAX

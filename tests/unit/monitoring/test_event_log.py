@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from hamgr.cli.history import history
-from hamgr.control import WebState
+from hamgr.control import Outage, OutageCause, Timeline, WebState
 from hamgr.model.event_log import EntryKind
 from hamgr.model.types import Maintenance
 from hamgr.monitoring.event_log import EventLog, new_entry
@@ -29,6 +29,7 @@ GOOD = ClusterStatus(
     groups=(GROUP,),
 )
 CHECK = ProblemCode.END_TO_END_FAILING, "crm/users"
+COMMITS = ProblemCode.NOT_COMMITTING, "crm/db"
 BAD = replace(GOOD, problems=(replace(failed(*CHECK, "status 503"), violated_for_s=4),))
 
 
@@ -45,7 +46,7 @@ def record(*phases: tuple[int, int, ClusterStatus]) -> EventLog:
     log = EventLog()
     for first, last, seen in phases:
         for second in range(first, last + 1):
-            log.update(START + second, seen, {}, ())
+            log.update(START + second, seen, {})
     return log
 
 
@@ -94,8 +95,8 @@ def test_returning_node_copies_what_it_missed(store: Store) -> None:
     peer, own = record((104, 140, BAD), (141, 199, GOOD)), EventLog()
     for now in range(START + 200, START + 204):
         agent = status(snapshot(), web=WebState(is_running=True, entries=peer.next_page()))
-        own.update(now, replace(GOOD, node="n2"), {"n1": agent}, ())
-        peer.update(now, GOOD, {"n2": replace(agent, web=WebState(is_running=True))}, ())
+        own.update(now, replace(GOOD, node="n2"), {"n1": agent})
+        peer.update(now, GOOD, {"n2": replace(agent, web=WebState(is_running=True))})
     save(store, own)
     assert report(store).down_s == 40
 
@@ -116,3 +117,27 @@ def test_history_has_one_line_for_what_two_nodes_saw(
 
     assert shown() == [("status 503", {"crm": 40}), ("by alice", {})]
     assert shown("--since", "5m") == [("by alice", {})]
+
+
+@pytest.mark.parametrize("checked", ["crm", "web"])
+def test_waiting_commits_count_although_the_check_passes(store: Store, checked: str) -> None:
+    observe(store, "a", [(0, 1000)])
+    for at in (START, START + 1000):
+        store.add_samples(at, [checked], {})
+    passing = met(ProblemCode.END_TO_END_FAILING, f"{checked}/users")
+    log = record((10, 50, replace(GOOD, problems=(failed(*COMMITS, ""),), met=(passing,))))
+    store.add_entries(log.unsaved.values(), Checkpoint(end_to_end=(checked,), databases=("crm",)))
+    assert build_report(store, START, START + 1000).summary.down_s == 40
+
+
+@pytest.mark.parametrize(("sequel", "down_s"), [("failover", 6), ("outage", 6), ("recovery", 0)])
+def test_hung_disk_counts_from_the_last_proof(store: Store, sequel: str, down_s: int) -> None:
+    observe(store, "a", [(0, 1000)])
+    log = record(*((100 + s, 100 + s, replace(GOOD, met=(met(*COMMITS, s),))) for s in range(6)))
+    cause = OutageCause.LOCAL_FAILURE
+    move = Outage(group="crm", cause=cause, origin="n2", target="n1", epoch=2, began=0, ended=1)
+    agent = status(snapshot(), timeline=Timeline(now=0, outages=(move,) * (sequel == "failover")))
+    problems = (failed(ProblemCode.GROUP_NOT_RUNNING, "crm", ""),) * (sequel == "outage")
+    log.update(START + 106, replace(GOOD, problems=problems), {"n1": agent})
+    save(store, log)
+    assert report(store).down_s == down_s
