@@ -279,6 +279,8 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     """The earliest expiry time (UTC, ISO 8601) in each of the agent's certificate files."""
     service_certificates: dict[str, str] = field(default_factory=dict)
     """The same for the certificates of services, with "" for a file that cannot be read."""
+    has_filter_failed: bool = False
+    """The last run of hamgr-zookeeper-filter.service has failed."""
     expected: Expectations | None = None
     """None in the status of a peer, and from an agent of version 0.2."""
     probes: tuple[ProbeStatus, ...] = ()

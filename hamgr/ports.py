@@ -299,8 +299,10 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     """The problem gets the code `not_replicating` instead of `service_problem`."""
     backends: tuple[BackendStatus, ...] = ()
     """The backends, if the service is a load balancer."""
-    crashes: int = 0
-    """How often the driver itself has restarted a crashed server in the last five minutes."""
+    crash_times: tuple[Instant, ...] = ()
+    """When a server that the driver itself restarts has crashed in the last five minutes."""
+    certificates: dict[str, str] = {}
+    """The expiry time (UTC, ISO 8601) of each file that the server's own settings name."""
     archive_error: str = ""
     """Why a database's log is not archived."""
     installation_error: str = ""
@@ -648,6 +650,7 @@ class AdapterStatus(Struct, frozen=True, kw_only=True):
     certificates: dict[str, str] = {}
     service_certificates: dict[str, str] = {}
     macs: tuple[str, ...] = ()
+    has_filter_failed: bool = False
 
 
 class Diagnostics(Protocol):

@@ -87,6 +87,7 @@ class StatusReporter:
             expected=ports.probes.expectations(),
             probes=ports.probes.statuses(),
             macs=adapters.macs,
+            has_filter_failed=adapters.has_filter_failed,
             counters={**adapters.counters, "recorder": {"lost": self._recorder.lost}},
             fence_tests=dict(ports.fence_tests.last()),
             fence_test_interval_s=config.fence_test_interval / SECOND,

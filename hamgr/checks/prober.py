@@ -259,7 +259,8 @@ def placements(plan: ProbePlan, topology: ClusterTopology) -> Iterator[tuple[Gro
         holder, epoch = (granted.node, granted.epoch) if granted and granted.epoch else ("", 0)
         candidates = dict.fromkeys((*plan.nodes[name], *plan.voters))
         others = [node for node in candidates if node != holder and node in topology.reachable]
-        yield name, Placement(holder, epoch, tuple(others[:OBSERVERS_MAX]))
+        active = tuple(each.node for each in instances if each.up)
+        yield name, Placement(holder, epoch, tuple(others[:OBSERVERS_MAX]), active)
 
 
 def jobs(
@@ -277,14 +278,15 @@ def jobs(
             if nodes and nodes[index % len(nodes)] == node:
                 yield (Duty(target),)
         elif placement := placed.get(target.group):
-            holder, epoch, observers = placement
+            holder, epoch, observers, active = placement
             # The only node of a group may also be the only one on its network.
-            observes = node in observers or plan.nodes[target.group] == (node,)
+            is_only_node = plan.nodes[target.group] == (node,)
+            observes = is_only_node or (node in observers and node != target.node)
             if target.kind is ProbeKind.ARP and (observes or node == holder):
                 swept.append(Duty(target, epoch, expects_answer=holder not in ("", node)))
             elif target.kind is ProbeKind.CHECK and observes:
                 yield (Duty(target, epoch),)
-            elif holder and observes:
+            elif observes and (target.node in active if target.node else holder):
                 swept.append(Duty(target, epoch))
     if swept:
         yield tuple(swept)

@@ -24,6 +24,8 @@ class Placement(NamedTuple):
     """Empty for a clone, and if the group is not active."""
     epoch: Epoch
     observers: tuple[NodeName, ...]
+    active: tuple[NodeName, ...] = ()
+    """The nodes on which the group is up."""
 
 
 class Complaint(Struct, frozen=True, kw_only=True):

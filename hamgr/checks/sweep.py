@@ -63,7 +63,7 @@ class _Sweep:
         """Open what a question needs. Return the function that sends its request, if any."""
         host = question.target.host.partition("%")[0]
         try:
-            if not question.interface:
+            if not (question.interface or question.target.node):
                 raise OSError("this node has no interface in the VIP's subnet")
             address = ip_address(host)
             if address.version == 6 and address.is_link_local:

@@ -8,7 +8,7 @@ from pathlib import Path
 from hamgr.client import agent
 from hamgr.model.types import GroupName, NodeName
 from hamgr.replication.model import State
-from hamgr.replication.summary import LAST_FLUSH, OPERATION, PENDING_RESTART, MemberSummary, Summary
+from hamgr.replication.summary import OPERATION, PENDING_RESTART, MemberSummary, Summary
 
 Progress = Callable[[str], None]
 _POLL_S = 0.2
@@ -125,9 +125,5 @@ def describe(member: MemberSummary) -> str:
 
 def notes(member: MemberSummary) -> str:
     """Return a member's problem and details, as one line."""
-    details = (
-        f"{name.replace('_', ' ')}: {value}"
-        for name, value in member.details.items()
-        if name != LAST_FLUSH
-    )
+    details = (f"{name.replace('_', ' ')}: {value}" for name, value in member.details.items())
     return "; ".join(filter(None, (member.problem, *details)))

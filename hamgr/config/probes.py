@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import ip_address
+from itertools import product
 
 from hamgr.checks.settings import ProbePlan
 from hamgr.config.schema import Config, Service, Vip
@@ -13,6 +14,7 @@ from hamgr.model.spec import MANDATORY
 from hamgr.model.types import SECOND, GroupName, NodeName
 from hamgr.options.issues import Issues, closest_match
 from hamgr.options.secrets import SecretFileError, resolve_path
+from hamgr.options.values import Address
 
 MOVE_AFTER_MIN = 5 * SECOND
 VIPS_MAX = 64
@@ -91,11 +93,15 @@ def _targets(config: Config) -> Iterator[Target]:
             host = vip.label.partition("/")[0]
             yield Target(kind=ProbeKind.ARP, group=name, host=host)
             yield Target(kind=ProbeKind.PING, group=name, host=host)
-            ports = {each.port: each.is_balancer for each in offers if _listens_on(each, vip)}
+            ports = {
+                each.port: each.is_balancer for each in offers if _listens_on(each, vip.address.ip)
+            }
             for port, is_proxy in ports.items():
                 yield Target(
                     kind=ProbeKind.PORT, group=name, host=host, port=port, must_accept=is_proxy
                 )
+        if not any(_uses_vips_of(config, name, other) for other in config.group):
+            yield from _node_ports(config, name)
         if check := config.check.get(group.end_to_end_check):
             yield Target(
                 kind=ProbeKind.CHECK,
@@ -124,19 +130,41 @@ def _probed_vips(config: Config, name: GroupName) -> list[Vip]:
     return list(dict.fromkeys((*one_per_subnet.values(), *vips)))[:share]
 
 
+def _node_ports(config: Config, name: GroupName) -> Iterator[Target]:
+    """Yield the ports of a group whose clients connect to the nodes' own addresses."""
+    group = config.group[name]
+    for offer, node in product(map(_offer, group.service), group.nodes):
+        usable = (each for each in config.node[node].addresses if not each.is_link_local)
+        if host := next((str(each) for each in usable if _listens_on(offer, each)), ""):
+            yield Target(
+                kind=ProbeKind.PORT,
+                group=name,
+                host=host,
+                port=offer.port,
+                node=node,
+                must_accept=offer.is_balancer,
+            )
+
+
 def _offers_at_vips(config: Config, name: GroupName) -> Iterator[Offer]:
-    """Yield the offers of a group, and of the groups without VIPs that share its node."""
+    for other, group in config.group.items():
+        if _uses_vips_of(config, other, name):
+            yield from map(_offer, group.service)
+
+
+def _uses_vips_of(config: Config, name: GroupName, owner: GroupName) -> bool:
+    """Return whether a group is the owner of VIPs, or has none and shares the owner's node."""
 
     def follows(first: GroupName, second: GroupName) -> bool:
         constraints = config.group[first].colocate_with
         return any(each.group == second and each.score >= MANDATORY for each in constraints)
 
-    for other, group in config.group.items():
-        if other == name or (not group.vips and (follows(name, other) or follows(other, name))):
-            yield from map(_offer, group.service)
+    if config.group[name].vips:
+        return name == owner
+    return bool(config.group[owner].vips) and (follows(name, owner) or follows(owner, name))
 
 
-def _listens_on(offer: Offer, vip: Vip) -> bool:
+def _listens_on(offer: Offer, host: Address) -> bool:
     address = ip_address(offer.address)
-    is_wildcard = address.is_unspecified and address.version >= vip.address.version
-    return bool(offer.port) and (is_wildcard or address == vip.address.ip)
+    is_wildcard = address.is_unspecified and address.version >= host.version
+    return bool(offer.port) and (is_wildcard or address == host)

@@ -69,6 +69,7 @@ from hamgr.ports import (
     ReloadNote,
     Timer,
 )
+from hamgr.provision.zookeeper import FILTER_FAILED
 
 
 class Adapters:
@@ -420,6 +421,7 @@ class _Diagnostics:
             certificates=adapters.certificates.times(),
             service_certificates=adapters.service_certificates.times(),
             macs=adapters.addresses.macs(),
+            has_filter_failed=FILTER_FAILED.exists(),
             counters={
                 "heartbeats": dict(transport.counters()),
                 "dropped_last_minute": dict(transport.recent_drops()),

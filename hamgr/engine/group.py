@@ -456,7 +456,7 @@ class LocalGroup:
         """
         blocked = [service for service in self.services if service.blocked]
         for service in self.services:
-            service.clear()
+            service.clear(now)
         self.failure_reason = None
         self._drop_obsolete_stop_failure()
         if in_maintenance or self.mode.is_frozen:

@@ -187,6 +187,7 @@ def _group(managed: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
                 name=service.spec.name,
                 state=service.status,
                 crashes=sum(now - at < CRASH_WINDOW for at in service.crash_times),
+                cleared_at=service.cleared_at,
                 reason=service.reason,
                 failures=service.failures(now),
                 failed_monitors=service.failed_monitors,

@@ -273,6 +273,8 @@ class LocalService:
         """The last failure was that of a working primary."""
         self.crash_times: list[Instant] = []
         """When the service last failed after it had worked. This is only displayed."""
+        self.cleared_at: Instant = 0
+        """The time of the last `hamgr clear`. This is only displayed."""
         self.failure_times: list[Instant] = []
         """The failures that count toward the restart limit, oldest first."""
         self.has_worked = False
@@ -693,9 +695,9 @@ class LocalService:
         self.has_worked = True
         self.start_at = 0
 
-    def clear(self) -> None:
+    def clear(self, now: Instant) -> None:
         """Forget all failures and delays, and unblock the service (`hamgr clear`)."""
-        self.failure_times, self.crash_times = [], []
+        self.failure_times, self.crash_times, self.cleared_at = [], [], now
         self.blocked = False
         self.reason = self.last_error = ""
         self.retry_at = self.start_at = 0

@@ -1,5 +1,6 @@
 """The probes by which agents verify the cluster as a client would, and their results."""
 
+from collections.abc import Collection
 from enum import StrEnum, auto
 
 from msgspec import Struct
@@ -34,6 +35,8 @@ class Target(Struct, frozen=True, kw_only=True, omit_defaults=True):
     host: str
     """An IP address, the name of a ZooKeeper server, or the name of a check."""
     port: int = 0
+    node: NodeName = ""
+    """The node whose own address `host` is. It must answer only while it runs the group."""
     must_accept: bool = False
     """The server must accept the connection. Otherwise its kernel's answer is sufficient."""
     interval_s: float = INTERVAL_S
@@ -41,6 +44,10 @@ class Target(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The longest duration of a sample, if it can exceed GRACE_S."""
     fall: int = 2
     """The number of consecutive failed samples that prove a failure."""
+
+    def is_required(self, active: Collection[NodeName]) -> bool:
+        """Return whether the target must answer while its group is active on these nodes."""
+        return not self.group or (self.node in active if self.node else bool(active))
 
     @property
     def endpoint(self) -> str:

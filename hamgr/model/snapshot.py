@@ -13,6 +13,7 @@ from hamgr.model.types import (
     Epoch,
     GroupName,
     InstanceState,
+    Instant,
     LeaseState,
     NodeName,
     Phase,
@@ -62,6 +63,8 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     state: InstanceState
     crashes: int = 0
     """The failures of the working service within CRASH_WINDOW."""
+    cleared_at: Instant = 0
+    """The time of the last `hamgr clear`. The driver's earlier crashes do not count."""
     failures: int = 0
     reason: str = ""
     failed_monitors: int = 0

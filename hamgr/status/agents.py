@@ -72,7 +72,7 @@ def agent_notes(inputs: StatusInputs) -> Iterator[str]:
     if count := inputs.expected.unprobed_vips:
         yield f"not verified from another node, because there are too many: {count} of the VIPs"
     files = (
-        each for agent in inputs.agents.values() for each in agent.service_certificates.items()
+        each for agent in inputs.agents.values() for each in _service_certificates(agent).items()
     )
     if unreadable := sorted({path for path, end in files if not end}):
         yield f"not verified, because an agent cannot read it: expiry of {', '.join(unreadable)}"
@@ -88,6 +88,9 @@ def _process_problems(agent: AgentStatus) -> Iterator[Problem]:
         yield degraded(ProblemCode.CONFIG_REJECTED, node, f"{text}: {process.config_refused}")
     if agent.disk_error:
         yield _disk_problem(node, agent.disk_error)
+    if agent.has_filter_failed:
+        text = f"{node} could not restrict ZooKeeper's quorum ports to the nodes"
+        yield degraded(ProblemCode.ZOOKEEPER_FILTER_FAILED, node, text)
     for protection, cause in agent.failed_protections.items():
         code, impact = _PROTECTIONS[protection]
         yield degraded(code, node, f"{impact.format(node=node)}: {cause}")
@@ -107,8 +110,16 @@ def _disk_problem(node: str, cause: str) -> Problem:
     )
 
 
+def _service_certificates(agent: AgentStatus) -> dict[str, str]:
+    found = dict(agent.service_certificates)
+    for services in agent.service_details.values():
+        for details in services.values():
+            found |= details.certificates
+    return found
+
+
 def _certificate_problems(agent: AgentStatus) -> Iterator[Problem]:
-    for path, expiry in (agent.service_certificates | agent.certificates).items():
+    for path, expiry in (_service_certificates(agent) | agent.certificates).items():
         if not expiry:
             continue
         now, end = datetime.fromisoformat(agent.wall_clock), datetime.fromisoformat(expiry)

@@ -12,6 +12,7 @@ class ProblemCode(StrEnum):
     ZOOKEEPER_UNAVAILABLE = auto()
     ZOOKEEPER_SERVER_STOPPED = auto()
     ZOOKEEPER_DATA_LOST = auto()
+    ZOOKEEPER_FILTER_FAILED = auto()
     RECORD_REJECTED = auto()
     NAME_UNRESOLVED = auto()
     RECOVERY = auto()
@@ -125,6 +126,10 @@ DESCRIPTIONS = {
     ProblemCode.ZOOKEEPER_DATA_LOST: Description(
         "ZooKeeper has the newest records that any agent has seen.",
         "unless a lagging server is catching up, run `hamgr rebuild` on one node",
+    ),
+    ProblemCode.ZOOKEEPER_FILTER_FAILED: Description(
+        "The last update of the packet filter for ZooKeeper's quorum ports has not failed.",
+        "read `journalctl -u hamgr-zookeeper-filter` on that node; the unit retries every minute",
     ),
     ProblemCode.RECORD_REJECTED: Description(
         "All ZooKeeper records have been authentic and valid for a minute.",
@@ -299,7 +304,7 @@ DESCRIPTIONS = {
     ),
     ProblemCode.SERVICE_CRASHING: Description(
         "No service has crashed three times on one node in the last five minutes.",
-        "find the cause in the service's log on that node",
+        "find the cause in the service's log on that node, then run `hamgr clear`",
     ),
     ProblemCode.SERVICE_NOT_INSTALLED: Description(
         "Each unit and hook is still installed on all nodes of its group.",
@@ -346,7 +351,7 @@ DESCRIPTIONS = {
         "check the holder's switch port, VLAN and firewall",
     ),
     ProblemCode.PORT_UNREACHABLE: Description(
-        "The port of each database and proxy answers at its VIP from another node.",
+        "The port of each database and proxy answers from another node.",
         "check the holder's firewall, and the address on which the service listens",
     ),
     ProblemCode.END_TO_END_FAILING: Description(

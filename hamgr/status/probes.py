@@ -12,6 +12,7 @@ from hamgr.status.codes import DESCRIPTIONS
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import (
     GroupRow,
+    Health,
     ProbeResult,
     ProblemCode,
     Requirement,
@@ -44,17 +45,26 @@ def subject_of(target: Target) -> str:
     return f"{target.group}/{target.endpoint}".removeprefix("/")
 
 
+def required_targets(inputs: StatusInputs, groups: Sequence[GroupRow]) -> list[Target]:
+    """Return the targets that must answer while the groups are active where they are."""
+    active = {group.name: group.active for group in groups}
+    return [t for t in inputs.expected.targets if t.is_required(active.get(t.group) or ())]
+
+
 def probe_findings(inputs: StatusInputs, groups: Sequence[GroupRow]) -> Iterator[Requirement]:
     """Yield what the probes prove about ZooKeeper and the active groups."""
     active = {group.name: group for group in groups if group.active}
     findings = [
         (target, finding)
-        for target in inputs.expected.targets
-        if not target.group or target.group in active
+        for target in required_targets(inputs, groups)
         for finding in _judge(inputs, target, active.get(target.group))
     ]
     outcomes = {(target.kind, target.host, each.state) for target, each in findings}
+    served = {(t.group, t.port) for t, each in findings if each.state is RequirementState.MET}
     for target, finding in findings:
+        if target.node and finding.is_outage and (target.group, target.port) in served:
+            yield replace(finding, severity=Health.DEGRADED, is_outage=False)
+            continue
         # Firewalls often drop pings, so a ping counts only if no other probe decides the matter.
         is_decided = (ProbeKind.PORT, target.host, RequirementState.MET) in outcomes
         is_decided |= (ProbeKind.ARP, target.host, RequirementState.VIOLATED) in outcomes

@@ -21,7 +21,7 @@ from hamgr.status.model import (
     RequirementState,
     unverified,
 )
-from hamgr.status.probes import CODES, probe_findings, subject_of
+from hamgr.status.probes import CODES, probe_findings, required_targets, subject_of
 from hamgr.status.problems import find_problems
 
 Key = tuple[ProblemCode, str]
@@ -60,9 +60,8 @@ def _required(
         if expected.needs_web and node.name in agents and not node.witness:
             yield ProblemCode.WEB_UNAVAILABLE, node.name
     active = {group.name: group for group in groups if group.active}
-    for target in expected.targets:
-        if not target.group or target.group in active:
-            yield CODES[target.kind], subject_of(target)
+    for target in required_targets(inputs, groups):
+        yield CODES[target.kind], subject_of(target)
     standby = {node.name for node in nodes if node.standby}
     for spec in inputs.agent.spec.groups:
         if spec.name in active and not active[spec.name].in_maintenance:

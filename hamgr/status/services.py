@@ -141,7 +141,8 @@ def _driver_problems(
         yield degraded(ProblemCode.SERVICE_NOT_INSTALLED, subject, text)
     if service.state == InstanceState.STOPPED:
         return
-    if max(service.crashes, details.crashes) > CRASHES_MAX:
+    restarts = sum(at > service.cleared_at for at in details.crash_times)
+    if max(service.crashes, restarts) > CRASHES_MAX:
         text = f"{name} keeps crashing: {service.last_error}".removesuffix(": ")
         yield degraded(ProblemCode.SERVICE_CRASHING, subject, text)
     if details.archive_error:

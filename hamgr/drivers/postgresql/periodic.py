@@ -15,6 +15,7 @@ from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, Row, Session
 from hamgr.drivers.postgresql.settings import MANAGED_PARAMETERS, SAFE_COMMIT_LEVELS, replica_name
 from hamgr.drivers.replicated.system import ServerError, run
 from hamgr.model.types import NodeName
+from hamgr.options.secrets import SecretFileError, expiry_dates
 from hamgr.replication.model import Mode, Observation
 
 log = logging.getLogger(__name__)
@@ -53,7 +54,9 @@ class PeriodicWork:
         self._connected_at = time.monotonic()
         self.pending_restart: list[str] = []
         self.config_error = ""
-        """An error in the configuration files, or a setting with which a failover loses commits."""
+        """An error in the configuration files, an unsafe setting, or a leftover slot."""
+        self.certificates: dict[str, str] = {}
+        """The expiry time (ISO 8601) of the server's certificate by path; "" if unreadable."""
         self.reload_error = ""
         """Why the server cannot load its configuration files, which every change of role needs."""
         self.transactions = 0
@@ -272,9 +275,32 @@ class PeriodicWork:
             "SELECT 'pg_hba.conf line ' || line_number || ': ' || error, line_number "
             "FROM pg_hba_file_rules WHERE error IS NOT NULL ORDER BY line_number"
         )
-        rows = errors or rules or await self._unsafe_settings()
+        rows = errors or rules or await self._unsafe_settings() or await self._leftover_slots()
         self.config_error = rows[0][0] if rows else ""
         return configuration.conclude_hba(rules[0][1] if rules else None)
+
+    async def read_certificate(self) -> None:
+        """Update `certificates`. Raises ServerError."""
+        [(is_on, name)] = await self._session.query(
+            "SELECT current_setting('ssl')::bool, current_setting('ssl_cert_file')"
+        )
+        path, end = str(self._configuration.layout.data / name), ""
+        if is_on:
+            with suppress(SecretFileError):
+                end = min(await run_blocking(lambda: expiry_dates(path))).isoformat()
+        self.certificates = {path: end} if is_on else {}
+
+    async def _leftover_slots(self) -> list[Row]:
+        """Return a message for each of the user's slots that a replica keeps without a client."""
+        return await self._session.query(
+            "SELECT 'the unused replication slot ' || slot_name || ' retains WAL on this replica; "
+            "start its client, or run SELECT pg_drop_replication_slot(' || "
+            "quote_literal(slot_name) || ') here' FROM pg_replication_slots AS slot "
+            "WHERE pg_is_in_recovery() AND NOT active AND restart_lsn IS NOT NULL "
+            "AND NOT starts_with(slot_name, 'hamgr_') "
+            # The column exists since version 17, which advances such slots itself.
+            "AND (to_jsonb(slot) ->> 'synced')::bool IS NOT TRUE ORDER BY slot_name"
+        )
 
     async def _unsafe_settings(self) -> list[Row]:
         """Return a message for each setting that defeats synchronous replication."""

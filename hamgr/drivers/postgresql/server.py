@@ -150,6 +150,10 @@ class PostgresServer:
         }
         return {name: value for name, value in details.items() if value}
 
+    def certificates(self) -> dict[str, str]:
+        """Return the expiry time of `ssl_cert_file`."""
+        return self._periodic.certificates
+
     async def prepare_handover(self, target: NodeName, within_s: float, leaving: bool) -> None:
         """Wait for `target` to catch up, and make a checkpoint. Raises ServerError."""
         service = self._files.service
@@ -467,6 +471,7 @@ class PostgresServer:
                     self._postmaster.reload()
                 if rounds % FILE_CHECK_ROUNDS == 1:
                     await self._periodic.fit_retention()
+                    await self._periodic.read_certificate()
                     if self._seen.streaming or self._seen.primary:
                         await self._repairs.discard_unfinished_clone()
                 self._periodic_error = ""

@@ -30,7 +30,6 @@ from hamgr.replication.actions import Result
 from hamgr.replication.model import Policy, State
 from hamgr.replication.summary import (
     ARCHIVE_ERROR,
-    CRASHES,
     ERROR,
     LAST_FLUSH,
     TRANSACTIONS,
@@ -270,7 +269,7 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
         before, self._statuses[key] = self._statuses.get(key), status
         for member in status.summary.members:
             if member.node == self.context.node:
-                self.report_details(key, member_details(member))
+                self.report_details(key, member_details(member, status))
         if before and before.progress != status.progress:
             self.report_progress(key)
         # The score comes first, so that a failed primary hands over instead of restarting.
@@ -295,7 +294,7 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
             self.report_score(key, -1, reason)
 
 
-def member_details(member: MemberSummary) -> ServiceDetails:
+def member_details(member: MemberSummary, status: Status) -> ServiceDetails:
     """Return what `hamgr status` shows about the local member."""
     details = dict(member.details)
     problem = "; ".join(filter(None, (member.problem, details.pop(ERROR, ""))))
@@ -305,13 +304,15 @@ def member_details(member: MemberSummary) -> ServiceDetails:
     values: dict[str, DetailValue] = {"timeline": member.timeline, "sync": member.in_sync_set}
     if member.state is not State.PRIMARY:
         values |= {"replication": str(member.state), "lag_bytes": member.lag}
-    for name in (TRANSACTIONS, LAST_FLUSH):
-        if name in details:
-            values[name] = int(details.pop(name))
-    crashes, archive_error = int(details.pop(CRASHES, 0)), details.pop(ARCHIVE_ERROR, "")
+    if TRANSACTIONS in details:
+        values[TRANSACTIONS] = int(details.pop(TRANSACTIONS))
+    if status.last_flush:
+        values[LAST_FLUSH] = status.last_flush
+    archive_error = details.pop(ARCHIVE_ERROR, "")
     return ServiceDetails(
         values={**values, **details},
-        crashes=crashes,
+        crash_times=status.crash_times,
+        certificates=status.certificates,
         archive_error=archive_error,
         problem=problem,
         not_replicating=not is_replicating,

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 
 from hamgr.model.effects import RunService
-from hamgr.model.types import NodeName
+from hamgr.model.types import Instant, NodeName
 from hamgr.replication.model import Policy
 from hamgr.replication.summary import Summary
 
@@ -106,3 +106,9 @@ class Status(Struct, frozen=True, kw_only=True, tag=True):
     """The server is a primary that is not suspended, or is certain not to be a primary."""
     replica_connections: tuple[tuple[str, int], ...] = ()
     """See `Observation.replica_connections`."""
+    last_flush: int = 0
+    """The Unix time, in seconds, of the last proven flush (rule R12), or 0. It does not advance
+    while commits wait for a missing replica."""
+    crash_times: tuple[Instant, ...] = ()
+    """This and the next field are those of `ServiceDetails`."""
+    certificates: dict[str, str] = {}

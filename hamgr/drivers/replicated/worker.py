@@ -25,7 +25,7 @@ from hamgr.replication.flush import CHECK_INTERVAL
 from hamgr.replication.local import REPORT_INTERVAL, without_offsets
 from hamgr.replication.member import SAVE_INTERVAL, Member
 from hamgr.replication.model import Action, Data, Observation, Report, State, Stop, Stored, describe
-from hamgr.replication.summary import LAST_FLUSH, OPERATION, summarize
+from hamgr.replication.summary import OPERATION, summarize
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +78,9 @@ class Server(Protocol):
 
     def details(self) -> dict[str, str]:
         """Return further values for `hamgr status`."""
+
+    def certificates(self) -> dict[str, str]:
+        """Return the value for `ServiceDetails.certificates`."""
 
 
 class ReplicatedHandler(RuntimeHandler[Server]):
@@ -338,6 +341,8 @@ class Runtime(BaseRuntime[Report, Server]):
             replica_connections=member.local.seen.replica_connections,
             progress=member.progress,
             is_settled=member.local.final,
+            last_flush=self._last_flush,
+            certificates=self._server.certificates() if self._server is not None else {},
             summary=self._status.summary
             if self._status
             else summarize(member.local.policy, {}, {}),
@@ -353,8 +358,6 @@ class Runtime(BaseRuntime[Report, Server]):
 
     def _details(self) -> dict[str, str]:
         details = self._server.details() if self._server is not None else {}
-        if self._last_flush:
-            details[LAST_FLUSH] = str(self._last_flush)
         if self._member.is_restarting or self._member.is_reinitializing:
             details[OPERATION] = "restart" if self._member.is_restarting else "reinit"
         return details

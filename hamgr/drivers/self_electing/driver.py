@@ -107,7 +107,7 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
         before, self._statuses[key] = self._statuses.get(key), status
         for member in status.summary.members:
             if member.node == self.context.node:
-                self.report_details(key, _with_numbers(member_details(member)))
+                self.report_details(key, _with_numbers(member_details(member, status)))
         if before is None or _score(before) != _score(status):
             self.report_score(key, *_score(status))
 

@@ -10,7 +10,6 @@ from pathlib import Path
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.model.types import CRASH_WINDOW, CRASHES_MAX, Instant
-from hamgr.replication.summary import CRASHES, ERROR, LAST_FLUSH
 
 FLUSH_INTERVAL_S = 1.0
 STALLED_AFTER_S = 4.0
@@ -22,7 +21,8 @@ class Evidence:
     def __init__(self) -> None:
         self._crashes: deque[Instant] = deque(maxlen=CRASHES_MAX + 1)
         self._has_worked = False
-        self._flushed_at = 0
+        self.last_flush = 0
+        """See `Status.last_flush`."""
         self._flushing_since: float | None = None
         self._error = ""
 
@@ -36,25 +36,27 @@ class Evidence:
         """Flush a file until cancelled. A transaction would change the replicated data."""
         while True:
             if not is_primary():
-                self._flushed_at, self._error = 0, ""
+                self.last_flush, self._error = 0, ""
             else:
                 self._flushing_since = time.monotonic()
                 try:
                     await run_blocking(lambda: _flush(directory))
-                    self._flushed_at, self._error = int(time.time()), ""
+                    self.last_flush, self._error = int(time.time()), ""
                 except OSError as error:
                     self._error = f"cannot write to {directory}: {error.strerror}"
                 self._flushing_since = None
             await asyncio.sleep(FLUSH_INTERVAL_S)
 
-    def details(self) -> dict[str, str]:
-        """Return the values for the member's report."""
-        error, since = self._error, self._flushing_since
+    def crash_times(self) -> tuple[Instant, ...]:
+        """Return the latest crashes within CRASH_WINDOW."""
+        return tuple(at for at in self._crashes if time.monotonic_ns() - at < CRASH_WINDOW)
+
+    def error(self) -> str:
+        """Return why the primary cannot flush, or ""."""
+        since = self._flushing_since
         if since is not None and time.monotonic() - since > STALLED_AFTER_S:
-            error = "a write to the data disk does not complete; check the storage"
-        crashes = sum(time.monotonic_ns() - at < CRASH_WINDOW for at in self._crashes)
-        values = {LAST_FLUSH: self._flushed_at, CRASHES: crashes, ERROR: error}
-        return {name: str(value) for name, value in values.items() if value}
+            return "a write to the data disk does not complete; check the storage"
+        return self._error
 
 
 def _flush(directory: Path) -> None:

@@ -348,10 +348,14 @@ class Runtime(BaseRuntime[Report, Server]):
             failure="",
             summary=summarize(member, details, now).with_traffic(self._transport.traffic()),
             primary_term=member.report.server.term if score > 0 else 0,
+            last_flush=self._evidence.last_flush,
+            crash_times=self._evidence.crash_times(),
         )
 
     def _details(self) -> dict[str, str]:
-        details = self._measured | self._evidence.details()
+        details = dict(self._measured)
+        if error := self._evidence.error():
+            details[ERROR] = error
         if self._save_error:
             details.setdefault(ERROR, self._save_error)
         if self._member.operation:

@@ -63,7 +63,8 @@ def test_hung_disk_moves_the_primary(database, writer):
     wait_for(lambda: database.member(failed).get("problem"), "the report")
     log.info("reported after %.1f s", time.time() - hung_at)
     wait_writing(writer)
-    assert int(database.member(failed)["details"][LAST_FLUSH]) <= hung_at + 2
+    values = database.agent_status(failed)["service_details"]["crm"]["db"]["values"]
+    assert values[LAST_FLUSH] <= hung_at + 2
     assert problem_codes(database.holder(other_than=failed))
 
 

@@ -31,7 +31,7 @@ from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
 from hamgr.replication.model import Ballot, Branch, Policy, Report, State
-from hamgr.replication.summary import ERROR, LAST_FLUSH, OPERATION, PENDING_RESTART, MemberSummary
+from hamgr.replication.summary import ERROR, OPERATION, PENDING_RESTART, MemberSummary
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, WAIT_S, programs
 from tests.support.netns import eventually
 from tests.support.server_units import unit_of
@@ -214,9 +214,7 @@ def test_database_is_created_promoted_restarted_and_never_starts_writable(machin
             assert machine.sql("SHOW work_mem") == "7MB"
             assert await machine.worker.call(Operate(Operation.RESTART, "n1"), str, WAIT_S) == ""
             await machine.wait(lambda own: OPERATION in own.details)
-            await machine.wait(
-                lambda own: own.state == "primary" and {*own.details} <= {LAST_FLUSH}
-            )
+            await machine.wait(lambda own: own.state == "primary" and not own.details)
             assert machine.sql("SHOW max_connections") == "50"
 
             machine.parameters["max_connections"] = 40
@@ -613,5 +611,27 @@ def test_server_without_its_ipv4_port_is_reported(machine: Machine) -> None:
             assert (await promotion).ok
             await machine.wait(lambda own: not own.problem)
             socket.create_connection(("127.0.0.1", machine.port)).close()
+
+    asyncio.run(scenario())
+
+
+def test_own_certificate_and_leftover_slot_are_reported(machine: Machine) -> None:
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            await machine.wait(lambda _: machine.statuses[-1].last_flush)
+            machine.sql("SELECT pg_create_physical_replication_slot('backup', true)")
+            machine.program(
+                "/usr/bin/openssl",
+                *("req", "-x509", "-nodes", "-subj", "/CN=db", "-days", "3"),
+                *("-keyout", machine.data / "own.key", "-out", machine.data / "own.crt"),
+            )
+            machine.append_setting("ssl = on\nssl_cert_file = 'own.crt'\nssl_key_file = 'own.key'")
+            assert (await machine.act("demote", 1)).ok
+            await machine.wait(lambda own: "backup" in own.details.get(ERROR, ""))
+            path = str(machine.data / "own.crt")
+            await machine.wait(lambda _: machine.statuses[-1].certificates.get(path))
+            machine.sql("SELECT pg_drop_replication_slot('backup')")
+            await machine.wait(lambda own: ERROR not in own.details)
 
     asyncio.run(scenario())

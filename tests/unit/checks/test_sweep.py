@@ -10,8 +10,8 @@ from hamgr.model.probes import ProbeKind, Target
 
 def fails(server, must_accept=False):
     host, port = server.getsockname()
-    target = Target(kind=ProbeKind.PORT, host=host, port=port, must_accept=must_accept)
-    [answer] = sweep((Question(target, "lo"),))
+    target = Target(kind=ProbeKind.PORT, host=host, port=port, node="n1", must_accept=must_accept)
+    [answer] = sweep((Question(target, ""),))
     assert not answer.is_skipped, answer
     return answer.has_failed
 

@@ -222,6 +222,12 @@ def test_any_loss_of_evidence_ends_healthy_on_all_nodes_alike(data, age_s):
         (instance("n3", "tryton", crashes=3), "service_crashing/tryton/server/n3", False),
         (fields("n3", certificates={"/a": NOW}), "certificate_expiring/n3", False),
         (fields("n3", service_certificates={"/a": NOW}), "certificate_expiring/n3", False),
+        (
+            details(["n3"], "crm", "db", ServiceDetails(certificates={"/a": NOW})),
+            "certificate_expiring/n3",
+            False,
+        ),
+        (fields("n3", has_filter_failed=True), "zookeeper_filter_failed/n3", False),
         (fields("n3", web=WebState(is_running=True, is_failing=True)), "alerts_failing/n3", False),
     ],
 )
@@ -278,3 +284,28 @@ def test_wait_ignores_evidence_from_before_its_start(monkeypatch):
     replies = iter([collected(), collected(failing(PORT))])
     monkeypatch.setattr(client.agent, "status", lambda *_, **__: next(replies))
     assert client.wait_until_healthy(Path(), Path(), client.RETRY_S).health == "failed"
+
+
+def test_clear_forgets_the_crashes_that_a_driver_has_counted():
+    crashed = details(["n3"], "crm", "db", ServiceDetails(crash_times=(1, 2, 3)))
+    assert "service_crashing" in cluster.codes(status(crashed))
+    assert not status(crashed, instance("n3", "crm", cleared_at=4)).problems
+
+
+def test_proxy_without_a_vip_must_answer_at_each_node():
+    plan = probe_plan(parse(SAMPLE.replace('colocate_with = ["lb"]', "")).config)
+    ports = [f"port 10.0.0.1{number}:80" for number in (1, 2, 3)]
+
+    def sent(node, active):
+        duties = jobs(node, plan, {"lb": Placement("", 0, NODES, active)}, NODES)
+        return [each.target.name for job in duties for each in job if each.target.group]
+
+    def probed(each):
+        new = (ProbeStatus(name=n, group="lb", passed_ago_s=1.0) for n in sent(each.node, NODES))
+        return replace(each, probes=(*each.probes, *new))
+
+    assert sent("n1", ("n1", "n2")) == [ports[1]]
+    required = fields("n2", expected=plan.expected)
+    assert status(required).health == "degraded"
+    for count, health in ((0, "healthy"), (1, "degraded"), (3, "failed")):
+        assert status(required, probed, *map(failing, ports[:count])).health == health
