@@ -93,7 +93,7 @@ def last_line(result: DemoResult | str) -> str:
 def _show_status(lab: Lab, client: Probe, progress: Progress) -> None:
     progress(_INTRODUCTION)
     progress(f"\n$ hamgr status   (on {client.served_by})")
-    progress(lab.hamgr(client.served_by, "status").stdout.rstrip())
+    progress(lab.hamgr(client.served_by, "status", "--wait", "10").stdout.rstrip())
 
 
 def _crash(lab: Lab, client: Probe, progress: Progress) -> _Scenario:

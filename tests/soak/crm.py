@@ -66,8 +66,9 @@ class Crm(Postgresql):
             with suppress(OSError), user:
                 user.settimeout(1)
                 user.connect((WEB_VIP, WEB_PORT))
-                user.sendall(b"GET /rpc/ HTTP/1.0\r\nHost: crm\r\n\r\n")
-                if b" 405 " in user.recv(16):  # Only Tryton gives this answer.
+                user.settimeout(3)  # Each abandoned request would wait for a database connection.
+                user.sendall(b"GET /avatar/Y3Jt/none HTTP/1.0\r\nHost: crm\r\n\r\n")
+                if b" 404 " in user.recv(16):  # Tryton has searched its database.
                     served.append(time.monotonic_ns())
 
         self.create_opportunities(1)

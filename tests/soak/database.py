@@ -26,6 +26,7 @@ from tests.integration.install.cluster import NODES, VIP, Cluster, install_packa
 from tests.integration.install.images import ROOT
 from tests.integration.install.nodes import CLIENT_ADDRESS, Node, Site, fresh_nodes, wait_for
 from tests.integration.postgresql.writer import Commit, Writer
+from tests.unit.monitoring.receivers import webhook
 
 D = TypeVar("D", bound="Database")
 
@@ -69,6 +70,8 @@ class Database(Cluster, ABC):
         """Is closed before the nodes are removed."""
         self.blocked: list[tuple[str, str]] = []
         """The arguments of `Site.block` for all current network faults."""
+        self.notices: list[Any] = []
+        """What the webhook of `Options.alerts` has received."""
         self._numbers = itertools.count(1)
 
     @classmethod
@@ -115,6 +118,10 @@ class Database(Cluster, ABC):
         self.site.each(self.prepare)
         alerts = f'\n[alerts]\nurls_file = "{_URLS}"\n' if self.options.alerts else ""
         if alerts:
+            # A sender whose first alerts fail would keep the cluster degraded for minutes.
+            with netns.entered(self.site.switch):
+                inbox = self.cleanup.enter_context(webhook((CLIENT_ADDRESS, WEBHOOK_PORT)))
+            self.notices = inbox.received
             url = f"json://{CLIENT_ADDRESS}:{WEBHOOK_PORT}/"
             self.site.each(lambda node: node.run(f"echo {url} | install -Dm600 /dev/stdin {_URLS}"))
         self.site.each(Node.flush)  # Whatever hamgr writes from now on, it must flush itself.

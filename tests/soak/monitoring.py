@@ -6,19 +6,19 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from hamgr.lab import netns
 from hamgr.model.probes import INTERVAL_S
 from hamgr.model.types import SECOND, Instant
-from tests.integration.install.nodes import CLIENT_ADDRESS, Node
+from tests.integration.install.nodes import Node
 from tests.soak.background import repeating
-from tests.soak.database import WEBHOOK_PORT, Database
-from tests.unit.monitoring.receivers import webhook
+from tests.soak.database import Database
 
 MUST_ALERT = 30 * SECOND
 DELIVERY = 30 * SECOND
 """How long after an outage its alert may arrive. The fault may have cut off the receiver."""
 _PAUSE_MAX = SECOND
 """A longer time between two successes of a client is an outage."""
+USERS = "all users"
+"""Stands for the summary of the report among the groups."""
 Span = tuple[Instant, Instant]
 
 
@@ -27,6 +27,7 @@ class Alert(NamedTuple):
 
     at: Instant
     title: str
+    resolved: Instant = 0
 
     @property
     def is_about_outage(self) -> bool:
@@ -34,15 +35,17 @@ class Alert(NamedTuple):
 
 
 def receive_alerts(database: Database) -> list[Alert]:
-    """Start the webhook of `Options.alerts`, and return the list to which it appends."""
+    """Return a list to which the alerts of `Options.alerts` are appended."""
     alerts: list[Alert] = []
-    with netns.entered(database.site.switch):
-        inbox = database.cleanup.enter_context(webhook((CLIENT_ADDRESS, WEBHOOK_PORT)))
 
     def collect() -> None:
-        while inbox.received:
-            if (body := inbox.received.pop(0))["type"] in ("warning", "failure"):
+        while database.notices:
+            if (body := database.notices.pop(0))["type"] in ("warning", "failure"):
                 alerts.append(Alert(time.monotonic_ns(), body["title"]))
+            for index, each in enumerate(alerts):
+                is_resolved = each.title.replace("] critical:", "] resolved:") == body["title"]
+                if is_resolved and body["type"] == "success" and not each.resolved:
+                    alerts[index] = each._replace(resolved=time.monotonic_ns())
 
     database.cleanup.enter_context(repeating(collect, 0.2))
     return alerts
@@ -53,6 +56,15 @@ def outages(successes: Sequence[Instant], since: Instant) -> list[Span]:
     return [(a, b) for a, b in pairwise(successes) if a >= since and b - a > _PAUSE_MAX]
 
 
+def seconds(spans: Iterable[Span]) -> float:
+    """Return the time that at least one of the spans covers."""
+    total = until = 0
+    for began, ended in sorted(spans):
+        total += max(0, ended - max(began, until))
+        until = max(until, ended)
+    return total / SECOND
+
+
 def missed(spans: Iterable[Span], alerts: Sequence[Alert], excused: Sequence[Span]) -> list[Span]:
     """Return the long outages without an alert. No node was left in the `excused` periods."""
     return [
@@ -61,7 +73,10 @@ def missed(spans: Iterable[Span], alerts: Sequence[Alert], excused: Sequence[Spa
         if ended - began > MUST_ALERT
         and not any(start < ended and began < end for start, end in excused)
         and not any(
-            each.is_about_outage and began <= each.at <= ended + DELIVERY for each in alerts
+            # The alert of the previous fault can still be firing.
+            began <= each.at <= ended + DELIVERY or each.at < ended <= each.resolved
+            for each in alerts
+            if each.is_about_outage
         )
     ]
 
@@ -70,7 +85,8 @@ def reported_downtime(node: Node, since: Instant) -> dict[str, float]:
     """Return the seconds of downtime of each group according to a node. Raises LabError."""
     age_s = max(1, (time.monotonic_ns() - since) // SECOND)
     report = json.loads(node.run(f"hamgr report --json --since {age_s + 1}s"))
-    return {group["name"]: group["down_s"] for group in report["groups"]}
+    groups = {group["name"]: group["down_s"] for group in report["groups"]}
+    return groups | {USERS: report["summary"]["down_s"]}
 
 
 def agrees(reported_s: float, observed_s: float, faults: int) -> bool:

@@ -100,10 +100,15 @@ class Run:
         time.sleep(monitoring.DELIVERY / SECOND)
         lines, nodes = [], self.database.nodes
         reports = {node: monitoring.reported_downtime(node, self._started) for node in nodes}
-        for group, successes in self._clients.items():
-            spans = monitoring.outages(successes(), self._started)
-            self._missed_alerts += monitoring.missed(spans, self._alerts, self._cold_starts)
-            observed_s = sum(ended - began for began, ended in spans) / SECOND
+        spans = {
+            group: monitoring.outages(successes(), self._started)
+            for group, successes in self._clients.items()
+        }
+        # Users need both their pages and their commits.
+        spans[monitoring.USERS] = of_users = [span for own in spans.values() for span in own]
+        self._missed_alerts += monitoring.missed(of_users, self._alerts, self._cold_starts)
+        for group in (GROUP, monitoring.USERS):
+            observed_s = monitoring.seconds(spans[group])
             for node, down_s in reports.items():
                 lines.append(f"{group}: client {observed_s:.1f} s, {node} {down_s[group]:.1f} s")
                 if not monitoring.agrees(down_s[group], observed_s, self._injections):

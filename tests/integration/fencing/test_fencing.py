@@ -157,7 +157,7 @@ def test_power_cycle_test_is_timed_and_shown_on_every_node(cluster: FencedCluste
     [cut] = cluster.power.power_offs(since)
     assert cut.node == holder
     for node in NODES:
-        wait_for_output(cluster.lab, node, " ago, cycle", "status")
+        wait_for_output(cluster.lab, node, " ago, cycle", "status", "--verbose")
 
 
 @pytest.mark.sample

@@ -94,7 +94,7 @@ def test_key_rotation_drops_no_heartbeat(lab: Lab, tmp_path: Path) -> None:
                     )
                 )
             assert args[0] == "drop" or "done on all nodes; now run" in output
-            assert [cli_status(lab, node)["health"] for node in lab.nodes] == ["healthy"] * 3
+            assert not any(lab.hamgr(node, "status", "--wait").returncode for node in lab.nodes)
         assert {tuple(map(fingerprint, read_keys(key_file(lab, node)))) for node in lab.nodes} == {
             (new,)
         }

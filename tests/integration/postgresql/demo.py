@@ -59,7 +59,7 @@ def cut_power(crm: Crm, progress: Callable[[str], None]) -> tuple[bool, str]:
     progress(f"a client creates sales opportunities through HAProxy and Tryton at {WEB_VIP}")
     client, sql_client = crm.write(), cluster.write()
     _let_work(crm, client, sql_client)
-    _show(crm, former, "status")
+    _show(crm, former, "status", "--wait", "20")
 
     progress(f"{len(client.commits())} opportunities so far; cutting the power of {former}")
     cut = crm.lab.crash(former)

@@ -21,6 +21,8 @@ def webhook(address: tuple[str, int] = ("127.0.0.1", 0), refusals: int = 0) -> I
     statuses = iter([503] * refusals)
 
     class Handler(BaseHTTPRequestHandler):
+        timeout = 10  # A sender that loses its power must not block the server.
+
         def do_POST(self) -> None:
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
             if (status := next(statuses, 200)) == 200:

@@ -12,9 +12,10 @@ from msgspec.structs import replace
 from hamgr.config.monitoring import AlertSettings
 from hamgr.model.event_log import EntryKind
 from hamgr.monitoring import collector
-from hamgr.monitoring.alerts import alerter, policy
+from hamgr.monitoring.alerts import alerter, delivery, policy
 from hamgr.monitoring.alerts.delivery import Receiver
 from hamgr.monitoring.alerts.notices import Notice
+from hamgr.monitoring.integration import IntegrationError
 from hamgr.monitoring.store import Store
 from tests.unit.status.cluster import snapshot, status
 
@@ -64,3 +65,9 @@ def test_restart_sends_each_receiver_only_what_it_lacks(
     assert received["mail"] == received["pager"]
     assert "alice" in change.text
     assert (tmp_path / collector.APPLIED_FILE).read_text() == "applied"
+
+
+def test_file_without_a_receiver_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(delivery, "read_credential", lambda _: "# mailto://example.com\n")
+    with pytest.raises(IntegrationError):
+        delivery.receivers(AlertSettings(urls_file="/etc/hamgr/web/alerts"))

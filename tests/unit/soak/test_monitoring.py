@@ -1,7 +1,7 @@
 """The soak test's judgment of alerts and downtime."""
 
 from hamgr.model.types import SECOND
-from tests.soak.monitoring import Alert, agrees, missed, outages
+from tests.soak.monitoring import Alert, agrees, missed, outages, seconds
 
 
 def test_long_outage_needs_an_alert_about_it_if_a_node_was_left() -> None:
@@ -11,6 +11,9 @@ def test_long_outage_needs_an_alert_about_it_if_a_node_was_left() -> None:
     assert missed(spans, [early, unrelated], []) == [long]
     assert not missed(spans, [early._replace(at=long[1])], [])
     assert not missed(spans, [], [long])
+    assert not missed(spans, [early._replace(resolved=long[1])], [])
+    assert missed(spans, [early._replace(resolved=long[0] + 1)], [])
+    assert seconds([*spans, (5 * SECOND, 20 * SECOND)]) == 49
 
 
 def test_downtime_may_differ_by_a_tenth_or_one_interval_per_fault() -> None:
