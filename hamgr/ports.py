@@ -303,6 +303,8 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     """When a server that the driver itself restarts has crashed in the last five minutes."""
     certificates: dict[str, str] = {}
     """The expiry time (UTC, ISO 8601) of each file that the server's own settings name."""
+    warning: str = ""
+    """Like `problem`, but the role endpoints still offer the service to clients."""
     archive_error: str = ""
     """Why a database's log is not archived."""
     installation_error: str = ""

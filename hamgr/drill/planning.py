@@ -16,7 +16,6 @@ from hamgr.status.codes import REMINDERS
 from hamgr.status.initial_state import InitialState
 from hamgr.status.model import ClusterStatus, GroupRow, Problem
 
-"""Problems that do not affect a failover."""
 _NODE_FAULTS = (DrillKind.KILL_AGENT, DrillKind.ISOLATE, DrillKind.FENCE)
 _EVENTS = {DrillKind.ZOOKEEPER: "zookeeper-down", DrillKind.FENCE: "crash"}
 """The simulated event for a fault, if its name differs. The simulation never undoes a fault."""

@@ -187,6 +187,7 @@ class DriverManager:
                     result.setdefault(group, {})[service] = replace(
                         valid,
                         problem=problem,
+                        warning=self._secrets.mask(valid.warning),
                         archive_error=self._secrets.mask(valid.archive_error),
                     )
                 for (group, service), error in driver.installation_errors().items():

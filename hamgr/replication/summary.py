@@ -11,6 +11,8 @@ from hamgr.replication.model import NO_BALLOT, NO_POSITION, Mode, Policy, Positi
 
 ERROR = "error"
 """The detail that holds an error of the driver's background work."""
+WARNING = "warning"
+"""The detail that describes a fault with which the member still serves its clients."""
 PENDING_RESTART = "pending_restart"
 """The detail that lists the parameters whose new values need a restart."""
 TRANSACTIONS = "transactions"

@@ -147,6 +147,8 @@ def _driver_problems(
         yield degraded(ProblemCode.SERVICE_CRASHING, subject, text)
     if details.archive_error:
         yield degraded(ProblemCode.ARCHIVE_FAILING, subject, f"{name}: {details.archive_error}")
+    if details.warning:
+        yield degraded(ProblemCode.SERVICE_PROBLEM, subject, f"{name}: {details.warning}")
     if details.problem:
         code = (
             ProblemCode.NOT_REPLICATING if details.not_replicating else ProblemCode.SERVICE_PROBLEM

@@ -54,7 +54,8 @@ class PeriodicWork:
         self._connected_at = time.monotonic()
         self.pending_restart: list[str] = []
         self.config_error = ""
-        """An error in the configuration files, an unsafe setting, or a leftover slot."""
+        """An error in the configuration files, or a setting with which a failover loses commits."""
+        self.slot_warning = ""
         self.certificates: dict[str, str] = {}
         """The expiry time (ISO 8601) of the server's certificate by path; "" if unreadable."""
         self.reload_error = ""
@@ -76,6 +77,7 @@ class PeriodicWork:
         """Forget what was known about a server that has stopped."""
         self._checkpoint_rounds = 0
         self.serves_copies = False
+        self.slot_warning = ""
         self.forget_source()
         self.source_error = self.config_error = self.connection_error = self.reload_error = ""
         self.pending_restart, self._password_key, self.transactions = [], b"", 0
@@ -275,8 +277,9 @@ class PeriodicWork:
             "SELECT 'pg_hba.conf line ' || line_number || ': ' || error, line_number "
             "FROM pg_hba_file_rules WHERE error IS NOT NULL ORDER BY line_number"
         )
-        rows = errors or rules or await self._unsafe_settings() or await self._leftover_slots()
+        rows = errors or rules or await self._unsafe_settings()
         self.config_error = rows[0][0] if rows else ""
+        self.slot_warning = next((text for (text,) in await self._leftover_slots()), "")
         return configuration.conclude_hba(rules[0][1] if rules else None)
 
     async def read_certificate(self) -> None:

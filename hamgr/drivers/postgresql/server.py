@@ -37,7 +37,7 @@ from hamgr.files import sync_directory
 from hamgr.model.types import NodeName
 from hamgr.replication import model
 from hamgr.replication.model import Action, Mode, Observation, Report, State, SyncReplicas
-from hamgr.replication.summary import ARCHIVE_ERROR, ERROR, PENDING_RESTART, TRANSACTIONS
+from hamgr.replication.summary import ARCHIVE_ERROR, ERROR, PENDING_RESTART, TRANSACTIONS, WARNING
 
 log = logging.getLogger(__name__)
 
@@ -146,6 +146,7 @@ class PostgresServer:
             TRANSACTIONS: str(periodic.transactions or ""),
             PENDING_RESTART: ", ".join(periodic.pending_restart),
             ARCHIVE_ERROR: periodic.archiver.problem,
+            WARNING: periodic.slot_warning,
             ERROR: next(filter(None, errors), ""),
         }
         return {name: value for name, value in details.items() if value}

@@ -33,6 +33,7 @@ from hamgr.replication.summary import (
     ERROR,
     LAST_FLUSH,
     TRANSACTIONS,
+    WARNING,
     MemberSummary,
     Summary,
 )
@@ -308,12 +309,13 @@ def member_details(member: MemberSummary, status: Status) -> ServiceDetails:
         values[TRANSACTIONS] = int(details.pop(TRANSACTIONS))
     if status.last_flush:
         values[LAST_FLUSH] = status.last_flush
-    archive_error = details.pop(ARCHIVE_ERROR, "")
+    archive_error, warning = details.pop(ARCHIVE_ERROR, ""), details.pop(WARNING, "")
     return ServiceDetails(
         values={**values, **details},
         crash_times=status.crash_times,
         certificates=status.certificates,
         archive_error=archive_error,
+        warning=warning,
         problem=problem,
         not_replicating=not is_replicating,
     )

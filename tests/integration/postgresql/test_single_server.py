@@ -31,7 +31,7 @@ from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
 from hamgr.replication.model import Ballot, Branch, Policy, Report, State
-from hamgr.replication.summary import ERROR, OPERATION, PENDING_RESTART, MemberSummary
+from hamgr.replication.summary import ERROR, OPERATION, PENDING_RESTART, WARNING, MemberSummary
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, WAIT_S, programs
 from tests.support.netns import eventually
 from tests.support.server_units import unit_of
@@ -628,10 +628,10 @@ def test_own_certificate_and_leftover_slot_are_reported(machine: Machine) -> Non
             )
             machine.append_setting("ssl = on\nssl_cert_file = 'own.crt'\nssl_key_file = 'own.key'")
             assert (await machine.act("demote", 1)).ok
-            await machine.wait(lambda own: "backup" in own.details.get(ERROR, ""))
+            await machine.wait(lambda own: "backup" in own.details.get(WARNING, ""))
             path = str(machine.data / "own.crt")
             await machine.wait(lambda _: machine.statuses[-1].certificates.get(path))
             machine.sql("SELECT pg_drop_replication_slot('backup')")
-            await machine.wait(lambda own: ERROR not in own.details)
+            await machine.wait(lambda own: WARNING not in own.details)
 
     asyncio.run(scenario())
