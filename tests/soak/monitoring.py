@@ -2,7 +2,7 @@
 
 import json
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -79,6 +79,15 @@ def missed(spans: Iterable[Span], alerts: Sequence[Alert], excused: Sequence[Spa
             if each.is_about_outage
         )
     ]
+
+
+def timeline(spans: Mapping[str, Sequence[Span]], alerts: Sequence[Alert]) -> str:
+    """Return a line for each outage of a client and for each alert, with the Unix time."""
+    events = [(each.at, f"alert {each.title}") for each in alerts]
+    for group, own in spans.items():
+        events += ((a, f"outage {group} {(b - a) / SECOND:.1f} s") for a, b in own)
+    offset = time.time_ns() - time.monotonic_ns()
+    return "".join(f"{(at + offset) / SECOND:.1f} {text}\n" for at, text in sorted(events))
 
 
 def reported_downtime(node: Node, since: Instant) -> dict[str, float]:

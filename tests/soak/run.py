@@ -1,6 +1,7 @@
 """Injects faults into one cluster, and checks its recovery, its data and its statements."""
 
 import itertools
+import shutil
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -11,6 +12,7 @@ from typing import Any
 from hamgr.lab import settled
 from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND, Instant
+from hamgr.monitoring import store
 from hamgr.replication.model import Mode
 from tests.integration.install.cluster import VIP
 from tests.integration.install.nodes import Node
@@ -100,10 +102,7 @@ class Run:
         time.sleep(monitoring.DELIVERY / SECOND)
         lines, nodes = [], self.database.nodes
         reports = {node: monitoring.reported_downtime(node, self._started) for node in nodes}
-        spans = {
-            group: monitoring.outages(successes(), self._started)
-            for group, successes in self._clients.items()
-        }
+        spans = self._outages()
         # Users need both their pages and their commits.
         spans[monitoring.USERS] = of_users = [span for own in spans.values() for span in own]
         self._missed_alerts += monitoring.missed(of_users, self._alerts, self._cold_starts)
@@ -214,8 +213,13 @@ class Run:
         for node in self.database.nodes:
             (directory / f"{node}-status.txt").write_text(f"{self.database.agent_status(node)}\n")
             (directory / f"{node}-journal.txt").write_text(node.journal("--all"))
+            with suppress(OSError):
+                events = node.file(str(store.STATE_DIR.parent / "private" / store.STATE_DIR.name))
+                shutil.copytree(events, directory / f"{node}-web", dirs_exist_ok=True)
         lines = (f"{name}: {case}\n" for name, cases in self.cases().items() for case in cases)
         (directory / "findings.txt").write_text("".join(lines))
+        timeline = monitoring.timeline(self._outages(), self._alerts)
+        (directory / "outages-and-alerts.txt").write_text(timeline)
 
     def cases(self) -> dict[str, list[Any]]:
         """Return what each of `FINDINGS` counts."""
@@ -230,6 +234,12 @@ class Run:
             self._wrong_downtime,
         )
         return dict(zip(FINDINGS, cases, strict=True))
+
+    def _outages(self) -> dict[str, list[monitoring.Span]]:
+        return {
+            group: monitoring.outages(successes(), self._started)
+            for group, successes in self._clients.items()
+        }
 
     def _disturb(self, fault: Fault) -> str:
         """Inject a fault and undo it. Return how the cluster failed to tolerate it, or ""."""
