@@ -2,11 +2,13 @@
 
 from tests.bench import many_addresses, sizes, under_load
 from tests.bench.crm.endurance import ENDURANCE
+from tests.bench.crm.probe_cost import PROBE_COST
 from tests.bench.crm.status_time import STATUS_TIME
 from tests.bench.measurement import Measurement
 
 _ALL: tuple[Measurement, ...] = (
     STATUS_TIME,
+    PROBE_COST,
     ENDURANCE,
     *under_load.MEASUREMENTS,
     many_addresses.MANY_VIPS,

@@ -48,9 +48,9 @@ def measure(system: SystemUnderTest, seconds: float) -> IdleUsage:
     )
     time.sleep(_SETTLE_S)
     before, busy = sample(system), CpuTimes.now()
-    server_us = _cpu_us(server)
+    server_us = cpu_time_us(server)
     time.sleep(seconds)
-    server_us = _cpu_us(server) - server_us
+    server_us = cpu_time_us(server) - server_us
     after = sample(system)
     elapsed_s = (after.at - before.at) / SECOND
     cpu = {
@@ -98,7 +98,7 @@ def _holder(system: SystemUnderTest) -> str:
 def sample(system: SystemUnderTest) -> Sample:
     """Read the counters of all nodes."""
     lab = system.lab
-    cpu = {name: _cpu_us(node.cgroup.below(system.part)) for name, node in lab.nodes.items()}
+    cpu = {name: cpu_time_us(node.cgroup.below(system.part)) for name, node in lab.nodes.items()}
     return Sample(time.monotonic_ns(), cpu, frames.counted(lab), _transactions(system))
 
 
@@ -109,7 +109,7 @@ def _transactions(system: SystemUnderTest) -> int | None:
     return zookeeper.last_transaction(lab.spec, leader) if leader else None
 
 
-def _cpu_us(group: Cgroup) -> int:
+def cpu_time_us(group: Cgroup) -> int:
     """Return the CPU time of a cgroup and its descendants, in microseconds; 0 if it is missing."""
     stat = group.path / "cpu.stat"
     if not stat.exists():

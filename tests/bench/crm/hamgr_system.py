@@ -38,17 +38,15 @@ class Hamgr(System):
 
 
 @contextmanager
-def running_hamgr(with_tryton: bool, **options: Any) -> Iterator[Hamgr]:
+def running_hamgr(with_tryton: bool, keys: str = "", **options: Any) -> Iterator[Hamgr]:
     """Run etc/examples/crm.toml, or only its database group, which is postgresql.toml.
 
-    `options` are those of `prepared_cluster`.
+    `keys` is appended to the latter. `options` are those of `prepared_cluster`.
     """
     interval_ms = Timing().interval // MILLISECOND
     if with_tryton:
         with running_crm("bench", interval_ms=interval_ms, **options) as crm:
             yield Hamgr(crm.cluster, crm)
     else:
-        with running_cluster(
-            "bench", example(keys=""), interval_ms=interval_ms, **options
-        ) as cluster:
+        with running_cluster("bench", example(keys), interval_ms=interval_ms, **options) as cluster:
             yield Hamgr(cluster)
