@@ -102,7 +102,7 @@ def test_colour_depends_on_the_environment(
     start: Start, environment: dict[str, str], coloured: bool
 ) -> None:
     terminal = start(**environment)
-    terminal.wait_for("degraded:.*namespace")
+    terminal.wait_for("degraded:.*witness")
     assert (YELLOW in terminal.output) == coloured
 
 
@@ -111,11 +111,11 @@ def test_terminal_is_restored_and_shows_the_last_status(
     start: Start, stop_signal: signal.Signals
 ) -> None:
     terminal = start("--watch")
-    terminal.wait_for("hamgr status at .*namespace")
+    terminal.wait_for("hamgr status at .*witness")
     assert terminal.output.startswith(ENTER) and "\x1b[2J" not in terminal.output
     terminal.process.send_signal(stop_signal)
     assert terminal.process.wait(TIMEOUT_S) == 0
-    after = terminal.wait_for(re.escape(LEAVE) + ".*namespace\n$").partition(LEAVE)[2]
+    after = terminal.wait_for(re.escape(LEAVE) + ".*witness\n$").partition(LEAVE)[2]
     assert "cluster crm" in after and "degraded:" in after
 
 
@@ -124,7 +124,7 @@ def test_background_job_ignores_sigint_and_stops_on_sigterm(agent: Agent) -> Non
     with interrupts(signal.SIG_IGN):
         terminal = Terminal(agent(RESPONSE), "--watch")
     try:
-        terminal.wait_for("hamgr status at .*namespace")
+        terminal.wait_for("hamgr status at .*witness")
         terminal.process.send_signal(signal.SIGINT)
         terminal.resize(60, 12)
         terminal.wait_for("the window is too small")
@@ -138,7 +138,7 @@ def test_background_job_ignores_sigint_and_stops_on_sigterm(agent: Agent) -> Non
 
 def test_display_follows_the_window_size(start: Start) -> None:
     terminal = start("--watch")
-    terminal.wait_for("failure tolerance 1")
+    terminal.wait_for("witness")
     terminal.resize(60, 12)
     lines = terminal.wait_for(r"\A(?=.*too small)([^\n]{60}\n){11}[^\n]{60}\Z").split("\n")
     assert any(line.startswith("degraded:") for line in lines)
@@ -150,7 +150,7 @@ def test_display_is_marked_stale_when_the_agent_disappears(start: Start, tmp_pat
     (tmp_path / SOCKET).rename(tmp_path / "moved")
     terminal.wait_for("unknown:.*the agent is not running")
     [stale] = [frame for frame in terminal.output.split(HOME) if "STALE SINCE" in frame]
-    assert "failure tolerance" in stale and "the agent is not running" in stale
+    assert "witness" in stale and "the agent is not running" in stale
     (tmp_path / "moved").rename(tmp_path / SOCKET)
     terminal.wait_for("hamgr status at .*degraded:")
 
