@@ -124,19 +124,13 @@ def full_screen() -> Iterator[Callable[[str, "Text"], None]]:
 
 
 def fit(lines: Sequence["Text"], height: int) -> list["Text"]:
-    """Return at most `height` lines, omitting lines from the middle.
-
-    The last paragraph, which contains the cluster's health, may use up to half of the height.
-    """
+    """Return at most `height` lines. The first are kept, because they have the verdict."""
     from rich.text import Text
 
     if len(lines) <= height:
         return list(lines)
-    last_blank = max((index for index, line in enumerate(lines) if not line), default=len(lines))
-    tail = lines[last_blank + 1 :][: max(height // 2, 1)]
-    head = lines[: max(height - len(tail) - 1, 0)]
-    notice = Text(f"... {len(lines) - len(head) - len(tail)} more lines: the window is too small")
-    return [*head, notice, *tail][:height]
+    head = lines[: max(height - 1, 0)]
+    return [*head, Text(f"... {len(lines) - len(head)} more lines: the window is too small")]
 
 
 def _console() -> "Console":

@@ -157,15 +157,9 @@ def test_display_is_marked_stale_when_the_agent_disappears(start: Start, tmp_pat
 
 def test_health_stays_visible_in_a_short_window() -> None:
     nodes = [f"n{number}" for number in range(20)]
-    lines = [Text(line) for line in ("title", "", *nodes, "", "degraded:", "  n1 is down")]
-    assert [line.plain for line in fit(lines, 8)] == [
-        "title",
-        "",
-        *nodes[:3],
-        "... 18 more lines: the window is too small",
-        "degraded:",
-        "  n1 is down",
-    ]
+    lines = [Text(line) for line in ("title", "", "degraded:", "  n1 is down", "", *nodes)]
+    *shown, notice = fit(lines, 6)
+    assert shown == lines[:5] and "20 more" in notice.plain
     assert fit(lines, 25) == lines
     for height in (1, 2, 3):
         assert len(fit(lines, height)) == height

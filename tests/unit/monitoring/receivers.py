@@ -27,7 +27,7 @@ def webhook(address: tuple[str, int] = ("127.0.0.1", 0), refusals: int = 0) -> I
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
             if (status := next(statuses, 200)) == 200:
                 received.append(body)
-            self.send_response(status)
+            self.send_response_only(status)
             self.end_headers()
 
     class Server(HTTPServer):
