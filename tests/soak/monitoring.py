@@ -11,6 +11,7 @@ from hamgr.model.types import SECOND, Instant
 from tests.integration.install.nodes import Node
 from tests.soak.background import repeating
 from tests.soak.database import Database
+from tests.unit.monitoring.receivers import titles
 
 MUST_ALERT = 30 * SECOND
 DELIVERY = 30 * SECOND
@@ -38,14 +39,18 @@ def receive_alerts(database: Database) -> list[Alert]:
     """Return a list to which the alerts of `Options.alerts` are appended."""
     alerts: list[Alert] = []
 
+    def add(title: str) -> None:
+        if "] warning:" in title or "] critical:" in title:
+            alerts.append(Alert(time.monotonic_ns(), title))
+        elif "] resolved:" in title:
+            for index, each in enumerate(alerts):
+                if each.title.replace("] critical:", "] resolved:") == title and not each.resolved:
+                    alerts[index] = each._replace(resolved=time.monotonic_ns())
+
     def collect() -> None:
         while database.notices:
-            if (body := database.notices.pop(0))["type"] in ("warning", "failure"):
-                alerts.append(Alert(time.monotonic_ns(), body["title"]))
-            for index, each in enumerate(alerts):
-                is_resolved = each.title.replace("] critical:", "] resolved:") == body["title"]
-                if is_resolved and body["type"] == "success" and not each.resolved:
-                    alerts[index] = each._replace(resolved=time.monotonic_ns())
+            for title in titles(database.notices.pop(0)):
+                add(title)
 
     database.cleanup.enter_context(repeating(collect, 0.2))
     return alerts

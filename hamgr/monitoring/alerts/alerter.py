@@ -54,7 +54,8 @@ class Alerter:
                 policy.repeat_undelivered()
             for notice, record in policy.update(observation, now_s):
                 on_delivery = partial(self._delivered, policy, record)
-                outbox.put(notice, on_delivery, partial(policy.is_current, record))
+                series = record and record.takeovers
+                outbox.put(notice, on_delivery, partial(policy.is_current, record), series)
         self._collector.alert_failures = sum(outbox.failures for outbox in self._outboxes)
         self._publish()
 

@@ -23,7 +23,7 @@ import msgspec
 from hamgr.config.monitoring import AlertSettings
 from hamgr.model.retry import RetryPolicy
 from hamgr.model.types import SECOND
-from hamgr.monitoring.alerts.notices import Notice
+from hamgr.monitoring.alerts.notices import Notice, digest
 from hamgr.monitoring.integration import IntegrationError, read_credential
 
 log = logging.getLogger(__name__)
@@ -36,6 +36,8 @@ FAILING_AFTER_S = 30.0
 """How long all attempts must fail before a receiver counts as unreachable from this node."""
 FAILURE_MEMORY_S = 600.0
 """How long a receiver counts as unreachable after the last attempt."""
+DIGEST_MAX = 1700
+"""The characters of a digest's text. Chat services accept as few as 2,000 in a message."""
 _APPRISE = (sys.executable, "-P", "-c", "from apprise.cli import main; main()")
 _APPRISE_TYPES = {"info": "info", "warning": "warning", "critical": "failure"}
 
@@ -47,6 +49,8 @@ class Receiver(NamedTuple):
     """Describes the receiver without its secrets."""
     send: Callable[[Notice], Awaitable[str]]
     """Makes one attempt, and returns the error or ""."""
+    takes_digests: bool = False
+    """People read the messages, so notices that wait together are sent as one."""
 
 
 def receivers(settings: AlertSettings) -> list[Receiver]:
@@ -63,7 +67,7 @@ def receivers(settings: AlertSettings) -> list[Receiver]:
         for number, url in enumerate(map(str.strip, lines), 1):
             if url and not url.startswith("#"):
                 name = f"line {number} of {settings.urls_file}"
-                found.append(Receiver(name, partial(_run_apprise, url)))
+                found.append(Receiver(name, partial(_run_apprise, url), takes_digests=True))
         if not found:
             raise IntegrationError(
                 f"{settings.urls_file} has no URL; add one, and run `systemctl restart hamgr-web`"
@@ -75,6 +79,7 @@ class _Queued(NamedTuple):
     notice: Notice
     on_delivery: Callable[[], None]
     is_current: Callable[[], bool]
+    series: object
     deadline: float
 
 
@@ -104,14 +109,17 @@ class Outbox:
         notice: Notice,
         on_delivery: Callable[[], None],
         is_current: Callable[[], bool] = lambda: True,
+        series: object = None,
     ) -> None:
         """Queue a notice, which is discarded once `is_current` returns False.
 
+        Consecutive notices of the same `series` are current if the first of them is.
         If the queue is full, its oldest notice is dropped.
         """
         if len(self._queue) >= QUEUE_MAX:
             self._log_dropped(self._queue.popleft().notice)
-        self._queue.append(_Queued(notice, on_delivery, is_current, time.monotonic() + GIVE_UP_S))
+        deadline = time.monotonic() + GIVE_UP_S
+        self._queue.append(_Queued(notice, on_delivery, is_current, series, deadline))
         self._has_work.set()
 
     async def run(self) -> NoReturn:
@@ -126,11 +134,15 @@ class Outbox:
         notice, failures, name = queued.notice, 0, self._receiver.name
         while queued.is_current():
             started = time.monotonic()
-            if not (error := await self._receiver.send(notice)):
-                log.info("sent %s (%s) to %s", notice.key, notice.state, name)
+            # The receiver may have refused a digest for its length.
+            batch = [queued] if failures else self._with_following(queued)
+            if not (error := await self._receiver.send(digest([each.notice for each in batch]))):
                 self._failed_at = -math.inf
-                queued.on_delivery()
+                for each in batch:
+                    log.info("sent %s (%s) to %s", each.notice.key, each.notice.state, name)
+                    each.on_delivery()
                 return
+            self._queue.extendleft(reversed(batch[1:]))
             if started - self._failed_at >= FAILURE_MEMORY_S:
                 self._failing_since = started
             self._failed_at = time.monotonic()
@@ -145,6 +157,15 @@ class Outbox:
             )
             await asyncio.sleep(pause_s)
         log.info("not sending %s to %s, because the queue is outdated", notice.key, name)
+
+    def _with_following(self, first: _Queued) -> list[_Queued]:
+        """Return `first` and the notices that fit into its digest, which leave the queue."""
+        batch, queue = [first], self._queue
+        while self._receiver.takes_digests and queue and queue[0].series == first.series:
+            if len(digest([each.notice for each in (*batch, queue[0])]).text) > DIGEST_MAX:
+                break
+            batch.append(queue.popleft())
+        return batch
 
     def _log_dropped(self, notice: Notice) -> None:
         log.error(

@@ -3,9 +3,10 @@
 import hashlib
 import time
 from collections.abc import Collection, Iterator, Sequence
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, get_args
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamgr.control import KEY_MAX
 from hamgr.model.event_log import Entry, EntryKind
@@ -105,6 +106,18 @@ def combined(heading: str, several: Sequence[Condition]) -> Condition:
     if len(ordered) > _LISTED_MAX:
         lines.append(f"and {len(ordered) - _LISTED_MAX} more")
     return Condition(ordered[0].severity, "\n".join(lines))
+
+
+def digest(notices: Sequence[Notice]) -> Notice:
+    """Return one notice that lists one or more in order, under the subject of the most severe."""
+    if len(notices) == 1:
+        return notices[0]
+    first = max(notices, key=lambda each: get_args(Severity).index(each.severity))
+    return replace(
+        first,
+        key=f"{first.key} and {len(notices) - 1} more",
+        text="\n\n".join(f"{each.title}\n{each.text}" for each in notices),
+    )
 
 
 def recovery_text(key: str) -> str:

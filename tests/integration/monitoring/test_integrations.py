@@ -19,7 +19,7 @@ from hamgr.model.reasons import Code
 from tests.integration.field.support import wait_until
 from tests.integration.monitoring import servers
 from tests.integration.monitoring.web_lab import GROUPS, NODES, PROBE_PORT, WebLab, web_lab
-from tests.unit.monitoring.receivers import datagrams, webhook
+from tests.unit.monitoring.receivers import datagrams, titles, webhook
 
 HOST = address(CLIENT, 1)
 PRIMARY, REPLICA = (f"{role}.{GROUP}.service.consul" for role in ("primary", "replica"))
@@ -148,10 +148,12 @@ def test_each_notice_arrives_once_although_the_sender_failed(failover: Failover)
     wait_until(lambda: ("firing", offline) in commands(), "the alert")
     failover.web.heal()
     wait_until(lambda: ("resolved", offline) in commands(), "the recovery notice")
-    wait_until(lambda: len(failover.notices) == len(commands()), "the webhook has all notices")
+    wait_until(
+        lambda: len(titles(*failover.notices)) == len(commands()), "the webhook has all notices"
+    )
     assert sum(key.startswith("failover/") for _, key in commands()) == 1
     assert commands().count(("firing", offline)) == commands().count(("resolved", offline)) == 1
-    assert sum(offline in notice["title"] for notice in failover.notices) == 2
+    assert sum(offline in title for title in titles(*failover.notices)) == 2
 
 
 def test_failover_can_be_traced_in_opensearch(failover: Failover, tmp_path: Path) -> None:

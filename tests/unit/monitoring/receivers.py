@@ -1,6 +1,7 @@
 """Small servers that record what the integrations send."""
 
 import json
+import re
 import socketserver
 import threading
 from collections.abc import Iterator
@@ -35,6 +36,15 @@ def webhook(address: tuple[str, int] = ("127.0.0.1", 0), refusals: int = 0) -> I
 
     with _serving(Server(address, Handler)) as port:
         yield Inbox(port, received)
+
+
+def titles(*bodies: Any) -> list[str]:
+    """Return the title of each notice that a webhook has received, alone or in a digest."""
+    return [
+        title
+        for body in bodies
+        for title in re.findall(r"^\[hamgr [^\r\n]*", body["message"], re.M) or [body["title"]]
+    ]
 
 
 @contextmanager

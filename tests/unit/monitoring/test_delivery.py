@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import socket
 import time
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 from aiosmtpd.handlers import Mailbox
 from aiosmtpd.smtp import SMTP
+from msgspec.structs import replace
 
 from hamgr.config.monitoring import AlertSettings
 from hamgr.model.retry import RetryPolicy
@@ -63,6 +65,39 @@ def test_receivers_are_retried_and_a_hanging_one_delays_no_other(tmp_path: Path)
     assert NOTICE.text in body["message"]
     assert NOTICE.key in mail.read_text()
     assert json.loads((tmp_path / "stdin").read_text())["key"] == NOTICE.key
+
+
+@pytest.mark.parametrize("refuses_digests", [False, True])
+def test_waiting_notices_share_a_message_unless_the_receiver_refuses_it(
+    monkeypatch: pytest.MonkeyPatch, refuses_digests: bool
+) -> None:
+    monkeypatch.setattr(delivery, "RETRY", RetryPolicy(SECOND // 1000, SECOND))
+    notices = [replace(NOTICE, text=f"<{number}>") for number in range(50)]
+    notices[5] = replace(notices[5], severity="critical")
+    messages: list[Notice] = []
+
+    async def send(message: Notice) -> str:
+        if refuses_digests and message not in notices:
+            return "too long"
+        messages.append(message)
+        return ""
+
+    async def run() -> None:
+        outbox = delivery.Outbox(delivery.Receiver("chat", send, takes_digests=True))
+        accepted = asyncio.Semaphore(0)
+        for notice in notices:
+            outbox.put(notice, accepted.release)
+        outbox.put(replace(NOTICE, text="<obsolete>"), accepted.release, lambda: False, series=1)
+        task = asyncio.create_task(outbox.run())
+        for _ in notices:
+            await accepted.acquire()
+        task.cancel()
+
+    asyncio.run(run())
+    received = re.findall("<.*?>", "".join(each.text for each in messages))
+    assert received == [each.text for each in notices]
+    if not refuses_digests:
+        assert [each.severity for each in messages] == ["critical", "warning"]
 
 
 def test_command_that_hangs_is_killed_and_repeated(
