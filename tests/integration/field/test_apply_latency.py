@@ -64,7 +64,7 @@ def test_first_services_of_each_driver_are_added_without_blocking_calls(tmp_path
     with field_lab("apply", custom_groups=VIP_ONLY, systemd=True, units=UNITS) as lab:
         file = lab.nodes["n1"].configuration
         file.write_text(file.read_text() + ADDED.replace("HERE", str(local_dir(lab.directory))))
-        lab.output("n1", ["hamgr", "status"])
+        lab.output("n1", ["hamgr", "status", "--wait", "60"])
         (tmp_path / "on").touch()
         lab.output("n1", ["hamgr", "config", "apply", "--yes"])
         wait_until(
