@@ -18,7 +18,11 @@ def audit(event, arguments):
     elif threading.current_thread() is not threading.main_thread():
         return
     elif event == "open":
-        path = str(arguments[0])
+        path, frame = str(arguments[0]), sys._getframe()
+        # write_file opens each part of its path with a dir_fd, which the event omits.
+        while frame := frame.f_back:
+            if frame.f_code.co_name == "write_file":
+                path = str(frame.f_locals["path"])
         is_in_memory = isinstance(arguments[0], int) or path.startswith(("/proc", "/sys", "/run"))
         if is_in_memory and not path.startswith(STATE):
             return
