@@ -126,7 +126,9 @@ def test_invalid_datagrams_are_counted_and_reported(lab: Lab, harness: Harness) 
     assert dropped["source"] > count
     assert "heartbeats_dropped" in {problem["code"] for problem in status["problems"]}
     messages = [*(problem["text"] for problem in status["problems"]), *status["notes"]]
-    assert len({text for text in messages if "datagram" in text}) >= len(bad) + 1, messages
+    # One problem lists all reasons that have the same code and subject.
+    reasons = {part for text in messages for part in text.split("; ") if "datagram" in part}
+    assert len(reasons) >= len(bad) + 1, messages
     assert_no_suspicion(harness)
     assert_uninterrupted(harness, holder)
 
