@@ -13,6 +13,7 @@ from msgspec import Meta, Struct, field
 
 from hamgr.model.drill import DrillResult, DrillStep
 from hamgr.model.event_log import PAGE, Entry
+from hamgr.model.operation import Checkpoint, Timeout
 from hamgr.model.probes import Expectations, ProbeStatus
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.snapshot import Snapshot
@@ -335,7 +336,10 @@ class RequestCommand(_Command, frozen=True, tag="request"):
     within_s: float = 60.0
 
 
-class ActionCommand(_Command, frozen=True, kw_only=True, tag="action"):
+_Argument = Annotated[str, Meta(max_length=512)]
+
+
+class ActionCommand(_Command, frozen=True, kw_only=True, omit_defaults=True, tag="action"):
     """Like `request`, but authorized by the token of [web] instead of by access to the socket."""
 
     token: str
@@ -346,6 +350,22 @@ class ActionCommand(_Command, frozen=True, kw_only=True, tag="action"):
     client: Annotated[str, Meta(pattern=r"^[0-9a-fA-F.:]{0,45}\Z")] = ""
     """The IP address of the HTTP client, for the history."""
     within_s: float = 60.0
+    procedure: _Key = ""
+    """With `arguments` and `timeout_s`, the content of the kind `operation`."""
+    arguments: Annotated[dict[_Key, _Argument | bool], Meta(max_length=8)] = {}
+    timeout_s: Timeout = 300.0
+    cancels: _Key = ""
+    """For the kind `cancel`, the ID of the operation."""
+
+
+class CheckpointCommand(_Command, frozen=True, tag="checkpoint"):
+    """Store the progress of the operation that this node runs. Only its worker sends this.
+
+    Reply: {"answer": who has cancelled the operation, or ""}.
+    """
+
+    operation: str
+    checkpoint: Checkpoint
 
 
 class WebStateCommand(_Command, frozen=True, tag="web_state"):
@@ -548,5 +568,6 @@ ControlCommand = (
     | AttributesCommand
     | FenceTestCommand
     | DrillCommand
+    | CheckpointCommand
     | DatabaseCommand
 )

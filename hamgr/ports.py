@@ -90,6 +90,16 @@ class Probes(Protocol):
         """Stop probing."""
 
 
+class Procedures(Protocol):
+    """Runs the steps of operations outside the agent's process (protocol rule 35)."""
+
+    async def run(self, operation: str) -> str:
+        """Run the worker for the operation with this ID, and return how it has exited.
+
+        Cancellation kills the worker.
+        """
+
+
 class Drills(Protocol):
     """Executes the steps of `hamgr drill` on any node (protocol rule 1.10)."""
 
@@ -675,6 +685,7 @@ class Ports:
     peer_status: PeerStatus
     probes: Probes
     drills: Drills
+    procedures: Procedures
     coordinator: Coordinator
     addresses: Addresses
     deadman: DeadmanPort

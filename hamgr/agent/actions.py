@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 
 from hamgr.agent.disk import DiskWorker
 from hamgr.control import ActionCommand, CommandError, ErrorCode
+from hamgr.model.operation import Operation
 from hamgr.model.records import Request
 from hamgr.model.types import NodeName, RequestKind
 from hamgr.options.secrets import PASSWORD_LENGTH_MIN, SecretFileError, read_secret
@@ -16,6 +17,15 @@ PERMITTED = (
     RequestKind.RESUME,
     RequestKind.MAINTENANCE_ON,
     RequestKind.MAINTENANCE_OFF,
+    RequestKind.CANCEL,
+)
+PERMITTED_PROCEDURES = (
+    "group stop",
+    "group start",
+    "group restart",
+    "cluster stop",
+    "cluster start",
+    "database restart",
 )
 READ_TIMEOUT_S = 5.0
 Progress = Callable[[str], None]
@@ -39,13 +49,20 @@ class ActionSubmitter:
         """Return the completed request, or None after `within_s` seconds. Raises CommandError."""
         if not hmac.compare_digest(command.token.encode(), (await self._token()).encode()):
             raise CommandError(ErrorCode.PERMISSION_DENIED, "the token is wrong")
-        if command.kind not in PERMITTED:
+        operation = None
+        if command.kind is RequestKind.OPERATION and command.procedure in PERMITTED_PROCEDURES:
+            operation = Operation(
+                name=command.procedure, arguments=command.arguments, timeout_s=command.timeout_s
+            )
+        elif command.kind not in PERMITTED:
             raise CommandError(ErrorCode.NOT_ALLOWED, f"the token does not permit {command.kind}")
         request = Request(
             id=command.id,
             kind=command.kind,
             group=command.group,
             node=command.node,
+            operation=operation,
+            parent=command.cancels,
             by=f"web:{command.client}@{self._node}",
         )
         return await self._submit(request, progress, within_s)

@@ -34,6 +34,7 @@ from hamgr.agent.dispatch import Dispatcher
 from hamgr.agent.fence_test import FenceTester
 from hamgr.agent.housekeeping import Housekeeping
 from hamgr.agent.loop import EngineLoop
+from hamgr.agent.operations import OperationSupervisor
 from hamgr.agent.rebuild import Rebuilder
 from hamgr.agent.reconfigure import ConfigManager
 from hamgr.agent.record_source import RecordSource
@@ -131,7 +132,12 @@ class Agent:
         self._loop.stalled = self._stalled
         self._loop.intercept = self._intercept
         self._dispatcher = Dispatcher(ports, self._disk, self.post, ended=self._end)
-        self._requests = RequestSubmitter(self._calls, ports.coordinator, ports.services.databases)
+        self._requests = RequestSubmitter(
+            self._calls, ports.coordinator, ports.services.databases, engine=self.current_engine
+        )
+        self._operations = OperationSupervisor(
+            self.current_engine, ports.coordinator, self._calls, ports.procedures
+        )
         self._fence_tester = FenceTester(
             self.current_engine,
             ports.devices,
@@ -177,6 +183,7 @@ class Agent:
             ).recover,
             fence_test=self._fence_tester.test,
             drill=ports.drills.call,
+            checkpoint=self._operations.save,
             database=ports.services.operate,
         )
         self._control = ControlServer(info.run_dir, handlers)
@@ -442,6 +449,7 @@ class Agent:
 
     async def _close(self) -> None:
         ports = self._ports
+        await self._operations.close()
         await self._control.close()
         await self._status_server.close()
         await self._monitor_server.close()
@@ -461,6 +469,7 @@ class Agent:
     def _intercept(self, event: Event) -> bool:
         self._dispatcher.outstanding.note_result(event)
         self._requests.observe(event)
+        self._operations.observe(event)
         self._config.observe(event)
         return self._calls.resolve(event)
 

@@ -30,6 +30,7 @@ from hamgr.control import (
     ApplyCommand,
     Attribute,
     AttributesCommand,
+    CheckpointCommand,
     CommandError,
     ConfigurationCommand,
     ControlCommand,
@@ -52,6 +53,7 @@ from hamgr.control import (
 )
 from hamgr.engine.inspect import Explanation
 from hamgr.model.drill import DrillReply, DrillStep
+from hamgr.model.operation import Checkpoint
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.types import GroupName, NodeName
 from hamgr.ports import ReloadNote
@@ -87,6 +89,7 @@ _LongCommand = (
     | RecoverCommand
     | FenceTestCommand
     | DrillCommand
+    | CheckpointCommand
     | DatabaseCommand
 )
 
@@ -112,6 +115,7 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     rebuild: Callable[[tuple[NodeName, ...], Progress], Awaitable[str]]
     recover: Callable[[RecoverCommand, Progress], Awaitable[str]]
     drill: Callable[[NodeName, DrillStep], Awaitable[DrillReply | None]]
+    checkpoint: Callable[[str, Checkpoint], Awaitable[str]]
     fence_test: Callable[[FenceTestCommand, float, Progress], Awaitable[FenceTestResult]]
     database: Callable[[GroupName, str, str, NodeName], Awaitable[str]]
     """Takes the fields of a `DatabaseCommand`, and returns the refusal or ""."""
@@ -267,6 +271,7 @@ class ControlServer:
                 | RecoverCommand()
                 | FenceTestCommand()
                 | DrillCommand()
+                | CheckpointCommand()
             ):
                 await self._execute_with_progress(command, client)
             case AttributesCommand():
@@ -341,6 +346,8 @@ class ControlServer:
                 return handlers.recover(command, progress)
             case FenceTestCommand(within_s=within_s):
                 return handlers.fence_test(command, min(within_s, WITHIN_S_MAX), progress)
+            case CheckpointCommand(operation, checkpoint):
+                return handlers.checkpoint(operation, checkpoint)
             case DrillCommand(node, step):
                 return handlers.drill(node, step)
             case DatabaseCommand(group, service, operation, node):

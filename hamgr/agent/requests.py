@@ -7,6 +7,8 @@ from msgspec.structs import replace
 
 from hamgr.agent.calls import PendingCalls
 from hamgr.control import CommandError, ErrorCode
+from hamgr.engine.engine import Engine
+from hamgr.engine.inspect import zookeeper_data_problem
 from hamgr.model.effects import Op
 from hamgr.model.events import Event, RecordRead
 from hamgr.model.records import (
@@ -25,6 +27,8 @@ from hamgr.replication.summary import Summary
 
 RETRY_S = 0.2
 """Delay before a write with an unknown outcome is repeated."""
+DATA_CHECKS = 10
+"""How often unusable data is checked again, because a ZooKeeper server may merely lag."""
 SUBMITTED = "request submitted; waiting for the leader"
 
 _WRITE_FAILURES = {
@@ -41,7 +45,9 @@ class RequestSubmitter:
         calls: PendingCalls,
         coordinator: Coordinator,
         databases: Callable[[], dict[GroupName, dict[str, Summary]]] = dict,
+        engine: Callable[[], Engine | None] = lambda: None,
     ) -> None:
+        self._engine = engine
         self._calls, self._coordinator, self._databases = calls, coordinator, databases
         self._watchers: list[Callable[[RecordRead], None]] = []
         self._members: dict[str, Record | None] = {}
@@ -65,7 +71,7 @@ class RequestSubmitter:
         `progress` receives a message for each step and each new plan. Raises CommandError if the
         request could not be written to ZooKeeper.
         """
-        if refusal := self._unfinished_upgrade(request):
+        if refusal := self._unfinished_upgrade(request) or await self._unusable_data():
             return replace(request, state=RequestState.REFUSED, reason=refusal)
         result: asyncio.Future[Request] = asyncio.get_running_loop().create_future()
 
@@ -91,6 +97,15 @@ class RequestSubmitter:
             return None
         finally:
             self._watchers.remove(watcher)
+
+    async def _unusable_data(self) -> str:
+        """Return why no leader would answer a request, or ""."""
+        for _ in range(DATA_CHECKS):
+            engine = self._engine()
+            if engine is None or (problem := zookeeper_data_problem(engine)) is None:
+                return ""
+            await asyncio.sleep(RETRY_S)
+        return f"the data in ZooKeeper is unusable: {problem}; follow `hamgr status`"
 
     def _unfinished_upgrade(self, request: Request) -> str:
         """Return why maintenance must not end, or "". An older leader would not know."""

@@ -19,6 +19,7 @@ from msgspec import Meta, Struct
 
 from hamgr.api.admission import RequestQueue
 from hamgr.api.login import RefusalLog
+from hamgr.api.operations import operation_handlers
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.operations import GRACE_S, OperationResult, new_request_id
@@ -63,13 +64,17 @@ class Maintenance(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     on: bool
 
 
+class Cancel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Cancels an operation."""
+
+    id: Annotated[str, Meta(max_length=80)]
+
+
 def action_router(source: AgentSource) -> Router:
     """Return the endpoints below /api/v1/actions."""
     queue, refusals = RequestQueue(4), RefusalLog("token")
 
-    async def submit(
-        request: HttpRequest, kind: RequestKind, group: str | None = None, node: str | None = None
-    ) -> Response[OperationResult]:
+    async def forward(request: HttpRequest, **fields: Any) -> records.Request | None:
         origin = request.headers.get("origin")
         if origin is not None and not _is_same_origin(origin, request.headers.get("host", "")):
             raise PermissionDeniedException("a page of another origin may not request actions")
@@ -77,20 +82,20 @@ def action_router(source: AgentSource) -> Router:
         command = ActionCommand(
             # Only the agent knows whether a missing token matters, or actions are off anyway.
             token=token if scheme.lower() == "bearer" else "",
-            id=new_request_id(),
-            kind=kind,
-            group=group or "",
-            node=node or "",
             client=request.client.host if request.client else "",
-            within_s=TIMEOUT_S,
+            **{"id": new_request_id(), "within_s": TIMEOUT_S, **fields},
         )
         async with queue.admitted():
             try:
-                result = await _execute(source, command)
+                return await _execute(source, command)
             except NotAuthorizedException:
                 refusals.add(request)
                 raise
-        return Response(result, status_code=_STATUS_CODES[result.state])
+
+    async def submit(
+        request: HttpRequest, kind: RequestKind, group: str | None = None, node: str | None = None
+    ) -> Response[OperationResult]:
+        return _response(await forward(request, kind=kind, group=group or "", node=node or ""))
 
     @post("/switchover", summary="Move a group to another node", **_ENDPOINT)
     async def switchover(
@@ -110,15 +115,20 @@ def action_router(source: AgentSource) -> Router:
         kind = RequestKind.MAINTENANCE_ON if data.on else RequestKind.MAINTENANCE_OFF
         return await submit(request, kind, data.group)
 
+    @post("/cancel", summary="Cancel an operation", **_ENDPOINT)
+    async def cancel(request: HttpRequest, data: JSONBody[Cancel]) -> Response[OperationResult]:
+        return _response(await forward(request, kind=RequestKind.CANCEL, cancels=data.id))
+
+    operations = operation_handlers(source, forward, _ENDPOINT["raises"])
     return Router(
         "/api/v1/actions",
-        route_handlers=[switchover, standby, maintenance],
+        route_handlers=[switchover, standby, maintenance, cancel, *operations],
         security=[{SECURITY_SCHEME: []}],
         tags=["actions"],
     )
 
 
-async def _execute(source: AgentSource, command: ActionCommand) -> OperationResult:
+async def _execute(source: AgentSource, command: ActionCommand) -> records.Request | None:
     try:
         answer = (await source.forward(command, TIMEOUT_S + GRACE_S))["answer"]
     except AgentRefused as error:
@@ -132,12 +142,16 @@ async def _execute(source: AgentSource, command: ActionCommand) -> OperationResu
         raise ServiceUnavailableException(str(error)) from None
     except AgentDown as error:
         raise ServiceUnavailableException(str(error)) from None
-    if answer is None:
-        return OperationResult(state="unknown", reason=f"no result within {TIMEOUT_S:g} s")
-    result = agent.decode(answer, records.Request)
-    return OperationResult(
-        state=result.state, reason=result.reason, remaining_groups=result.remaining_groups
-    )
+    return None if answer is None else agent.decode(answer, records.Request)
+
+
+def _response(answer: records.Request | None) -> Response[OperationResult]:
+    result = OperationResult(state="unknown", reason=f"no result within {TIMEOUT_S:g} s")
+    if answer is not None:
+        result = OperationResult(
+            state=answer.state, reason=answer.reason, remaining_groups=answer.remaining_groups
+        )
+    return Response(result, status_code=_STATUS_CODES[result.state])
 
 
 def _is_same_origin(origin: str, host: str) -> bool:

@@ -12,18 +12,23 @@ from litestar.params import FromPath, Parameter
 from msgspec import Struct
 
 from hamgr.api.admission import RequestQueue
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentDown, AgentRefused, decode
+from hamgr.client.operations import switchover_warnings
 from hamgr.config.web import WebSettings
+from hamgr.engine.inspect import Explanation
 from hamgr.monitoring import presentation
 from hamgr.monitoring.collector import Collector
 from hamgr.monitoring.plots import TITLES, plot_uri
 from hamgr.monitoring.report import Report, parse_time
 from hamgr.monitoring.source import AgentSource
 from hamgr.monitoring.store import ObservedOutage
+from hamgr.operations.tracking import OperationReport
+from hamgr.operations.tracking import reports as operation_reports
 from hamgr.status.model import ClusterStatus
 
 T = TypeVar("T")
 Since = Annotated[str, Parameter(description="An age such as 24h, or an ISO 8601 time.")]
+Target = Annotated[str, Parameter(description="The target of a switchover.", max_length=253)]
 _DASHBOARD_FAILOVERS_MAX = 20
 
 
@@ -41,6 +46,8 @@ class Placement(Struct, frozen=True, kw_only=True):
     """The output of `hamgr explain`."""
 
     lines: tuple[str, ...]
+    warnings: tuple[str, ...]
+    """What `hamgr switchover` would warn of."""
 
 
 class GroupHistory(Struct, frozen=True, kw_only=True):
@@ -76,17 +83,25 @@ def query_router(settings: WebSettings, source: AgentSource, collector: Collecto
         summary="Why a group runs where it does",
         raises=[NotFoundException, ServiceUnavailableException],
     )
-    async def placement(group: FromPath[str]) -> Placement:
+    async def placement(group: FromPath[str], to: Target = "") -> Placement:
         if not any(row.name == group for row in collector.latest.status.groups):
             raise NotFoundException("no group has this name; see `hamgr status`")
         try:
             async with placements.admitted():
-                reply = await source.forward({"do": "explain", "group": group})
+                reply = await source.forward({"do": "explain", "group": group, "node": to})
         except (AgentDown, AgentRefused) as error:
             raise ServiceUnavailableException(str(error)) from None
-        return Placement(lines=tuple(reply["explanation"]["lines"]))
+        explanation = decode(reply["explanation"], Explanation)
+        return Placement(lines=explanation.lines, warnings=tuple(switchover_warnings(explanation)))
 
     unavailable = [ServiceUnavailableException]
+
+    @get("/operations", summary="The recent operations, oldest first", raises=unavailable)
+    async def operations() -> list[OperationReport]:
+        try:
+            return operation_reports(await source.local_status())
+        except AgentDown as error:
+            raise ServiceUnavailableException(str(error)) from None
 
     @get("/report", summary="The availability report", raises=unavailable)
     async def report(since: Since = "24h") -> Report:
@@ -105,7 +120,7 @@ def query_router(settings: WebSettings, source: AgentSource, collector: Collecto
     async def history(since: Since = "1h") -> list[GroupHistory]:
         return await rendered(since, _histories)
 
-    handlers = [status, placement, report, report_page, history]
+    handlers = [status, placement, operations, report, report_page, history]
     return Router("/api/v1", route_handlers=handlers, tags=["queries"])
 
 

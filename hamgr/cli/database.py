@@ -9,6 +9,7 @@ import click
 
 from hamgr.cli import completion, screen
 from hamgr.cli.layout import styled_table
+from hamgr.cli.operation import operation_options, run_operation
 from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, json_option, run_dir_option
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.database import (
@@ -18,6 +19,8 @@ from hamgr.client.database import (
     all_databases,
     notes,
 )
+from hamgr.control import ErrorCode
+from hamgr.operations.database import RestartDatabase
 from hamgr.replication.model import State
 from hamgr.replication.summary import Summary
 from hamgr.status.databases import no_candidate_message
@@ -56,6 +59,8 @@ def _reported_errors() -> Iterator[None]:
     try:
         yield
     except (DatabaseError, AgentRefused, screen.Cancelled) as error:
+        if isinstance(error, AgentRefused) and error.code == ErrorCode.OUTCOME_UNKNOWN:
+            screen.fail(f"error: {error}", EXIT_UNKNOWN)
         screen.fail(f"refused: {error}", EXIT_REFUSED)
     except (DatabaseTimeoutError, AgentDown) as error:
         screen.fail(f"error: {error}", EXIT_UNKNOWN)
@@ -137,24 +142,16 @@ def reinit(group: str, node: str, **options: Any) -> None:
     "--node", default="", metavar="NODE", shell_complete=completion.nodes, help="Restart only NODE."
 )
 @click.option("--pending", is_flag=True, help="Restart only the nodes with a pending restart.")
-@_operation_options
+@operation_options
 def restart(group: str, node: str, pending: bool, **options: Any) -> None:
     """Restart the replicas one at a time, and then the primary.
 
     A PostgreSQL primary keeps its role; MySQL and MongoDB elect another. Clients lose their
-    connections.
+    connections. The cluster continues if the command is interrupted.
     """
     if node and pending:
         raise click.UsageError("--node cannot be combined with --pending")
-    with _reported_errors():
-        target = Database.find(options["run_dir"], group)
-        _confirm(f"{target} will be restarted on {node or 'each node'}.", options["yes"])
-        if not node:
-            target.restart(pending, options["timeout"], screen.echo)
-            return
-        states = {member.node: member.state for member in target.summary().members}
-        target.operate("restart", node)
-        target.wait_for(node, states[node] or State.STREAMING, options["timeout"], screen.echo)
+    run_operation(RestartDatabase(group, node, pending), **options)
 
 
 @database.command("accept-loss", epilog=EXIT_HELP, short_help="Force the promotion of a node.")

@@ -51,7 +51,9 @@ COMMANDS: Mapping[str, Subcommand] = {
     "switchover": Subcommand("hamgr.cli.operate:switchover", "Move a group to another node."),
     "standby": Subcommand("hamgr.cli.operate:standby", "Move all groups off a node."),
     "resume": Subcommand("hamgr.cli.operate:resume", "Take a node out of standby."),
-    "restart": Subcommand("hamgr.cli.restart:restart", "Restart a clone group, node by node."),
+    "group": Subcommand("hamgr.cli.group:group", "Stop, start or restart a group."),
+    "cluster": Subcommand("hamgr.cli.cluster:cluster", "Stop or start all groups."),
+    "operation": Subcommand("hamgr.cli.operation:operation", "Show, await or cancel operations."),
     "maintenance": Subcommand("hamgr.cli.operate:maintenance", "Turn maintenance mode on or off."),
     "fence": Subcommand("hamgr.cli.fence:fence", "Fence a node, confirm it is down, or test."),
     "explain": Subcommand("hamgr.cli.explain:explain", "Explain the placement of a group."),
@@ -73,6 +75,27 @@ COMMANDS: Mapping[str, Subcommand] = {
     "bundle": Subcommand("hamgr.cli.provision:bundle", "Write a bundle for `hamgr join`."),
     "lab": Subcommand("hamgr.cli.lab:lab", "Run a test cluster in network namespaces."),
 }
+SECTIONS: Mapping[str, tuple[str, ...]] = {
+    "Inspect": ("status", "explain", "why-not", "history", "report", "doctor"),
+    "Operate": (
+        "switchover",
+        "standby",
+        "resume",
+        "maintenance",
+        "group",
+        "database",
+        "cluster",
+        "operation",
+    ),
+    "Configure": ("config", "attribute", "key", "certificate"),
+    "Set up": ("init", "join", "bundle", "import"),
+    "Repair": ("clear", "fence", "recover", "rebuild"),
+    "Test": ("simulate", "drill", "lab"),
+    "Run by systemd": ("agent", "web"),
+}
+"""The commands by task, for `hamgr --help`."""
+FORMER_NAMES = {"restart": ["group", "restart"]}
+"""The commands of version 0.2 that scripts may still use."""
 
 
 class LazyGroup(click.Group):
@@ -101,6 +124,7 @@ class LazyGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolve the command name, and suggest the closest match if it is misspelled."""
+        args = [*FORMER_NAMES.get(args[0], args[:1]), *args[1:]]
         close = get_close_matches(args[0], self.subcommands, n=1)
         if args[0] not in self.subcommands and close and not ctx.resilient_parsing:
             ctx.fail(f"unknown command {args[0]!r}; did you mean {close[0]!r}?")
@@ -124,8 +148,11 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the subcommands in the help without importing them."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, command.help) for name, command in self.subcommands.items()])
+        remaining, width = dict(self.subcommands), max(map(len, self.subcommands))
+        for title, names in {**SECTIONS, "Other": tuple(self.subcommands)}.items():
+            if rows := [(n.ljust(width), remaining.pop(n).help) for n in names if n in remaining]:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
 
 
 @contextmanager

@@ -10,10 +10,9 @@ from hamgr.cli import completion, screen
 from hamgr.cli.requests import EXIT_HELP, request_options, run_request
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.operations import new_request_id
+from hamgr.client.operations import new_request_id, switchover_warnings
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind
-from hamgr.status.formatting import format_duration
 
 
 @click.command(epilog=EXIT_HELP)
@@ -47,13 +46,7 @@ def _switchover_risks(group: str, target: str, run_dir: Path) -> Iterator[str]:
         explanation = agent.explain(run_dir, group, target)
     except (AgentDown, AgentRefused):
         return
-    if explanation.problem:
-        yield f"It may fail to start because of an unresolved problem: {explanation.problem}."
-    if preferred := explanation.goes_back:
-        yield (
-            f"Failback will return it to {preferred} after "
-            f"{format_duration(explanation.failback_s)}, unless {preferred} is in standby."
-        )
+    yield from switchover_warnings(explanation)
 
 
 @click.command()
@@ -63,7 +56,8 @@ def standby(node: str, **options: Any) -> None:
     """Move all groups off NODE and keep them off until `hamgr resume`.
 
     The node continues to vote. A group stays if it is in maintenance, if no other node can run it,
-    or until the target of a database has caught up.
+    or until the target of a database has caught up. The command waits until clones and replicas have
+    been drained and stopped.
 
     Exit status: 0 done; 1 refused or cancelled; 3 result unknown; 4 NODE is in standby but still
     runs groups, so do not power it off.

@@ -8,12 +8,12 @@ from pathlib import Path
 from hamgr.client import agent
 from hamgr.model.types import GroupName, NodeName
 from hamgr.replication.model import State
-from hamgr.replication.summary import OPERATION, PENDING_RESTART, MemberSummary, Summary
+from hamgr.replication.summary import OPERATION, MemberSummary, Summary
 
 Progress = Callable[[str], None]
 _POLL_S = 0.2
 _ANSWER_S = 65.0
-_SETTLE_S = 2.5
+SETTLE_S = 2.5
 """How long a member may take to notice an order or a changed configuration, and to report it."""
 
 
@@ -74,38 +74,10 @@ class Database:
                 progress(f"{node}: {text}")
                 shown = text
             is_done = member and member.state in states and OPERATION not in member.details
-            if is_done and elapsed > _SETTLE_S:
+            if is_done and elapsed > SETTLE_S:
                 return
-            if elapsed > max(within_s, 2 * _SETTLE_S):
+            if elapsed > max(within_s, 2 * SETTLE_S):
                 raise DatabaseTimeoutError(f"{node} is not {state} after {within_s:g} s: {text}")
-            time.sleep(_POLL_S)
-
-    def restart(self, only_pending: bool, within_s: float, progress: Progress) -> None:
-        """Restart the replicas one at a time, and then the primary.
-
-        A replica cannot lower a limit before its primary has, so it may need a second restart.
-        Raises DatabaseError if a member is not working, and DatabaseTimeoutError.
-        """
-        patience_s = 0.0
-        for pending in (only_pending, True):
-            members = self.summary().members
-            for member in sorted(members, key=lambda each: each.state is State.PRIMARY):
-                self._require_healthy(patience_s)
-                if member.state and (PENDING_RESTART in member.details or not pending):
-                    progress(f"restarting {member.node}")
-                    self.operate("restart", member.node)
-                    self.wait_for(member.node, member.state, within_s, progress)
-                    # Replicas restart by themselves if the primary has raised a limit.
-                    patience_s = within_s if member.state is State.PRIMARY else patience_s
-
-    def _require_healthy(self, within_s: float) -> None:
-        deadline, working = time.monotonic() + within_s, (State.PRIMARY, State.STREAMING)
-        while member := next((m for m in self.summary().members if m.state not in working), None):
-            if time.monotonic() >= deadline:
-                raise DatabaseError(
-                    f"{member.node} is {describe(member)}; a rolling restart needs every member, "
-                    "so repair it or restart single nodes with --node"
-                )
             time.sleep(_POLL_S)
 
 

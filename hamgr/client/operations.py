@@ -4,7 +4,9 @@ import os
 import pwd
 import secrets
 import time
+from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -15,6 +17,10 @@ from hamgr.control import ErrorCode, FenceTestResult
 from hamgr.model.records import Request
 from hamgr.model.types import GroupName, NodeName, RequestKind
 from hamgr.options.issues import ConfigError
+from hamgr.status.formatting import format_duration
+
+if TYPE_CHECKING:
+    from hamgr.engine.inspect import Explanation
 
 REBUILD_TIMEOUT_S = 15.0
 GRACE_S = 5.0
@@ -96,6 +102,17 @@ def submit_to_agent(
     message = {"do": "request", "request": request, "within_s": timeout_s}
     result = agent.run(run_dir, message, progress, timeout_s + GRACE_S)
     return None if result is None else agent.decode(result, Request)
+
+
+def switchover_warnings(explanation: "Explanation") -> Iterator[str]:
+    """Yield warnings if a group may fail to start, or if failback will undo its move."""
+    if explanation.problem:
+        yield f"It may fail to start because of an unresolved problem: {explanation.problem}."
+    if preferred := explanation.goes_back:
+        yield (
+            f"Failback will return it to {preferred} after "
+            f"{format_duration(explanation.failback_s)}, unless {preferred} is in standby."
+        )
 
 
 def run_fence_test(

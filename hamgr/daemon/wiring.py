@@ -17,6 +17,7 @@ from hamgr.adapters.net.addresses import Addresses
 from hamgr.adapters.net.interfaces import VipLocation, locate_vips
 from hamgr.adapters.net.vip import Vip
 from hamgr.adapters.peer_status import PeerStatusExchange
+from hamgr.adapters.process.procedures import ProcedureProcess
 from hamgr.adapters.runtime.lock import RunLock
 from hamgr.adapters.runtime.realtime import ManualCollector, RealTime
 from hamgr.adapters.runtime.timer import PreciseTimer
@@ -146,6 +147,7 @@ class Adapters:
         self.drills = DrillParticipant(
             startup.node, self.transport.channel, self._local_faults(), drill_results
         )
+        self._procedures = ProcedureProcess(startup.run_dir)
         self.protections = ProtectionMonitor(
             startup.node,
             lambda: self.config,
@@ -163,6 +165,7 @@ class Adapters:
             peer_status=self.peer_status,
             probes=self.prober,
             drills=self.drills,
+            procedures=self._procedures,
             coordinator=self.coordinator,
             addresses=self.addresses,
             deadman=self.deadman,

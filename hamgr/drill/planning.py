@@ -71,6 +71,8 @@ def plan_drill(kind: DrillKind, request: Request, observation: Observation) -> D
     """Return the plan of a drill. Raises DrillRefused."""
     if problems := obstacles(observation.status):
         raise DrillRefused(f"the cluster is not healthy: {problems[0].text}; see `hamgr status`")
+    if requests := observation.status.requests:
+        raise DrillRefused(f"a request is in progress ({requests[0]}); wait for its end")
     fault, probed = _fault(kind, request, observation)
     for reason in _objections(fault, request, observation):
         raise DrillRefused(reason)

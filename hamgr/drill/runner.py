@@ -30,8 +30,11 @@ from hamgr.model.drill import (
     Reserve,
     Save,
 )
+from hamgr.model.operation import TIMEOUT_MAX_S, OperationState
 from hamgr.model.records import Request
 from hamgr.model.types import SECOND, Instant, NodeName, RequestKind
+from hamgr.operations import tracking
+from hamgr.operations.drill_cleanup import DrillCleanup
 from hamgr.status.model import ClusterStatus
 
 POLL_S = 0.5
@@ -86,6 +89,7 @@ class DrillRunner:
         self._before = plan.observation.status
         self._tokens: dict[NodeName, str] = {}
         self._errors: list[str] = []
+        self._cleanup: tracking.OperationReport | None = None
         self._result = DrillResult(
             id=operations.new_request_id(),
             at=round(time.time(), 3),
@@ -104,6 +108,7 @@ class DrillRunner:
         with contextlib.ExitStack() as stack:
             probe = stack.enter_context(sending(endpoint, endpoint.probe_rate, longest_s))
             self._await_first_reply(probe)
+            stack.enter_context(self._cleanup_prepared())
             stack.enter_context(self._reserved())
             load = None
             if limits.load_rate:
@@ -228,7 +233,7 @@ class DrillRunner:
                 break
             if not is_affected or now < ends:
                 continue
-            is_restored = is_restored or self._restore(status)
+            is_restored = is_restored or self._is_restored(status)
             problems = [problem.text for problem in obstacles(status)]
             if not probe.is_served(now):
                 problems.append(f"{self._plan.endpoint} gets no answer")
@@ -240,20 +245,41 @@ class DrillRunner:
             raise _DrillFailed("the cluster has not noticed the fault")
         raise _DrillFailed(f"not healthy within {self._limits.timeout_s:g} s: {reason}")
 
-    def _restore(self, status: ClusterStatus) -> bool:
-        """Undo the cluster's lasting reactions. Return False if it is too early for that."""
-        fault = self._fault
-        if not all(node.state == "online" for node in status.nodes) or not all(
+    @contextlib.contextmanager
+    def _cleanup_prepared(self) -> Iterator[None]:
+        """Have the cluster undo its lasting reactions to the fault. Raises DrillRefused."""
+        fault, nodes = self._fault, self._plan.observation.config.node
+        service = fault.service if fault.kind is DrillKind.KILL_SERVICE else ""
+        resume = fault.kind is not DrillKind.SWITCHOVER and any(
+            row.name == fault.node and not row.standby and nodes[row.name].standby_after_fencing
+            for row in self._before.nodes
+        )
+        if not (service or resume):
+            yield
+            return
+        timeout_s = min(self._limits.timeout_s + fault.duration_s, TIMEOUT_MAX_S)
+        operation = DrillCleanup(fault.group, fault.node, service, resume).as_operation(timeout_s)
+        reports = tracking.follow(self._run_dir, tracking.begin(self._run_dir, operation))
+        self._cleanup = next(each for each in reports if each.log or not each.state.is_open)
+        try:
+            if self._cleanup.state is not OperationState.RUNNING:
+                raise DrillRefused(f"its cleanup cannot begin: {self._cleanup.reason}")
+            yield
+        except DrillRefused:
+            with contextlib.suppress(AgentDown, AgentRefused):
+                tracking.cancel(self._run_dir, self._cleanup.id, force=True)
+            raise
+
+    def _is_restored(self, status: ClusterStatus) -> bool:
+        """Return whether all nodes and groups are back, and the cleanup is done."""
+        if self._cleanup is not None:
+            self._cleanup = tracking.find(self._run_dir, self._cleanup.id) or self._cleanup
+            if not self._cleanup.state.is_open and self._cleanup.state is not OperationState.DONE:
+                raise _DrillFailed(f"the cleanup has not finished: {self._cleanup.reason}")
+            return not self._cleanup.state.is_open
+        return all(node.state == "online" for node in status.nodes) and all(
             group.active and not group.moving for group in status.groups
-        ):
-            return False
-        if fault.kind is DrillKind.KILL_SERVICE:
-            self._submit(RequestKind.CLEAR, group=fault.group, node=fault.node)
-        for before, node in zip(self._before.nodes, status.nodes, strict=False):
-            is_automatic = self._plan.observation.config.node[before.name].standby_after_fencing
-            if node.name == fault.node and node.standby and not before.standby and is_automatic:
-                self._submit(RequestKind.RESUME, node=node.name)
-        return True
+        )
 
 
 def _placement(status: ClusterStatus) -> list[object]:

@@ -198,11 +198,15 @@ def must_stop_nonexclusive(
 ) -> bool:
     """Return whether the replicas or the clone instance of a group must not run on this node.
 
-    Replicas stop only for standby and shutdown. A clone also obeys local conditions and
+    Replicas stop only for standby, shutdown and a stop order. A clone also obeys conditions and
     constraints. A running clone waits for the groups that depend on it, and its last instance in
     the cluster keeps running despite standby or a failed condition.
     """
     spec = group.local.spec
+    plan = view.planned.get(spec.name, UNPLANNED)
+    # The replicas must receive all that the primary writes before it stops (rule 34.3).
+    if plan.stop is not None and not plan.grants:
+        return not (spec.clone and _has_active_dependent(spec, groups, False, shutting_down))
     is_draining = shutting_down or view.is_standby()
     if not spec.clone:
         return is_draining

@@ -34,6 +34,7 @@ def build_report(
     unexpected = unexpected_instance(local)
     probe_pending = plan.maintenance is Maintenance.ON and _is_probe_pending(local)
     stray = local.stray_state()
+    draining = _draining(local) if view.is_standby() else None
     if not (
         local.is_active
         or local.spec.clone
@@ -45,6 +46,7 @@ def build_report(
         or unexpected
         or probe_pending
         or stray
+        or draining
         or own_grants(view, plan)
     ):
         return None
@@ -56,6 +58,8 @@ def build_report(
     # whole cluster, so it takes precedence over this node's ineligibility.
     if unexpected:
         reason: Reason | None = unexpected
+    elif draining and not group.stop_wait:
+        reason = draining
     elif ineligibility and not (local.stop_failure or group.stop_wait):
         reason = ineligibility
     else:
@@ -83,6 +87,17 @@ def build_report(
         prepared=group.preparation.order.revision if group.preparation.order else 0,
         readiness=group.preparation.readiness,
     )
+
+
+def _draining(local: LocalGroup) -> Reason | None:
+    """Return a reason while a clone or replica that must stop may still be running (rule 11.8)."""
+    if local.is_active or local.hosting or local.mode.is_frozen:
+        return None
+    running = [service for service in local.services if service.may_be_running]
+    for service in running:
+        if service.retry_at and service.reason:
+            return Code.NO_STOP(service=service.spec.name, detail=service.reason)
+    return Code.DRAINING() if any(service.action for service in running) else None
 
 
 def has_orphans(groups: Groups) -> bool:

@@ -34,13 +34,17 @@ from hamgr.engine.view import ClusterView
 from hamgr.model.effects import Op
 from hamgr.model.events import RecordRead
 from hamgr.model.heartbeat import Heartbeat
+from hamgr.model.operation import OperationState
 from hamgr.model.reasons import Code, Reason, text
 from hamgr.model.records import (
+    LEADER,
+    REQUESTS,
     UNPLANNED,
     Grant,
     GroupPlan,
     Record,
     Recovery,
+    Request,
 )
 from hamgr.model.snapshot import GroupView, PeerView, ServiceView, Snapshot
 from hamgr.model.spec import ClusterSpec
@@ -55,6 +59,7 @@ from hamgr.model.types import (
     Maintenance,
     MemberState,
     NodeName,
+    OpKind,
     ServiceName,
 )
 from hamgr.placement.explain import explain, headline, why_not
@@ -597,6 +602,37 @@ def config_state(engine: Engine) -> ConfigState:
             if peer.heartbeat is not None
         ),
     )
+
+
+def running_operation(engine: Engine) -> Request | None:
+    """Return the request of the operation that the leader has admitted, if there is one."""
+    for _, (request, _) in sorted(engine.view.requests.items()):
+        if request.operation_state is OperationState.RUNNING:
+            return request
+    return None
+
+
+def leader_term(engine: Engine) -> int:
+    """Return the term in which this node is the leader and can use ZooKeeper, or 0."""
+    leader = engine.view.leader
+    is_leading = engine.leadership.is_leader and not engine.view.zk_problem()
+    return leader.term if leader is not None and is_leading else 0
+
+
+def request_update(engine: Engine, request: Request) -> tuple[Op, ...]:
+    """Return a transaction that replaces a known request, unless it or the leader has changed."""
+    path, version = f"{REQUESTS}/{request.id}", engine.view.requests[request.id][1]
+    return (
+        Op(kind=OpKind.CHECK, path=LEADER, version=engine.view.records.leader_version),
+        Op(kind=OpKind.SET, path=path, version=version, record=request),
+    )
+
+
+def zookeeper_data_problem(engine: Engine) -> Reason | None:
+    """Return why no leader can work with the data in ZooKeeper, or None."""
+    problem = engine.view.zk_problem()
+    lasting = (Code.ZK_PLAN_OUTDATED, Code.ZK_ROOT_MISSING, Code.ZK_RECORD_REJECTED)
+    return problem if problem is not None and problem.code in lasting else None
 
 
 def node_and_spec(engine: Engine) -> tuple[NodeName, ClusterSpec]:

@@ -92,10 +92,11 @@ def initial_records(
         epoch = maintenance.get(spec.name, 0)
         holder = rec.Grant(node=view.node, incarnation=view.incarnation, generation=0, epoch=epoch)
         is_frozen = spec.name in maintenance or before.maintenance is Maintenance.ON
-        if not spec.clone or is_frozen:
+        if not spec.clone or is_frozen or before.stop:
             groups[spec.name] = rec.GroupPlan(
                 max_epoch=max(revision, max(before.max_epoch, epoch) + rec.EPOCHS_SKIPPED),
                 holder=holder if epoch else None,
+                stop=before.stop if before.stop and not before.stop.during else None,
                 maintenance=Maintenance.ON if is_frozen else Maintenance.OFF,
             )
     plan = rec.Plan(

@@ -494,6 +494,18 @@ class Code(Enum):
     GROUPS_INACTIVE = "not active on any node: {groups}"
     GROUPS_OUT_OF_MAINTENANCE = "out of maintenance: {groups}"
     RESTART_ORDERED = "ordered {node} to restart {group}"
+    STOP_ORDERED = "stopped at the request of {operator}"
+    STOP_ORDER_ENDED = "may start again"
+    GROUP_IS_STOPPED = "an operator has stopped {group}; run `{command}`"
+    VERSION_DIFFERS = "{node} runs another version of hamgr; finish the upgrade first"
+    DRAINING = "draining and stopping"
+    STILL_NEEDED = "no other node runs it, or a group on this node needs it"
+    OPERATION_IN_PROGRESS = (
+        "the operation `{title}` of {operator} is in progress; run `hamgr operation wait` or "
+        "`hamgr operation cancel`"
+    )
+    OPERATION_ENDED = "the operation {operation} is not in progress"
+    OPERATION_CANCELLED = "cancelled by {operator}"
     CLEARED = "cleared the failures of {groups}"
     REBUILD_DONE = "rewrote plan {old} as plan {new}"
 

@@ -11,6 +11,7 @@ from typing import Any
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from hamgr.model.operation import Checkpoint, Operation, OperationState
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.timing import Timing
 from hamgr.model.types import (
@@ -34,6 +35,8 @@ MEMBERS = "members"
 REQUESTS = "requests"
 HISTORY = "history"
 
+LOG_LINES_KEPT = 12
+"""How many lines of its log an operation keeps when it has ended."""
 EPOCHS_SKIPPED = 1 << 20
 """A rebuild raises all epochs by this much, to exceed any granted after its copy of the plan."""
 
@@ -125,6 +128,21 @@ class PreparationOrder(Struct, frozen=True, kw_only=True):
     """The ID of the operator's request that waits for the result, if any."""
 
 
+class StopOrder(Struct, frozen=True, kw_only=True):
+    """An operator's order that a group runs on no node (rule 34)."""
+
+    by: str = ""
+    scope: GroupName = ""
+    """The group that the operator named, or "" for the whole cluster."""
+    during: str = ""
+    """The ID of the operation with which the order ends, if it is temporary."""
+
+    @property
+    def start_command(self) -> str:
+        """The command that ends the order."""
+        return f"hamgr group start {self.scope}" if self.scope else "hamgr cluster start"
+
+
 class GroupPlan(Struct, frozen=True, kw_only=True, dict=True):
     """The leader's decisions for one group, e.g. which node runs it and which takes over next."""
 
@@ -137,6 +155,9 @@ class GroupPlan(Struct, frozen=True, kw_only=True, dict=True):
     """The holder must stop the group and release its grant to the successor (rule 12.1)."""
     preparation: PreparationOrder | None = None
     maintenance: Maintenance = Maintenance.OFF
+    stop: StopOrder | None = None
+    last_holder: NodeName = ""
+    """The node that stopped the group for a stop order, until there is a holder again."""
     max_epoch: Epoch = 0
     """The highest epoch ever granted."""
     unclean: tuple[Grant, ...] = ()
@@ -275,14 +296,48 @@ class Request(BaseRecord, frozen=True, kw_only=True):
     voters: tuple[NodeName, ...] = ()
     times: Timing | None = None
     confirmed: bool = False
-    """For `maintenance-off`: the operator confirms that the holder is down."""
+    """For `maintenance-off`: the operator confirms that the holder is down. For `cancel`: the
+    operation ends at once."""
     stopped_on: tuple[NodeName, ...] = ()
     """For `maintenance-off`: the operator confirms that the group does not run on these nodes."""
+    groups: tuple[GroupName, ...] = ()
+    """For `stop` and `start`: the affected groups, if they are not just `group`."""
+    temporary: bool = False
+    """For `stop`: the order ends with the operation `parent`."""
+    operation: Operation | None = None
+    parent: str = ""
+    """The ID of the operation that has made this request, or that `cancel` ends."""
     by: str = ""
     state: RequestState = RequestState.OPEN
     remaining_groups: tuple[GroupName, ...] = ()
     """For a completed `standby` request: the groups that still run on the node."""
     reason: str = ""
+
+    @property
+    def operation_state(self) -> OperationState | None:
+        """The state of the operation; None for other requests."""
+        if self.operation is None:
+            return None
+        state = self.operation.checkpoint.state
+        if state.is_open and self.state != RequestState.OPEN:  # A leader of version 0.2 refused it.
+            is_pending = state is OperationState.PENDING
+            return OperationState.REFUSED if is_pending else OperationState.FAILED
+        return state
+
+    def with_checkpoint(self, checkpoint: Checkpoint) -> "Request":
+        """Return the request of an operation with a new checkpoint. The last one answers it."""
+        assert self.operation is not None
+        if checkpoint.state.is_open:
+            return replace(self, operation=replace(self.operation, checkpoint=checkpoint))
+        # Every status of an agent contains the answered requests, so they must be small.
+        brief = Checkpoint(state=checkpoint.state, log=checkpoint.log[-LOG_LINES_KEPT:])
+        is_done = checkpoint.state is OperationState.DONE
+        return replace(
+            self,
+            operation=replace(self.operation, checkpoint=brief),
+            state=RequestState.DONE if is_done else RequestState.REFUSED,
+            reason=checkpoint.detail,
+        )
 
 
 class History(BaseRecord, frozen=True, kw_only=True):

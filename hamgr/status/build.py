@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from hamgr.control import DEADMAN, AgentStatus
 from hamgr.model.reasons import Code
-from hamgr.model.records import UNPLANNED, MemberRecord
+from hamgr.model.records import UNPLANNED, MemberRecord, Request
 from hamgr.model.snapshot import GroupView, PeerView, Snapshot
 from hamgr.model.spec import GroupSpec, NodeSpec
 from hamgr.model.types import (
@@ -115,11 +115,15 @@ def _with_records(status: ClusterStatus, records: ClusterRecords) -> ClusterStat
             else sum(node.voter for node in status.nodes)
         ),
         requests=tuple(
-            f"{request.kind} {request.group or request.node}".strip()
-            for request in records.requests
-            if request.state == "open"
+            _describe_request(request) for request in records.requests if request.state == "open"
         ),
     )
+
+
+def _describe_request(request: Request) -> str:
+    if (operation := request.operation) is None:
+        return f"{request.kind} {request.group or request.node}".strip()
+    return ": ".join((f"{operation.title} by {request.by}", *operation.checkpoint.log[-1:]))
 
 
 def _with_agent(status: ClusterStatus, agent: AgentStatus, snapshot: Snapshot) -> ClusterStatus:

@@ -43,6 +43,7 @@ class ProblemCode(StrEnum):
     CONFIG_INCOMPLETE = auto()
     ORPHAN_RUNNING = auto()
     GROUP_NOT_RUNNING = auto()
+    GROUP_STOPPED = auto()
     GROUP_MULTIPLE_ACTIVE = auto()
     GROUP_MISPLACED = auto()
     GROUP_UNMONITORED = auto()
@@ -84,6 +85,7 @@ class ProblemCode(StrEnum):
 OUTAGES = frozenset(
     {
         ProblemCode.GROUP_NOT_RUNNING,
+        ProblemCode.GROUP_STOPPED,
         ProblemCode.NO_SAFE_CANDIDATE,
         ProblemCode.NOT_COMMITTING,
         ProblemCode.NO_BACKEND,
@@ -253,6 +255,10 @@ DESCRIPTIONS = {
     ProblemCode.GROUP_NOT_RUNNING: Description(
         "Each group is running.",
         "run `hamgr explain GROUP`, which shows what the group waits for",
+    ),
+    ProblemCode.GROUP_STOPPED: Description(
+        "No operator keeps the group stopped.",
+        "run `hamgr group start GROUP`, or `hamgr cluster start` after a shutdown",
     ),
     ProblemCode.GROUP_MULTIPLE_ACTIVE: Description(
         "An active-passive group runs on only one node.",

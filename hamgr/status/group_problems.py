@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from hamgr.control import DEADMAN, DEADMAN_CHILD, AgentStatus
 from hamgr.model.reasons import Code, Reason
-from hamgr.model.records import UNPLANNED, Plan
+from hamgr.model.records import UNPLANNED, Plan, StopOrder
 from hamgr.model.snapshot import GroupView
 from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.types import InstanceState, Maintenance, NodeName, Phase
@@ -23,11 +23,39 @@ from hamgr.status.model import (
 from hamgr.status.services import service_findings
 
 _ATTRIBUTE_RULES = (Code.ATTRIBUTE, Code.ATTRIBUTE_UNSET)
+_EXPECTED_WHILE_STOPPED = (
+    ProblemCode.GROUP_NOT_RUNNING,
+    ProblemCode.NO_SUCCESSOR,
+    ProblemCode.NO_SAFE_CANDIDATE,
+    ProblemCode.NODE_INELIGIBLE,
+)
 _SERVICE_FAILURES = (Code.FAILED, Code.IS_BLOCKED)
 
 
 def group_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
     """Yield the problems of a group that can be detected with the available inputs."""
+    stop = inputs.group_plan(group.name).stop
+    if stop is not None:
+        yield from _stop_problems(inputs, group, stop)
+    for problem in _operating_problems(inputs, group):
+        if stop is None or problem.code not in _EXPECTED_WHILE_STOPPED:
+            yield problem
+
+
+def _stop_problems(inputs: StatusInputs, group: GroupRow, stop: StopOrder) -> Iterator[Problem]:
+    running = inputs.nodes_running(group.name)
+    text = f"{stop.by} has stopped {group.name}" + (" for a restart" if stop.during else "")
+    if running:
+        text += f", but it still runs on {', '.join(running)}"
+    remedy = f"run `{stop.start_command}`"
+    if stop.during:
+        remedy = f"run `hamgr operation wait`; if no operation is in progress, {remedy}"
+    yield (degraded if group.active else failed)(
+        ProblemCode.GROUP_STOPPED, group.name, text, remedy
+    )
+
+
+def _operating_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
     agent = inputs.agent
     if agent is None:
         yield from _problems_without_agent(inputs, group)

@@ -11,10 +11,19 @@ from hamgr.control import AgentStatus
 from hamgr.model.heartbeat import REASON_MAX
 from hamgr.model.probes import Expectations, ProbeStatus
 from hamgr.model.reasons import truncate
-from hamgr.model.records import ConfigRecord, Leader, MemberRecord, Plan, Request, Root
+from hamgr.model.records import (
+    UNPLANNED,
+    ConfigRecord,
+    GroupPlan,
+    Leader,
+    MemberRecord,
+    Plan,
+    Request,
+    Root,
+)
 from hamgr.model.snapshot import GroupView, PeerView
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.types import GroupName, NodeName
+from hamgr.model.types import GroupName, InstanceState, NodeName, Phase
 from hamgr.ports import FenceTestRecord, KernelAddress, RejectedRecord
 from hamgr.status.model import (
     ProbeResult,
@@ -95,6 +104,21 @@ class StatusInputs(Struct, frozen=True, kw_only=True):
         snapshot = agent.snapshot if agent is not None else None
         views = snapshot.groups if snapshot is not None else ()
         return next((view for view in views if view.name == name), None)
+
+    def group_plan(self, name: GroupName) -> GroupPlan:
+        """Return a group's entry in the plan, or UNPLANNED."""
+        plan = self.records.plan if self.records is not None else None
+        return plan.groups.get(name, UNPLANNED) if plan is not None else UNPLANNED
+
+    def nodes_running(self, name: GroupName) -> list[NodeName]:
+        """Return the nodes whose status shows any part of a group, even a replica, as not stopped."""
+        return [
+            node
+            for node in sorted(self.agents)
+            if (view := self.group_view(name, node)) is not None
+            if view.phase != Phase.INACTIVE
+            or any(each.state != InstanceState.STOPPED for each in view.services)
+        ]
 
     @classmethod
     def from_agent(cls, status: AgentStatus) -> Self:

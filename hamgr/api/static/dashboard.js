@@ -137,6 +137,7 @@ function showStatus({ status, actions_enabled: actions }) {
     `${status.voters} voters · ZooKeeper ${status.zookeeper}`;
   patch(byId("problems"), [
     ...status.problems.map((problem) => h("li", { class: problem.severity }, `${problem.text}; ${problem.remedy}`)),
+    ...status.requests.map((request) => h("li", { class: "unknown" }, `In progress: ${request}`)),
     ...status.notes.map((note) => h("li", { class: "unknown" }, note)),
   ]);
   patch(byId("nodes"), status.nodes.map((node) => nodeCard(node, status, actions)));
@@ -255,6 +256,12 @@ async function submitAction(event) {
   byId("close").focus();
 }
 
+async function showSwitchoverWarnings({ body, question }) {
+  const response = await fetch(`api/v1/groups/${JSON.parse(body).group}/placement`);
+  const { warnings = [] } = await response.json();
+  if (byId("question").textContent === question) byId("question").textContent = [question, ...warnings].join(" ");
+}
+
 document.addEventListener("click", ({ target }) => {
   if (!target.matches("button[data-action]")) return;
   Object.assign(byId("dialog").dataset, { action: target.dataset.action, body: target.dataset.body });
@@ -262,6 +269,7 @@ document.addEventListener("click", ({ target }) => {
   byId("result").textContent = "";
   byId("confirm").disabled = false;
   byId("dialog").showModal();
+  if (target.dataset.action === "switchover") showSwitchoverWarnings(target.dataset).catch(() => {});
 });
 byId("dialog").addEventListener("submit", submitAction);
 byId("close").addEventListener("click", () => byId("dialog").close());

@@ -12,7 +12,8 @@ from typing import Any, ClassVar
 from msgspec.structs import replace
 
 from hamgr.adapters.process.nft import run_nft
-from hamgr.adapters.process.worker import Worker, WorkerError
+from hamgr.adapters.process.worker import Worker, WorkerError, WorkerLostError, WorkerTimeoutError
+from hamgr.control import CommandError, ErrorCode
 from hamgr.drivers.base import ActionResult, DriverContext
 from hamgr.drivers.replicated.client_hold import ClientHold
 from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Status
@@ -200,7 +201,10 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
         return status.summary if status is not None else None
 
     async def operate(self, key: ServiceKey, operation: str, node: NodeName) -> str:
-        """Ask the member on `node` for an `Operation`. Return the refusal, or ""."""
+        """Ask the member on `node` for an `Operation`. Return the refusal, or "".
+
+        Raises CommandError if the outcome is unknown.
+        """
         if key not in self._workers:
             return "this node is neither in the group nor a voter; use another node"
         if node not in self.services[key].nodes:
@@ -208,6 +212,9 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
         try:
             request = Operate(Operation(operation), node)
             return await self._workers[key].call(request, str, OPERATE_TIMEOUT_S)
+        except (WorkerTimeoutError, WorkerLostError) as error:
+            message = f"{node} may have begun the {operation}: {error}; see `hamgr database status`"
+            raise CommandError(ErrorCode.OUTCOME_UNKNOWN, message) from None
         except (WorkerError, ValueError) as error:
             return str(error)
 

@@ -125,6 +125,7 @@ class Election:
             if view.node in spec.nodes
             and not spec.clone
             and view.planned.get(spec.name, UNPLANNED).holder is None
+            and view.planned.get(spec.name, UNPLANNED).stop is None
         }
         return any(report is not None and report.eligible for report in reports.values())
 

@@ -458,6 +458,11 @@ class Placer:
                 since[node] = self.eligible_since[spec.name, node]
             if node in fences and fences[node].count >= self._view.spec.fences_per_hour:
                 since[node] = NEVER  # A failover from this node could not fence it.
+        if group.stop is not None:
+            ban = Ban(str(Code.STOP_ORDERED(operator=group.stop.by)))
+            bans = dict.fromkeys(spec.nodes, ban)
+        elif group.last_holder not in bans:
+            holder = holder or group.last_holder
         return GroupState(
             holder=holder,
             up=self._up(spec, group),

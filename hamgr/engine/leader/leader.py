@@ -28,6 +28,7 @@ from hamgr.engine.lease import LeaseManager, WriteKind
 from hamgr.engine.view import ClusterView
 from hamgr.model import records as rec
 from hamgr.model.effects import Effect, Log, Op, Write
+from hamgr.model.operation import OperationState
 from hamgr.model.reasons import Code, Reason, describe_error
 from hamgr.model.types import (
     NEVER,
@@ -49,6 +50,8 @@ SUMMARY_CHANGES_MAX = 20
 """The maximum number of changes in a plan's log message. The history entry has all changes."""
 REQUESTS_KEPT = 16
 """The number of answered requests that are kept in ZooKeeper for clients to read."""
+OPERATIONS_KEPT = 10
+"""The same for operations, which their own requests must not displace."""
 ERROR_BACKOFF: Duration = 60 * SECOND
 """How long a node refrains from leading after planning has raised an exception."""
 
@@ -365,8 +368,10 @@ class Leadership:
             if self._read_by_all[0] != view.records.revision:
                 self._read_by_all = (view.records.revision, now)
             draft.mark_plan_read(self._read_by_all[1])
-        for name in view.requests:
+        for name, (request, _) in view.requests.items():
             self._request_since.setdefault(name, now)
+            if request.operation_state is OperationState.RUNNING:
+                self._request_since[name] = now  # Operations are pruned in the order of their end.
         changes = process_requests(draft, self._request_since)
         reconfigure.finish_voter_change(draft)
         self._fences.note(draft)
@@ -469,13 +474,13 @@ class Leadership:
         return self._write_plan(plan, (*extra, *answers), tuple(draft.lines))
 
     def _prune_requests(self) -> list[Effect]:
-        answered = sorted(
-            name
-            for name, (request, _) in self._view.requests.items()
-            if request.state != RequestState.OPEN
-        )
-        if len(answered) <= REQUESTS_KEPT:
+        requests, operations = list[str](), list[str]()
+        for name, (request, _) in sorted(self._view.requests.items()):
+            if request.state != RequestState.OPEN:
+                (requests if request.operation is None else operations).append(name)
+        if len(requests) <= REQUESTS_KEPT and len(operations) <= OPERATIONS_KEPT:
             return []
+        answered = requests if len(requests) > REQUESTS_KEPT else operations
         oldest = min(answered, key=lambda name: self._request_since.get(name, 0))
         self._request_since.pop(oldest, None)
         version = self._view.requests[oldest][1]

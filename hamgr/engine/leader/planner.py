@@ -124,6 +124,7 @@ def _awaits_replicas(draft: Draft, name: GroupName) -> bool:
         spec is None
         or spec.clone
         or not _has_no_holder(draft, name)
+        or draft.plan.groups.get(name, UNPLANNED).stop is not None
         or not nodes_with_starting_replica(spec, draft.view, draft.heartbeat_of, draft.plan.standby)
         or any(not draft_ineligibility(draft, spec, n) for n in _resumable_nodes(draft, spec))
     ):
@@ -175,11 +176,25 @@ def plan_group(draft: Draft, spec: GroupSpec, wanted: NodeName, frozen: bool) ->
     if holder is not None and is_reported_active(draft, holder, spec.name):
         group = _clear_unclean(draft, spec, group, holder)
     group = _remove_ended_grants(draft, spec, group)
+    if group.stop is not None:
+        _stop_for_order(draft, spec, group, Code.STOP_ORDERED(operator=group.stop.by))
+        return
     if group.holder is None:
         group = _assign_holder(draft, spec, group)
     if group.holder is not None:
         draft.mark_placed(spec.name)
         _plan_successor(draft, spec, group, wanted, frozen)
+
+
+def _stop_for_order(draft: Draft, spec: GroupSpec, group: GroupPlan, cause: Reason) -> None:
+    """Revoke the successor, and then have the holder release the group to no node (rule 34.2)."""
+    holder = group.holder
+    if group.successor is not None:
+        revoke_successor(draft, spec, cause)
+    elif holder is not None and not group.revoked:
+        changed = replace(group, handover=True, last_holder=holder.node)
+        if changed != group:
+            draft.set_group(spec.name, changed, Code.HOLDER_STOPS(node=holder.node, cause=cause))
 
 
 def _clear_unclean(draft: Draft, spec: GroupSpec, group: GroupPlan, holder: Grant) -> GroupPlan:
@@ -462,20 +477,39 @@ def _assign_holder(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan
         node for node in bans if is_last_resort_node(draft, spec, node)
     ]
     resumable = _resumable_nodes(draft, spec)
-    eligible.sort(key=lambda node: node not in resumable)
+    eligible.sort(key=lambda node: (node not in resumable, node != group.last_holder))
     # If this transaction declares the best node dead, the next step selects another node.
     if not eligible or draft.declare_dead(eligible[0]):
         return group
-    if eligible[0] not in resumable and (
-        _awaits_rejoin(draft, spec, resumable) or awaits_better_node(draft, spec, eligible[0])
+    if eligible[0] not in (*resumable, group.last_holder) and (
+        _awaits_rejoin(draft, spec, resumable)
+        or _awaits_last_holder(draft, spec, group.last_holder)
+        or awaits_better_node(draft, spec, eligible[0])
     ):
         return group
     grant = _new_grant(draft, eligible[0], group)
     draft.check_member(grant.node)
-    changed = replace(group, holder=grant, max_epoch=grant.epoch, handover=False)
+    changed = replace(group, holder=grant, max_epoch=grant.epoch, handover=False, last_holder="")
     return draft.set_group(
         spec.name, changed, Code.HOLDER_ASSIGNED(node=grant.node, epoch=grant.epoch)
     )
+
+
+def _awaits_last_holder(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
+    """Return whether the node that ran a stopped group may yet become eligible (rule 34.4)."""
+    if (
+        node not in spec.nodes
+        or node_ineligibility(node, draft.view, draft.heartbeat_of, draft.plan.standby)
+        or not draft_ineligibility(draft, spec, node)
+        or is_last_resort_node(draft, spec, node)
+    ):
+        return False
+    since = draft.mark_unplaced(spec.name)
+    if not any([service.promotable for service in spec.services]):
+        return _is_settling(draft, since)
+    if draft.now < since + REPLICA_WAIT_MAX:
+        draft.wake_at(since + REPLICA_WAIT_MAX)
+    return draft.now < since + REPLICA_WAIT_MAX
 
 
 def _resumable_nodes(draft: Draft, spec: GroupSpec) -> list[NodeName]:

@@ -84,6 +84,7 @@ class Rebalancer:
         if (
             holder is None
             or holder.node in assignment.nodes
+            or group.stop is not None
             or group.maintenance is not Maintenance.OFF
             or node_ineligibility(holder.node, draft.view, draft.heartbeat_of, standby=())
         ):

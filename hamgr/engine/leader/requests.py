@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from hamgr.engine.fence_intents import first_fencing_voter
 from hamgr.engine.following import elected_node
+from hamgr.engine.leader import operations, stop_orders
 from hamgr.engine.leader.draft import LIVE_STATES, Draft, standby_after_fencing
 from hamgr.engine.leader.election import is_majority_reachable, unreachable_and_confirmed_down
 from hamgr.engine.leader.inputs import nodes_being_fenced
@@ -461,7 +462,11 @@ def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChange
     )
     for index, (first_seen, _, request) in enumerate(open_requests):
         handler = _HANDLERS.get(request.kind)
-        if any(_supersedes(later, request) for _, _, later in open_requests[index + 1 :]):
+        if operations.has_ended(draft, request.parent) and not _is_under_way(draft, request):
+            _refuse(draft, request, changes, Code.OPERATION_ENDED(operation=request.parent))
+        elif request.kind in _ORDERS:
+            _ORDERS[request.kind](draft, request)
+        elif any(_supersedes(later, request) for _, _, later in open_requests[index + 1 :]):
             _refuse(draft, request, changes, Code.SUPERSEDED())
         elif handler is None:
             _refuse(draft, request, changes, Code.UNSUPPORTED_REQUEST(kind=request.kind))
@@ -473,6 +478,7 @@ def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChange
     if not changes.voters:
         cancel_voter_change(draft)
     cancel_incomplete_maintenance(draft, changes)
+    stop_orders.end_temporary_stops(draft)
     for name, (_, target) in _groups_to_drain(draft).items():
         if target:
             changes.moves.setdefault(name, target)
@@ -493,7 +499,7 @@ def _primary_to_follow(draft: Draft, spec: GroupSpec) -> NodeName:
         and (report := heartbeat.report(spec.name)) is not None
     }
     target = elected_node((node, report.primary_term) for node, report in reports.items())
-    if target in ("", holder) or group.maintenance is not Maintenance.OFF:
+    if target in ("", holder) or group.stop or group.maintenance is not Maintenance.OFF:
         return ""
     if group.holder is None:
         return "" if _target_refusal(draft, spec, target) else target
@@ -649,6 +655,9 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
     if spec.clone:
         return draft.answer(request, RequestState.REFUSED, Code.GROUP_IS_CLONE(group=spec.name))
     group = draft.plan.groups.get(spec.name, UNPLANNED)
+    if group.stop is not None:
+        stopped = Code.GROUP_IS_STOPPED(group=spec.name, command=group.stop.start_command)
+        return draft.answer(request, RequestState.REFUSED, stopped)
     if group.holder is None:
         reason = _target_refusal(draft, spec, request.node) if request.node else None
         return draft.answer(
@@ -791,11 +800,36 @@ def _standby(draft: Draft, request: Request, changes: RequestedChanges) -> None:
         for name, group in draft.plan.groups.items()
         if group.holder is not None and group.holder.node == request.node
     }
+    if all(staying.values()):
+        staying = _nonexclusive_instances(draft, request.node) | staying
     if not all(staying.values()):
         moving = [name for name in staying if not staying[name]]
         changes.waits[request.id] = Code.AWAIT_MOVE(groups=moving[0])
         return None
     return _complete_standby(draft, request, staying)
+
+
+def _nonexclusive_instances(draft: Draft, node: NodeName) -> dict[GroupName, Reason | None]:
+    """Return why each clone or replica stays on a standby node, or None if it will stop (11.8)."""
+    heartbeat = draft.heartbeat_of(node)
+    found: dict[GroupName, Reason | None] = {}
+    if heartbeat is None:
+        return found
+    for spec in draft.view.spec.groups:
+        if node not in spec.nodes or not (spec.clone or any(s.promotable for s in spec.services)):
+            continue
+        report = heartbeat.report(spec.name)
+        reason = report.reason if report is not None else None
+        if not heartbeat.zk_usable:
+            found[spec.name] = Code.AWAIT_ZOOKEEPER(node=node)
+        elif not draft.has_read(node) or reason == Code.DRAINING():
+            found[spec.name] = None
+        elif reason is not None and reason.code is Code.NO_STOP:
+            found[spec.name] = reason
+        elif spec.clone and report is not None and report.up:
+            is_managed = draft.plan.groups.get(spec.name, UNPLANNED).maintenance is Maintenance.OFF
+            found[spec.name] = Code.STILL_NEEDED() if is_managed else Code.IN_MAINTENANCE()
+    return found
 
 
 def _complete_standby(
@@ -1092,6 +1126,13 @@ _HANDLERS: dict[str, Callable[[Draft, Request, RequestedChanges], None]] = {
     RequestKind.FENCE: _fence,
     RequestKind.CONFIRM_DOWN: _down,
 }
+_ORDERS: dict[str, Callable[[Draft, Request], None]] = {
+    RequestKind.STOP: stop_orders.order_stop,
+    RequestKind.START: stop_orders.order_start,
+    RequestKind.OPERATION: operations.admit,
+    RequestKind.CANCEL: operations.cancel,
+}
+"""The handlers that wait for nothing, so that their requests neither time out nor conflict."""
 _SUBJECT: dict[str, str] = {
     RequestKind.STANDBY: "drain",
     RequestKind.RESUME: "drain",

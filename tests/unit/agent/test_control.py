@@ -107,6 +107,7 @@ def handlers(**overrides: Any) -> ControlHandlers:
             "rebuild": fake_rebuild,
             "recover": None,
             "drill": None,
+            "checkpoint": None,
             "attributes": attributes,
             "fence_test": fake_fence_test,
             **overrides,

@@ -1,0 +1,36 @@
+"""Starts the worker that runs the steps of an operation."""
+
+import asyncio
+import math
+import os
+import sys
+from pathlib import Path
+
+from hamgr.adapters.process.client import CommandResult, CommandRunner
+
+WORKER_MODULE = "hamgr.operations.worker"
+
+
+class ProcedureProcess:
+    """Implements the port `Procedures`. The worker is a client of the agent's control socket."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self._run_dir = run_dir.absolute()
+
+    async def run(self, operation: str) -> str:
+        """Run the worker, and return how it has exited. Cancellation kills it."""
+        runner, results = CommandRunner(), asyncio.Queue[CommandResult]()
+        try:
+            await runner.open()
+            runner.start(
+                [sys.executable, "-P", "-m", WORKER_MODULE, str(self._run_dir), operation],
+                {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
+                math.inf,
+                results.put_nowait,
+                kill_children=True,
+            )
+            return (await results.get()).reason
+        except OSError as error:
+            return str(error)
+        finally:
+            await runner.close()

@@ -1,0 +1,31 @@
+"""`hamgr cluster`: stop and start all groups."""
+
+from typing import Any
+
+import click
+
+from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
+from hamgr.operations.groups import StartCluster, StopCluster
+
+
+@click.group(epilog=EXIT_HELP)
+def cluster() -> None:
+    """Shut the cluster down and start it again, without a failover."""
+
+
+@cluster.command(epilog=EXIT_HELP, short_help="Stop all groups before a shutdown.")
+@operation_options
+def stop(**options: Any) -> None:
+    """Stop all groups, databases last, until `hamgr cluster start`.
+
+    The agents and ZooKeeper keep running. The nodes can then be shut down in any order.
+    """
+    run_operation(StopCluster(), **options)
+
+
+@cluster.command(epilog=EXIT_HELP, short_help="Start the groups on their former nodes.")
+@click.option("--force", is_flag=True, help="Do not wait for missing nodes.")
+@operation_options
+def start(force: bool, **options: Any) -> None:
+    """Wait for the nodes, and start the groups that `hamgr cluster stop` has stopped."""
+    run_operation(StartCluster(force), leader_wait_s=options["timeout"], **options)

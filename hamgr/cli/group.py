@@ -1,0 +1,57 @@
+"""`hamgr group`: stop, start and restart a group."""
+
+from typing import Any
+
+import click
+
+from hamgr.cli import completion
+from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
+from hamgr.operations.groups import RestartGroup, StartGroup, StopGroup
+
+_group_argument = click.argument("name", metavar="GROUP", shell_complete=completion.groups)
+
+
+@click.group(epilog=EXIT_HELP)
+def group() -> None:
+    """Stop, start or restart a group. The cluster continues if the command is interrupted."""
+
+
+@group.command(epilog=EXIT_HELP, short_help="Stop a group on all nodes.")
+@_group_argument
+@operation_options
+def stop(name: str, **options: Any) -> None:
+    """Stop GROUP on all nodes, including its replicas, until `hamgr group start`.
+
+    The groups that must be colocated with GROUP stop first.
+    """
+    run_operation(StopGroup(name), **options)
+
+
+@group.command(epilog=EXIT_HELP, short_help="Start a stopped group.")
+@_group_argument
+@operation_options
+def start(name: str, **options: Any) -> None:
+    """Start GROUP and the groups that were stopped with it, on their former nodes if possible."""
+    run_operation(StartGroup(name), **options)
+
+
+@group.command(epilog=EXIT_HELP, short_help="Restart a group in place, or node by node.")
+@_group_argument
+@click.option(
+    "--node",
+    default="",
+    metavar="NODE",
+    shell_complete=completion.nodes,
+    help="Restart a clone group only on NODE.",
+)
+@operation_options
+def restart(name: str, node: str, **options: Any) -> None:
+    """Restart GROUP.
+
+    A clone group restarts on one node at a time. Each node is drained first, and the groups that
+    must be colocated with GROUP are switched over. The next node follows when the load balancers
+    use the instance again. The first failure ends the operation.
+
+    Any other group stops and starts on its holder, with the groups that must be colocated with it.
+    """
+    run_operation(RestartGroup(name, node), **options)

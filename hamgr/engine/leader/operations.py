@@ -1,0 +1,59 @@
+"""Admit and cancel operations (rule 35). The leader's agent runs their steps."""
+
+from msgspec.structs import replace
+
+from hamgr.engine.leader.draft import Draft
+from hamgr.model.operation import OperationState
+from hamgr.model.reasons import Code, Reason
+from hamgr.model.records import Request
+from hamgr.model.types import RequestState
+
+
+def admit(draft: Draft, request: Request) -> None:
+    """Let a pending operation run, or refuse it if another one is running (rule 35.1)."""
+    request = draft.requests.get(request.id, request)
+    if request.operation is None:
+        draft.answer(request, RequestState.REFUSED, Code.UNSUPPORTED_REQUEST(kind=request.kind))
+    if request.operation_state is not OperationState.PENDING:
+        return
+    for name, (stored, _) in draft.view.requests.items():
+        other = draft.requests.get(name, stored)
+        if other.operation is not None and other.operation_state is OperationState.RUNNING:
+            reason = Code.OPERATION_IN_PROGRESS(title=other.operation.title, operator=other.by)
+            _set_state(draft, request, OperationState.REFUSED, reason)
+            return
+    _set_state(draft, request, OperationState.RUNNING, None)
+
+
+def cancel(draft: Draft, request: Request) -> None:
+    """Tell an operation to undo itself, or end it at once if the request is confirmed (35.4)."""
+    target = _current(draft, request.parent)
+    if target is None or target.operation is None or target.state != RequestState.OPEN:
+        refusal = Code.OPERATION_ENDED(operation=request.parent)
+        return draft.answer(request, RequestState.REFUSED, refusal)
+    by = request.by or "an operator"
+    reason = Code.OPERATION_CANCELLED(operator=by)
+    if request.confirmed:
+        _set_state(draft, target, OperationState.CANCELLED, reason)
+    else:
+        draft.write_request(replace(target, operation=replace(target.operation, cancelled_by=by)))
+    return draft.answer(request, RequestState.DONE, reason)
+
+
+def has_ended(draft: Draft, operation: str) -> bool:
+    """Return whether the operation with this ID is known to have ended."""
+    request = _current(draft, operation)
+    return request is not None and request.state != RequestState.OPEN
+
+
+def _current(draft: Draft, name: str) -> Request | None:
+    stored = draft.view.requests.get(name)
+    return draft.requests.get(name, stored[0]) if stored is not None else None
+
+
+def _set_state(
+    draft: Draft, request: Request, state: OperationState, reason: Reason | None
+) -> None:
+    assert request.operation is not None
+    checkpoint = replace(request.operation.checkpoint, state=state, detail=str(reason or ""))
+    draft.write_request(request.with_checkpoint(checkpoint))

@@ -1,0 +1,61 @@
+"""The stored state of an operation: a task of several steps that the cluster runs (rule 35)."""
+
+from enum import StrEnum, auto
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct, field
+
+TIMEOUT_MAX_S = 86400
+Timeout = Annotated[float, Meta(ge=1, le=TIMEOUT_MAX_S)]
+
+
+class OperationState(StrEnum):
+    """The progress or the result of an operation."""
+
+    PENDING = auto()
+    """The leader has not admitted the operation yet."""
+    RUNNING = auto()
+    DONE = auto()
+    REFUSED = auto()
+    """The operation has changed nothing."""
+    FAILED = auto()
+    CANCELLED = auto()
+    UNKNOWN = auto()
+    """A client has lost track of the operation. This state is never stored."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the operation has yet to end."""
+        return self in (OperationState.PENDING, OperationState.RUNNING)
+
+
+class Checkpoint(Struct, frozen=True, kw_only=True):
+    """Everything that another node needs to continue an operation."""
+
+    state: OperationState = OperationState.PENDING
+    results: dict[str, str] = {}
+    """The result of each finished step, by its name."""
+    log: tuple[str, ...] = ()
+    """A line for each step that has begun."""
+    detail: str = ""
+    """What the current step waits for, or the description of the result."""
+    failure: str = ""
+    """Why the operation is being undone."""
+
+
+class Operation(Struct, frozen=True, kw_only=True):
+    """The content of a request of the kind `operation`."""
+
+    name: str
+    """The name of the procedure, such as "group restart"."""
+    arguments: dict[str, Any] = {}
+    timeout_s: Timeout = 300.0
+    """The limit of each wait."""
+    cancelled_by: str = ""
+    checkpoint: Checkpoint = field(default_factory=Checkpoint)
+
+    @property
+    def title(self) -> str:
+        """The name, followed by the group and the node if there are any."""
+        subjects = (self.arguments.get("group"), self.arguments.get("node"))
+        return " ".join([self.name, *(str(each) for each in subjects if each)])

@@ -1,0 +1,166 @@
+"""Runs the steps of a procedure so that another node can continue after any of them.
+
+After a change of the leader, the procedure runs again from its beginning. A finished step then
+returns its stored result and does nothing. Every decision that later steps depend on must therefore
+be the result of a step.
+"""
+
+import contextlib
+import itertools
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from hamgr.client import agent, operations
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.control import text_hash
+from hamgr.model.records import Request
+from hamgr.model.types import RequestKind, RequestState
+from hamgr.status.inputs import StatusInputs
+
+POLL_S = 0.3
+DETAIL_INTERVAL_S = 2.0
+"""Limits the writes to ZooKeeper while a step waits."""
+DETAIL_LENGTH_MAX = 1000
+_ANSWER_S = 5.0
+
+Obstacle = Callable[[StatusInputs], str]
+"""Returns what a step still waits for, or "". It may raise OperationError."""
+
+
+class OperationError(Exception):
+    """An operation cannot begin or continue. The message gives the cause and the remedy."""
+
+
+class OperationCancelledError(OperationError):
+    """An operator has cancelled the operation."""
+
+
+class Execution:
+    """One attempt to run an operation. The methods raise OperationError.
+
+    They wait indefinitely for the local agent, which kills this process when it no longer leads.
+    """
+
+    def __init__(self, run_dir: Path, request: Request) -> None:
+        assert request.operation is not None
+        self.run_dir, self.timeout_s = run_dir, request.operation.timeout_s
+        self.checkpoint = request.operation.checkpoint
+        self.cancelled_by = request.operation.cancelled_by
+        self._request = request
+
+    def inputs(self) -> StatusInputs:
+        """Return the current status of all agents that answer."""
+        while True:
+            with contextlib.suppress(AgentDown, AgentRefused):
+                inputs = StatusInputs.from_agent(agent.status(self.run_dir, peers=True))
+                if inputs.records is not None and inputs.records.plan is not None:
+                    return inputs
+            time.sleep(POLL_S)
+
+    def remember(self, name: str, action: Callable[[], str | None]) -> str:
+        """Return the stored result of an action, after running it if there is none.
+
+        `name` must be unique in the operation. An interrupted action is repeated. It must not block
+        for more than a minute, except in the methods of this class.
+        """
+        if name not in self.checkpoint.results:
+            self._continue()
+            result = action() or ""
+            self.save(results={**self.checkpoint.results, name: result}, detail="")
+        return self.checkpoint.results[name]
+
+    def step(self, text: str, action: Callable[[], str | None]) -> str:
+        """Like `remember`, and show `text` to the operator."""
+        if text not in self.checkpoint.log:
+            self._continue()
+            self.save(log=(*self.checkpoint.log, text))
+        return self.remember(text, action)
+
+    def wait(self, text: str, obstacle: Obstacle) -> None:
+        """Run a step that waits until there is no obstacle."""
+        self.step(text, lambda: self.require(obstacle))
+
+    def require(self, obstacle: Obstacle) -> None:
+        """Within a step, wait until there is no obstacle. Fail after the operation's timeout."""
+        if remaining := self.poll(obstacle, self.timeout_s):
+            raise OperationError(f"timed out after {self.timeout_s:g} s: {remaining}")
+
+    def poll(self, obstacle: Obstacle, within_s: float) -> str:
+        """Within a step, wait until there is no obstacle. Return the one that remains, or ""."""
+        began = shown = time.monotonic()
+        while (detail := obstacle(self.inputs())) and time.monotonic() < began + within_s:
+            if time.monotonic() >= shown + DETAIL_INTERVAL_S:
+                shown = time.monotonic()
+                self.save(detail=detail[:DETAIL_LENGTH_MAX])
+            self._continue()
+            time.sleep(POLL_S)
+        return detail
+
+    def request(self, text: str, kind: RequestKind, retry_s: float = 0, **fields: Any) -> str:
+        """Run a step in which the leader executes a request once, and return the request's ID.
+
+        A refused request is repeated for `retry_s` seconds.
+        """
+
+        def submit() -> str:
+            deadline, attempts = time.monotonic() + retry_s, itertools.count()
+            own = self._request
+            while True:
+                name = f"{own.id}-{text_hash(text)}-{next(attempts)}"
+                answer = self._answer(
+                    Request(id=name, kind=kind, by=own.by, parent=own.id, **fields)
+                )
+                if answer.state == RequestState.DONE:
+                    return name
+                if time.monotonic() >= deadline:
+                    raise OperationError(f"{text}: {answer.reason}")
+                time.sleep(4 * POLL_S)
+                self._continue()
+
+        return self.step(text, submit)
+
+    def save(self, **changes: Any) -> None:
+        """Change fields of the checkpoint, and wait until it is stored."""
+        self.checkpoint = replace(self.checkpoint, **changes)
+        command = {"do": "checkpoint", "operation": self._request.id, "checkpoint": self.checkpoint}
+        while True:
+            with contextlib.suppress(AgentDown, AgentRefused):
+                self.cancelled_by = agent.run(self.run_dir, command, _ignore, _ANSWER_S)
+                return
+            time.sleep(POLL_S / 6)
+
+    def _continue(self) -> None:
+        """Tell the agent that the worker is alive, and act on a cancellation."""
+        self.save()
+        if self.cancelled_by and not self.checkpoint.failure:
+            raise OperationCancelledError(f"cancelled by {self.cancelled_by}")
+
+    def _answer(self, request: Request) -> Request:
+        answers: list[Request] = []
+
+        def obstacle(inputs: StatusInputs) -> str:
+            known = find_request(inputs, request.id)
+            if known is None:
+                with contextlib.suppress(AgentDown, AgentRefused):
+                    known = operations.submit_to_agent(request, self.run_dir, _ANSWER_S, _ignore)
+            if known is None or known.state == RequestState.OPEN:
+                return f"the {request.kind} is in progress"
+            answers.append(known)
+            return ""
+
+        self.require(obstacle)
+        return answers[0]
+
+
+def find_request(inputs: StatusInputs, name: str) -> Request | None:
+    """Return the request with this ID, if the local agent knows it."""
+    requests = inputs.records.requests if inputs.records is not None else ()
+    return next((each for each in requests if each.id == name), None)
+
+
+def _ignore(progress: str) -> None:
+    """Discard the agent's progress messages."""

@@ -1,0 +1,117 @@
+"""Submits operations and reports their progress. Commands and the HTTP API share the reports."""
+
+import contextlib
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamgr.client import agent, operations
+from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused
+from hamgr.control import AgentStatus
+from hamgr.model.operation import Operation, OperationState
+from hamgr.model.records import Request
+from hamgr.model.types import RequestKind
+
+POLL_S = 0.3
+CONTACT_S = 60.0
+"""How long a client waits for the local agent, ZooKeeper or a leader to return."""
+SUBMIT_S = 1.0
+
+
+class OperationReport(Struct, frozen=True, kw_only=True):
+    """The progress or the result of an operation."""
+
+    id: str
+    title: str
+    by: str = ""
+    state: OperationState
+    reason: str = ""
+    """The description of the result, or what the current step waits for."""
+    log: tuple[str, ...] = ()
+    """The steps that have begun. An operation that has ended keeps only the last ones."""
+
+
+def report(request: Request) -> OperationReport:
+    """Return the report for the request of an operation."""
+    operation, state = request.operation, request.operation_state
+    assert operation is not None and state is not None
+    return OperationReport(
+        id=request.id,
+        title=operation.title,
+        by=request.by,
+        state=state,
+        reason=request.reason or operation.checkpoint.detail,
+        log=operation.checkpoint.log,
+    )
+
+
+def reports(status: AgentStatus) -> list[OperationReport]:
+    """Return the operations that an agent knows, oldest first."""
+    requests = status.snapshot.requests if status.snapshot is not None else ()
+    return [report(each) for each in sorted(requests, key=lambda r: r.id) if each.operation]
+
+
+def has_leader(status: AgentStatus) -> bool:
+    """Return whether an agent's records are current, and name a leader."""
+    snapshot = status.snapshot
+    return bool(snapshot and snapshot.zookeeper and snapshot.leader and snapshot.leader.node)
+
+
+def begin(run_dir: Path, operation: Operation) -> OperationReport:
+    """Submit an operation. If the report is pending, only `follow` can tell what became of it."""
+    request = Request(
+        id=operations.new_request_id(),
+        kind=RequestKind.OPERATION,
+        by=operations.current_operator(),
+        operation=operation,
+    )
+    try:
+        answer = operations.submit_to_agent(request, run_dir, SUBMIT_S, lambda _: None)
+    except (AgentAccessDenied, AgentRefused) as error:
+        return replace(report(request), state=OperationState.REFUSED, reason=str(error))
+    except AgentDown:
+        answer = None  # The agent may have stored the request before it died.
+    return report(answer or request)
+
+
+def find(run_dir: Path, name: str) -> OperationReport | None:
+    """Return the report for an ID, or None if the local agent has no current one."""
+    with contextlib.suppress(AgentDown, AgentRefused):
+        status = agent.status(run_dir)
+        for each in reports(status):
+            if each.id == name and (has_leader(status) or not each.state.is_open):
+                return each
+    return None
+
+
+def follow(run_dir: Path, last: OperationReport) -> Iterator[OperationReport]:
+    """Yield reports until the operation has ended or its state is unknown."""
+    seen_at = time.monotonic()
+    yield last
+    while last.state.is_open:
+        time.sleep(POLL_S)
+        current = find(run_dir, last.id)
+        if current is not None and current.state is not OperationState.PENDING:
+            last, seen_at = current, time.monotonic()
+        elif time.monotonic() > seen_at + CONTACT_S:
+            reason = (
+                f"this node has had no contact with a leader for {CONTACT_S:g} s, and the "
+                "operation may continue; run `hamgr operation list` on another node"
+            )
+            last = replace(last, state=OperationState.UNKNOWN, reason=reason)
+        yield last
+
+
+def cancel(run_dir: Path, name: str, *, force: bool) -> Request | None:
+    """Return the leader's answer, or None if it is late. Raises AgentDown or AgentRefused."""
+    request = Request(
+        id=operations.new_request_id(),
+        kind=RequestKind.CANCEL,
+        by=operations.current_operator(),
+        parent=name,
+        confirmed=force,
+    )
+    return operations.submit_to_agent(request, run_dir, CONTACT_S, lambda _: None)
