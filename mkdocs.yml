@@ -31,6 +31,7 @@ nav:
       - how-to/install.md
       - how-to/install-with-pip.md
       - how-to/operate.md
+      - how-to/stop-and-restart.md
       - how-to/dashboard.md
       - how-to/alerts.md
       - how-to/monitoring.md

@@ -56,8 +56,8 @@ def standby(node: str, **options: Any) -> None:
     """Move all groups off NODE and keep them off until `hamgr resume`.
 
     The node continues to vote. A group stays if it is in maintenance, if no other node can run it,
-    or until the target of a database has caught up. The command waits until clones and replicas have
-    been drained and stopped.
+    or until the target of a database has caught up. The command waits until clones and replicas
+    have been drained and stopped.
 
     Exit status: 0 done; 1 refused or cancelled; 3 result unknown; 4 NODE is in standby but still
     runs groups, so do not power it off.

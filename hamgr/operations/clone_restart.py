@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from hamgr.model.types import SECOND, GroupName, NodeName, RequestKind
-from hamgr.operations.execution import Execution, OperationError
+from hamgr.operations.execution import Execution, OperationError, find_request
 from hamgr.operations.procedure import cluster_of, is_down, standby_nodes, started_group
 from hamgr.status.inputs import StatusInputs
 
@@ -85,62 +85,54 @@ class CloneRestart:
         return _RESTARTED
 
     def _restart(self, run: Execution, node: NodeName, others: list[NodeName], label: str) -> None:
-        def obstacle(inputs: StatusInputs) -> str:
-            if is_down(inputs, node):
-                raise _NodeLostError
-            for name in [each for each in others if not is_down(inputs, each)] or others:
-                if not self._works(inputs, name):
-                    return f"{self.group} does not work on {name}"
-            return self._absence(inputs, node)
+        obstacle = partial(self._obstacle, node=node, others=others)
 
         def prepare() -> str:
             run.require(obstacle)
-            inputs = run.inputs()
-            for name in cluster_of(inputs).dependents.get(self.group, ()):
+            for name in cluster_of(run.inputs()).dependents.get(self.group, ()):
                 if (holder := run.inputs().group_plan(name).holder) and holder.node == node:
-                    text = f"{label}: moving {name} away, which needs {self.group}"
-                    run.request(text, RequestKind.SWITCHOVER, RETRY_S, group=name)
-            return _incarnation(run.inputs(), node)
+                    move = f"{label}: moving {name} away, which needs {self.group}"
+                    run.request(move, RequestKind.SWITCHOVER, RETRY_S, group=name)
+            states = self._backend_states(run.inputs(), node)
+            return " ".join(name for name, state in states.items() if state in ("up", "down"))
 
-        def order() -> str:
-            text = f"{label}: draining and restarting"
-            # Another instance may have failed during the moves.
-            if text not in run.checkpoint.log:
-                run.require(obstacle)
-            return run.request(text, RequestKind.RESTART, RETRY_S, group=self.group, node=node)
+        balancers = run.remember(f"{label}: prepare", prepare).split()
+        text = f"{label}: draining and restarting"
+        if text not in run.checkpoint.log:
+            run.require(obstacle)  # Another instance may have failed during the moves.
+        began = time.monotonic()
+        request = run.request(text, RequestKind.RESTART, RETRY_S, group=self.group, node=node)
+        run.require(lambda inputs: self._unfinished(inputs, node, request, balancers, began))
 
-        incarnation = run.remember(f"{label}: prepare", prepare)
-        users = run.remember(
-            f"{label}: balancers",
-            lambda: " ".join(
-                name
-                for name, state in self._backend_states(run.inputs(), node).items()
-                if state in ("up", "down")
-            ),
-        ).split()
-        began, request = time.monotonic(), order()
+    def _obstacle(self, inputs: StatusInputs, node: NodeName, others: list[NodeName]) -> str:
+        """Return why a node must not restart yet. At least one of the `others` must serve."""
+        if is_down(inputs, node):
+            raise _NodeLostError
+        for name in [each for each in others if not is_down(inputs, each)] or others:
+            if not self._works(inputs, name):
+                return f"{self.group} does not work on {name}"
+        return self._absence(inputs, node)
 
-        def unready(inputs: StatusInputs) -> str:
-            view = inputs.group_view(self.group, node)
-            is_stopped = view is not None and view.restarted_by == request
-            if is_down(inputs, node) or (
-                _incarnation(inputs, node) != incarnation and not is_stopped
-            ):
-                raise _NodeLostError
-            for service in view.services if view is not None else ():
-                age = service.last_error_ago
-                if age is not None and age / SECOND < time.monotonic() - began:
-                    raise OperationError(
-                        f"service {service.name} failed on {node}: {service.last_error}"
-                    )
-            if not is_stopped:
-                return f"{self.group} has not stopped on {node}"
-            states = self._backend_states(inputs, node)
-            if not self._works(inputs, node) or any(states.get(n, "up") != "up" for n in users):
-                return self._absence(inputs, node) or f"a load balancer does not use {node}"
-            return ""
-
-        run.require(unready)
+    def _unfinished(
+        self, inputs: StatusInputs, node: NodeName, request: str, balancers: list[str], began: float
+    ) -> str:
+        assert inputs.records is not None
+        order, member = find_request(inputs, request), inputs.records.members.get(node)
+        if is_down(inputs, node) or (order and member and member.incarnation > order.incarnation):
+            raise _NodeLostError
+        view = inputs.group_view(self.group, node)
+        for service in view.services if view is not None else ():
+            age = service.last_error_ago
+            if age is not None and age / SECOND < time.monotonic() - began:
+                raise OperationError(
+                    f"service {service.name} failed on {node}: {service.last_error}"
+                )
+        if view is None or view.restarted_by != request:
+            return f"{self.group} has not stopped on {node}"
+        states = self._backend_states(inputs, node)
+        if not self._works(inputs, node) or any(states.get(n, "up") != "up" for n in balancers):
+            return self._absence(inputs, node) or f"a load balancer does not use {node}"
+        return ""
 
     def _absence(self, inputs: StatusInputs, node: NodeName) -> str:
         view = inputs.group_view(self.group, node)
@@ -168,8 +160,3 @@ class CloneRestart:
             for backend in details.backends
             if backend.name == node
         }
-
-
-def _incarnation(inputs: StatusInputs, node: NodeName) -> str:
-    member = inputs.records.members.get(node) if inputs.records is not None else None
-    return str(member.incarnation) if member is not None else ""

@@ -111,7 +111,7 @@ class StatusInputs(Struct, frozen=True, kw_only=True):
         return plan.groups.get(name, UNPLANNED) if plan is not None else UNPLANNED
 
     def nodes_running(self, name: GroupName) -> list[NodeName]:
-        """Return the nodes whose status shows any part of a group, even a replica, as not stopped."""
+        """Return the nodes on which any part of a group, even a replica, has not stopped."""
         return [
             node
             for node in sorted(self.agents)

@@ -652,12 +652,14 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
     spec = draft.view.spec.group(request.group)
     if spec is None:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_GROUP(group=request.group))
-    if spec.clone:
-        return draft.answer(request, RequestState.REFUSED, Code.GROUP_IS_CLONE(group=spec.name))
     group = draft.plan.groups.get(spec.name, UNPLANNED)
-    if group.stop is not None:
-        stopped = Code.GROUP_IS_STOPPED(group=spec.name, command=group.stop.start_command)
-        return draft.answer(request, RequestState.REFUSED, stopped)
+    if spec.clone or group.stop:
+        refusal = (
+            Code.GROUP_IS_STOPPED(group=spec.name, command=group.stop.start_command)
+            if group.stop
+            else Code.GROUP_IS_CLONE(group=spec.name)
+        )
+        return draft.answer(request, RequestState.REFUSED, refusal)
     if group.holder is None:
         reason = _target_refusal(draft, spec, request.node) if request.node else None
         return draft.answer(

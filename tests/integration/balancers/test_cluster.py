@@ -124,6 +124,7 @@ def test_leaving_node_is_drained_first(lab, how):
         wait_served(results, NODES)
         if how == "standby":
             run(lab, "standby", node)
+            assert not (lab.nodes[node].local_dir / "backend.pid").exists()
         else:
             lab.stop_agent(node)
         pid_file = lab.nodes[node].local_dir / "backend.pid"

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from hamgr import __version__
-from hamgr.cli.main import COMMANDS, LazyGroup, Subcommand, main
+from hamgr.cli.main import COMMANDS, SECTIONS, LazyGroup, Subcommand, main
 
 SAMPLE = Path(__file__).parents[3] / "etc/hamgr.toml"
 HEAVY = {"kazoo", "pyroute2", "scapy", "asyncio", "rich"}
@@ -102,6 +102,15 @@ def test_missing_module_breaks_only_its_own_command() -> None:
     gone = CliRunner().invoke(group, ["gone"])
     assert gone.exit_code == 70
     assert "ModuleNotFoundError" in gone.output
+
+
+def test_every_command_is_in_one_section_of_the_help() -> None:
+    assert sorted(name for names in SECTIONS.values() for name in names) == sorted(COMMANDS)
+
+
+def test_former_name_of_a_command_still_works() -> None:
+    former, current = (CliRunner().invoke(main, [*a, "restart", "-h"]) for a in ([], ["group"]))
+    assert (former.exit_code, former.output) == (0, current.output)
 
 
 def test_version() -> None:

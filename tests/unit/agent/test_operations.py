@@ -1,0 +1,104 @@
+"""The agent's supervision of an operation's worker, and what the web token may begin."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from hamgr.agent import operations
+from hamgr.agent.actions import ActionSubmitter
+from hamgr.agent.operations import ATTEMPTS_MAX, OperationSupervisor
+from hamgr.agent.requests import RequestSubmitter
+from hamgr.control import ActionCommand, CommandError
+from hamgr.model.events import RecordRead
+from hamgr.model.operation import Checkpoint, Operation
+from hamgr.model.records import Request
+from hamgr.model.types import SECOND, Outcome, RequestKind
+from tests.unit.engine.cluster import SPEC, Cluster, settled
+
+REQUEST = Request(id="r", kind="operation", operation=Operation(name="cluster stop"))
+PATH = "requests/r"
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    monkeypatch.setattr(operations, "POLL_S", 0.001)
+    cluster = settled(Cluster(SPEC))
+    cluster.submit(REQUEST)
+    cluster.advance(SECOND)
+    return cluster
+
+
+def supervise(cluster, run):
+    async def write(coordinator, *ops):
+        assert all(cluster.tree[op.path][1] == op.version for op in ops)
+        cluster.tree[PATH] = ops[-1].record, ops[-1].version + 1
+        cluster.publish(PATH)
+        cluster.advance(SECOND)
+        return Outcome.DONE
+
+    supervisor = OperationSupervisor(
+        lambda: cluster.engines["n1"], None, SimpleNamespace(write=write), SimpleNamespace(run=run)
+    )
+    supervisor.observe(RecordRead(path=PATH, record=REQUEST, version=0))
+    return supervisor
+
+
+@pytest.mark.parametrize("duration_s", [0, 1000], ids=["crash", "hang"])
+def test_operation_fails_if_its_worker_keeps_failing(cluster, monkeypatch, duration_s):
+    monkeypatch.setattr(operations, "SILENCE_MAX_S", 0.01)
+    runs = []
+
+    def run(name):
+        runs.append(name)
+        return asyncio.sleep(duration_s, "exit status 1")
+
+    async def scenario():
+        await supervise(cluster, run)._task
+
+    asyncio.run(scenario())
+    assert runs == ["r"] * ATTEMPTS_MAX and cluster.tree[PATH][0].operation_state == "failed"
+
+
+def test_former_leader_kills_its_worker_and_stores_nothing(cluster):
+    async def scenario():
+        killed = asyncio.Event()
+
+        async def run(name):
+            cluster.disconnect("n1")
+            try:
+                await asyncio.Future()
+            finally:
+                killed.set()
+
+        supervisor = supervise(cluster, run)
+        await killed.wait()
+        with pytest.raises(CommandError):
+            await supervisor.save("r", Checkpoint())
+        await supervisor.close()
+
+    asyncio.run(scenario())
+    assert cluster.tree[PATH][0].operation_state == "running"
+
+
+def test_token_does_not_permit_every_procedure():
+    token = "t" * 32
+    reader = SimpleNamespace(call=lambda *_: asyncio.sleep(0, token))
+    actions = ActionSubmitter("n1", lambda: "file", reader, lambda r, *_: asyncio.sleep(0, r))
+
+    def submit(name):
+        command = ActionCommand(token=token, id="r", kind=RequestKind.OPERATION, procedure=name)
+        return asyncio.run(actions.submit(command, print, 1))
+
+    assert submit("cluster stop").operation == REQUEST.operation
+    with pytest.raises(CommandError):
+        submit("drill cleanup")
+
+
+def test_request_is_refused_at_once_if_zookeeper_has_lost_its_data(cluster, monkeypatch):
+    monkeypatch.setattr("hamgr.agent.requests.RETRY_S", 0)
+    cluster.disconnect("n1")
+    cluster.tree.clear()
+    cluster.connect("n1")
+    submitter = RequestSubmitter(None, None, engine=lambda: cluster.engines["n1"])
+    assert asyncio.run(submitter.submit(REQUEST, print, 60)).operation_state == "refused"
