@@ -1,6 +1,7 @@
 """Starts the worker that runs the steps of an operation."""
 
 import asyncio
+import contextlib
 import math
 import os
 import sys
@@ -9,6 +10,7 @@ from pathlib import Path
 from hamgr.adapters.process.client import CommandResult, CommandRunner
 
 WORKER_MODULE = "hamgr.operations.worker"
+EXIT_S = 2.0
 
 
 class ProcedureProcess:
@@ -22,14 +24,21 @@ class ProcedureProcess:
         runner, results = CommandRunner(), asyncio.Queue[CommandResult]()
         try:
             await runner.open()
-            runner.start(
+            command = runner.start(
                 [sys.executable, "-P", "-m", WORKER_MODULE, str(self._run_dir), operation],
                 {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
                 math.inf,
                 results.put_nowait,
                 kill_children=True,
             )
-            return (await results.get()).reason
+            try:
+                return (await results.get()).reason
+            except asyncio.CancelledError:
+                # The runner would log a command that is still running when it closes.
+                runner.cancel(command)
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(results.get(), EXIT_S)
+                raise
         except OSError as error:
             return str(error)
         finally:

@@ -202,6 +202,13 @@ def test_drill_is_cleaned_up_although_its_command_is_killed(cluster: OperatedClu
     )
 
 
+def test_drill_waits_for_its_cleanup(cluster: OperatedCluster) -> None:
+    observer = cluster.others(cluster.holder())[0]
+    observer.run("hamgr drill kill-service crm --port 5432 --yes")
+    last = json.loads(observer.run("hamgr operation list --json"))["operations"][-1]
+    assert last["title"].startswith("drill cleanup") and last["state"] == "done"
+
+
 def test_standby_returns_when_the_node_is_drained(cluster: OperatedCluster) -> None:
     node = cluster.others(cluster.holder())[0]
     node.run(f"hamgr standby {node} --yes")
