@@ -98,6 +98,7 @@ class OperationSupervisor:
                 await self._execute(request.id)
 
     async def _execute(self, operation: str) -> None:
+        cause = ""
         for _ in range(ATTEMPTS_MAX):
             cause = await self._run_worker(operation)
             if not cause or self._assigned() is None:

@@ -100,6 +100,7 @@ class RequestSubmitter:
 
     async def _unusable_data(self) -> str:
         """Return why no leader would answer a request, or ""."""
+        problem = None
         for _ in range(DATA_CHECKS):
             engine = self._engine()
             if engine is None or (problem := zookeeper_data_problem(engine)) is None:

@@ -331,7 +331,7 @@ class ScriptRunner:
         return [f"{on}: {line}" for line in lines]
 
     def do_show(self, what: str) -> list[str]:
-        return getattr(self, f"_show_{what}")()
+        return list(getattr(self, f"_show_{what}")())
 
     def _show_plan(self) -> list[str]:
         plan = self._cluster.tree[PLAN][0]
