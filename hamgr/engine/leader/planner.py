@@ -181,6 +181,9 @@ def plan_group(draft: Draft, spec: GroupSpec, wanted: NodeName, frozen: bool) ->
         return
     if group.holder is None:
         group = _assign_holder(draft, spec, group)
+    elif group.last_holder and not group.handover:
+        # The order ended during the stop. A later failover must not wait for that node.
+        group = draft.set_group(spec.name, replace(group, last_holder=""), Code.STOP_ORDER_ENDED())
     if group.holder is not None:
         draft.mark_placed(spec.name)
         _plan_successor(draft, spec, group, wanted, frozen)

@@ -94,6 +94,17 @@ def test_start_waits_for_the_former_primary(start):
     assert cluster.nodes_logging("RUN promote") == ["n1"]
 
 
+def test_order_that_ends_during_the_stop_leaves_no_preference(start):
+    cluster = start(services="sql:replica")
+    cluster.latency_by_action["demote"] = SECOND
+    cluster.ask("stop", group="crm")
+    cluster.advance(SECOND // 2)
+    cluster.ask("start", group="crm")
+    cluster.advance(2 * SECOND)
+    assert [*cluster.running().values()].count(Role.PROMOTED) == 1
+    assert not cluster.tree["plan"][0].groups["crm"].last_holder
+
+
 def test_cluster_start_needs_force_for_a_missing_node_and_keeps_earlier_stops(start):
     cluster = start(**CRM)
     done(cluster, StopGroup("app"))
