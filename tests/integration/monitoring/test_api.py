@@ -102,5 +102,7 @@ def test_generated_requests_cause_no_server_error(web: WebLab, tmp_path: Path) -
         web.lab.nodes["n1"].joined(argv), cwd=tmp_path, capture_output=True, text=True, check=False
     )
     web.act("n1", "maintenance", on=False)
+    web.lab.hamgr("n1", "operation", "wait")
+    assert web.lab.hamgr("n1", "cluster", "start").returncode == 0
     assert result.returncode == 0, result.stdout + result.stderr
     assert "Traceback" not in web.lab.nodes["n1"].log("web").read_text()
