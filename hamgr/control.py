@@ -88,6 +88,18 @@ def text_hash(document: str) -> str:
     return blake2b(document.encode(errors="replace"), digest_size=8).hexdigest()
 
 
+class ChangeStatus(Struct, frozen=True, kw_only=True):
+    """One node's part in the latest configuration change."""
+
+    proposal: str = ""
+    """The ID of the last proposal that the node has tested."""
+    test_error: str = ""
+    file_revision: int = 0
+    """The last revision to which the node has tried to update its file."""
+    file_error: str = ""
+    is_on_trial: bool = False
+
+
 class ProcessStatus(Struct, frozen=True, kw_only=True):
     """The state of the agent process."""
 
@@ -125,6 +137,8 @@ class ProcessStatus(Struct, frozen=True, kw_only=True):
     """Why this node does not use the configuration in ZooKeeper; empty if it has not refused it."""
     config_refusal_code: RefusalCode | None = None
     """The code for `config_refused`."""
+    config_change: ChangeStatus | None = None
+    """None from an agent of version 0.2."""
     state_dir: str = ""
 
 
@@ -392,7 +406,9 @@ class ConfigurationCommand(_Command, frozen=True, tag="configuration"):
 
 
 class ApplyCommand(_Command, frozen=True, tag="apply"):
-    """Write a configuration to ZooKeeper. Its revision must be the current revision plus one.
+    """Write a configuration to ZooKeeper. Its serial must be the current one plus one.
+
+    So must its revision, unless the text stays the same.
 
     Replies: any number of {"progress": text}, then {"answer": the ConfigRecord as written}.
     """

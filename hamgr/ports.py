@@ -18,7 +18,7 @@ from hamgr.model.effects import NotifyReplicas, RunDevice, RunService, Write
 from hamgr.model.events import Event
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.probes import Expectations, ProbeStatus
-from hamgr.model.records import ConfigRecord, Plan, Record
+from hamgr.model.records import ConfigRecord, Plan, Proposal, Record
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import (
     CheckState,
@@ -490,6 +490,10 @@ class NodeConfig:
     """The file with the token that permits actions through `hamgr web`; empty if there is none."""
 
 
+CONFIG_TEST_TIMEOUT_S = 60.0
+"""The longest time that a node spends on the test of a configuration."""
+
+
 class RefusalCode(StrEnum):
     """Why a node cannot use a configuration."""
 
@@ -509,15 +513,17 @@ class RefusalCode(StrEnum):
     MISSING_CAPABILITY = "missing-capability"
     """A service needs a capability that the agent's unit does not grant."""
     SYSTEM_ERROR = "system-error"
-    """An operating system error occurred, for example a full disk."""
+    """The node's test failed, or an operating system error occurred, such as a full disk."""
 
 
 class ConfigRefusedError(Exception):
     """This node cannot use a configuration. The message gives the details."""
 
-    def __init__(self, code: RefusalCode, message: str) -> None:
+    def __init__(self, code: RefusalCode, message: str, groups: Iterable[GroupName] = ()) -> None:
         super().__init__(message)
         self.code = code
+        self.groups = frozenset(groups)
+        """The groups that the node could not run as they are configured (rule 36.2)."""
 
 
 class ReloadCode(StrEnum):
@@ -542,7 +548,7 @@ class ReloadNote(Struct, frozen=True):
 class Configurator(Protocol):
     """Moves all adapters from one configuration to the next.
 
-    The agent calls `check`, `prepare`, `save` and `commit` in this order. It calls `prune` later,
+    The agent calls `check`, `test`, `prepare`, `save` and `commit` in order, and `prune` later,
     when everything that was removed has stopped. The methods described as blocking are called in
     the disk thread.
     """
@@ -553,6 +559,24 @@ class Configurator(Protocol):
         Blocking. Raises ConfigRefusedError if this node cannot use the configuration, and OSError
         if the check itself fails.
         """
+
+    def check_proposal(self, proposal: Proposal) -> NodeConfig:
+        """Like `check`, but ignore the plan, which the command may change before the commit."""
+
+    async def test(self, config: NodeConfig) -> None:
+        """Test a result of `check` with the drivers and the kernel, outside the agent's process.
+
+        Raises ConfigRefusedError or OSError.
+        """
+
+    def exclude(self, groups: frozenset[GroupName], reason: str) -> None:
+        """Make this node ineligible for these groups, and no longer for any others."""
+
+    def update_file(self, record: ConfigRecord) -> str:
+        """Replace the local file unless it was edited. Returns why not, or "". Blocking."""
+
+    async def conclude_trial(self) -> str:
+        """Confirm or roll back the revision on trial. Returns the outcome for the log."""
 
     async def probe(self, config: NodeConfig) -> tuple[str, ...]:
         """Check that no host uses a new VIP of a result of `check`. Raises OSError otherwise.

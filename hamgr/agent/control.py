@@ -401,6 +401,9 @@ class StatusServer(ControlServer):
                 reply = self._status_reply(peers)
             case ConfigurationCommand():
                 reply = self._handlers.configuration()
+                if applied := reply.get("applied"):
+                    # An operator may have removed a value because it was confidential.
+                    reply["applied"] = msgspec.structs.replace(applied, history=(), proposal=None)
             case WebStateCommand(state=state) if self.accepts_web_state:
                 self._handlers.web_state(state)
                 reply = {}

@@ -2,14 +2,14 @@
 
 A newer record is applied in these steps:
 
-1. `check`: parse the text, and test that this node can use it.
+1. `check` and `test`: parse the text, and try it with this node's drivers and kernel.
 2. `prepare`: add everything new to the adapters, so that a failover has nothing to prepare.
 3. `save`: write it to disk together with the former configurations.
 4. `commit`: make it current, and post ConfigurationApplied to the engine.
 5. `prune`: once the removed services have stopped, drop the former configurations.
 
 If one of the first three steps fails, the node keeps its current configuration and retries later.
-The decisions are in `hamgr.engine.apply`.
+A proposal in the record gets only the first step. The decisions are in `hamgr.engine.apply`.
 """
 
 import asyncio
@@ -21,17 +21,19 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
+from hamgr.agent.abandoned_change import AbandonedChange
 from hamgr.agent.calls import PendingCalls
 from hamgr.agent.disk import DiskWorker
 from hamgr.agent.tasks import spawn
-from hamgr.control import CommandError, ErrorCode
+from hamgr.control import ChangeStatus, CommandError, ErrorCode
 from hamgr.engine.apply import (
     RECHECK_INTERVAL,
     REFUSAL_RETRY,
     SUCCESSOR_POLL,
     SUCCESSOR_TIMEOUT,
+    ConfigState,
     lagging_successors,
     must_notify_engine,
     must_publish,
@@ -42,8 +44,8 @@ from hamgr.engine.inspect import config_state
 from hamgr.model.effects import Op
 from hamgr.model.events import ConfigurationApplied, Event, RecordRead
 from hamgr.model.reasons import Code
-from hamgr.model.records import CONFIG, ConfigRecord
-from hamgr.model.types import SECOND, Instant, OpKind, Outcome
+from hamgr.model.records import CONFIG, ConfigRecord, Proposal
+from hamgr.model.types import SECOND, GroupName, Instant, OpKind, Outcome
 from hamgr.ports import ConfigRefusedError, Configurator, Coordinator, NodeConfig, Post, RefusalCode
 
 logger = logging.getLogger("hamgr.configuration")
@@ -56,6 +58,7 @@ class Refusal(Struct, frozen=True):
     code: RefusalCode
     reason: str
     retry_at: Instant
+    groups: frozenset[GroupName] = frozenset()
 
 
 class ConfigManager:
@@ -77,6 +80,11 @@ class ConfigManager:
         self.current = initial
         """The configuration in use."""
         self.refusal: Refusal | None = None
+        self.change = ChangeStatus()
+        self._passed = ("", "")
+        """The text in use and the proposed text, as of the last test that passed."""
+        self._initial_revision = initial.record.revision
+        self._abandoned = AbandonedChange(configurator, self._write)
         self._engine, self._post = engine, post
         self._configurator, self._coordinator = configurator, coordinator
         self._disk, self._reader, self._calls = disk, reader, calls
@@ -103,6 +111,7 @@ class ConfigManager:
 
     def close(self) -> None:
         """Stop applying changes of the configuration in ZooKeeper."""
+        self._abandoned.close()
         if self._task is not None:
             self._task.cancel()
 
@@ -120,7 +129,7 @@ class ConfigManager:
         """Return the reply to the `configuration` command."""
         return {
             "applied": self.applied,
-            "own": self.current.record,
+            "own": structs.replace(self.current.record, history=(), proposal=None),
             "refused": self.refusal.reason if self.refusal is not None else "",
             "refusal_code": self.refusal.code if self.refusal is not None else None,
         }
@@ -137,8 +146,8 @@ class ConfigManager:
     async def apply(self, record: ConfigRecord, progress: Callable[[str], None]) -> ConfigRecord:
         """Check a configuration, write it to ZooKeeper, and return the written record.
 
-        Its revision must be the applied revision plus one. Raises CommandError if the record was
-        not written or the outcome is unknown.
+        Its serial must follow that of the stored record, and so must its revision unless the text
+        stays. Raises CommandError if the record was not written or the outcome is unknown.
         """
         applied, engine = self.applied, self._engine()
         if applied is None or engine is None:
@@ -155,21 +164,23 @@ class ConfigManager:
             raise CommandError(
                 ErrorCode.NOT_ALLOWED, str(Code.RECOVERY_IN_PROGRESS(node=plan.recovery.node))
             )
-        if record.revision != applied.revision + 1:
+        is_amendment = record.serial > 0 and _content(record) == _content(applied)
+        if record.revision != applied.revision + 1 and not is_amendment:
             raise CommandError(
                 ErrorCode.CONFLICT,
                 f"{applied.applied_by or 'another user'} applied revision {applied.revision} in "
                 "the meantime; review it with `hamgr config diff`, then apply again",
             )
-        try:
-            config = await self._check(record, engine)
-        except (ConfigRefusedError, OSError) as error:
-            raise CommandError(
-                ErrorCode.CONFIG_REFUSED, f"this node cannot use the configuration: {error}"
-            ) from error
-        await self._probe(config, progress)
-        # Another revision may have arrived during the checks.
-        is_current = self.applied is not None and self.applied.revision == applied.revision
+        if not is_amendment:
+            try:
+                config = await self._check(record, engine)
+            except (ConfigRefusedError, OSError) as error:
+                raise CommandError(
+                    ErrorCode.CONFIG_REFUSED, f"this node cannot use the configuration: {error}"
+                ) from error
+            await self._probe(config, progress)
+        # Another write may have arrived during the checks.
+        is_current = self.applied == applied and record.serial in (0, applied.serial + 1)
         outcome = await self._write(record) if is_current else Outcome.CONFLICT
         if outcome is Outcome.CONFLICT:
             raise CommandError(
@@ -219,7 +230,7 @@ class ConfigManager:
         applied, current, engine = self.applied, self.current.record, self._engine()
         return (
             applied is not None
-            and not self.current.has_former
+            and not (self.current.has_former or applied.trial or applied.proposal)
             and (applied.revision, applied.digest) == (current.revision, current.digest)
             and (engine is None or config_state(engine).is_config_checked)
         )
@@ -239,6 +250,7 @@ class ConfigManager:
             await self._switch_to(record, engine)
         state, current = config_state(engine), self.current.record
         refused = record.digest if self.refusal is not None and record is not None else ""
+        self._update_exclusion(state, refused)
         if must_notify_engine(state, refused):
             self._post(
                 ConfigurationApplied(spec=state.spec, digest=current.digest, refused=refused)
@@ -246,23 +258,82 @@ class ConfigManager:
         rejected = self._last_read.rejected
         if must_publish(state, record, current) and (rejected is None or rejected.is_repairable):
             await self._publish(self._last_read.version)
+        elif record is not None and record is self.applied:
+            await self._abandoned.update(record, is_leader=state.is_leader)
+            if (record.revision, record.digest) == (current.revision, current.digest):
+                await self._follow_change(record)
+
+    def _update_exclusion(self, state: ConfigState, refused_digest: str) -> None:
+        """Apply rule 36.2. A revision that all nodes reject must not prevent every failover."""
+        refusal = self.refusal
+        if refusal and any(digest == refused_digest for _, digest in state.peer_digests):
+            reason = f"it has rejected configuration revision {refusal.revision}"
+            self._configurator.exclude(refusal.groups, reason)
+        else:
+            self._configurator.exclude(frozenset(), "")
+
+    async def _follow_change(self, record: ConfigRecord) -> None:
+        """Update the local file and test a proposal, given the record of the revision in use."""
+        self.current = replace(self.current, record=record)
+        # Configuration management may have installed its next file and restarted the agent.
+        is_ahead = record.is_external and record.revision == self._initial_revision
+        if record.trial is None and self.change.file_revision != record.revision:
+            error = "" if is_ahead and not self.change.is_on_trial else await self._update_file()
+            self._report(file_revision=record.revision, file_error=error)
+        self._report(is_on_trial=record.trial is not None)
+        if record.proposal is not None and record.proposal.id != self.change.proposal:
+            error = await self._test_proposal(record.proposal)
+            self._report(proposal=record.proposal.id, test_error=error)
+
+    def _report(self, **fields: Any) -> None:
+        self.change = structs.replace(self.change, **fields)
+
+    async def _update_file(self) -> str:
+        update = partial(self._configurator.update_file, self.current.record)
+        try:
+            problem = await self._reader.call("update the configuration file", update)
+        except OSError as error:
+            problem = str(error)
+        if problem:
+            logger.warning("%s; `hamgr config show --applied` prints the current text", problem)
+        return problem
+
+    async def _test_proposal(self, proposal: Proposal) -> str:
+        configurator, self._passed = self._configurator, ("", "")
+        try:
+            config = await self._in_reader(partial(configurator.check_proposal, proposal))
+            await configurator.test(config)
+            await configurator.probe(config)
+        except (ConfigRefusedError, OSError) as error:
+            return str(error)
+        self._passed = self.current.record.document, config.record.document
+        return ""
+
+    def _needs_test(self, record: ConfigRecord) -> bool:
+        current = self.current.record
+        is_rollback = record.trial is not None and record.trial.is_rollback
+        if record.is_untested or (is_rollback and record.revision == current.revision + 1):
+            return False
+        return self._passed != (current.document, record.document)
 
     async def _switch_to(self, record: ConfigRecord, engine: Engine) -> None:
         configurator = self._configurator
         try:
             config = await self._check(record, engine)
+            if self._needs_test(record):
+                await configurator.test(config)
             await configurator.prepare(config)
             await _wait_for_successors(config, engine)
             await self._disk.call(
                 "save the configuration", partial(configurator.save, record, keep_former=True)
             )
         except ConfigRefusedError as error:
-            self._refuse(record, error.code, str(error))
+            self._refuse(record, error.code, str(error), error.groups)
         except OSError as error:
             self._refuse(record, RefusalCode.SYSTEM_ERROR, str(error))
         else:
             configurator.commit(config)
-            self.current, self.refusal = config, None
+            self.current, self.refusal, self._passed = config, None, ("", "")
             self._post(ConfigurationApplied(spec=config.spec, digest=record.digest))
 
     async def _prune(self) -> None:
@@ -275,7 +346,13 @@ class ConfigManager:
             )
         self.current = replace(self.current, has_former=False)
 
-    def _refuse(self, record: ConfigRecord, code: RefusalCode, reason: str) -> None:
+    def _refuse(
+        self,
+        record: ConfigRecord,
+        code: RefusalCode,
+        reason: str,
+        groups: frozenset[GroupName] = frozenset(),
+    ) -> None:
         previous = self.refusal
         if previous is None or (previous.revision, previous.reason) != (record.revision, reason):
             logger.error(
@@ -284,7 +361,8 @@ class ConfigManager:
                 self.current.record.revision,
                 reason,
             )
-        self.refusal = Refusal(record.revision, code, reason, time.monotonic_ns() + REFUSAL_RETRY)
+        retry_at = time.monotonic_ns() + REFUSAL_RETRY
+        self.refusal = Refusal(record.revision, code, reason, retry_at, groups)
 
     def _is_retry_pending(self, record: ConfigRecord) -> bool:
         return (
@@ -299,10 +377,11 @@ class ConfigManager:
         `version` is the expected version of the znode, or -1 to create it.
         """
         current = self.current.record
-        record = ConfigRecord(
+        record = structs.replace(
+            current,
             revision=max(1, current.revision),
-            document=current.document,
-            digest=current.digest,
+            proposal=None,
+            trial=None,
             applied_by=current.applied_by or "the first leader",
         )
         await self._calls.write(
@@ -326,11 +405,13 @@ class ConfigManager:
         Raises ConfigRefusedError or OSError.
         """
         plan = config_state(engine).plan
+        return await self._in_reader(partial(self._configurator.check, record, plan))
 
+    async def _in_reader(self, load: Callable[[], NodeConfig]) -> NodeConfig:
         def check() -> NodeConfig | ConfigRefusedError:
             # The disk worker treats every exception other than OSError as a bug.
             try:
-                return self._configurator.check(record, plan)
+                return load()
             except ConfigRefusedError as error:
                 return error
 
@@ -338,6 +419,10 @@ class ConfigManager:
         if isinstance(result, ConfigRefusedError):
             raise result
         return result
+
+
+def _content(record: ConfigRecord) -> tuple[int, str]:
+    return record.revision, record.document
 
 
 async def _wait_for_successors(config: NodeConfig, engine: Engine) -> None:

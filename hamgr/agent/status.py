@@ -122,6 +122,7 @@ class StatusReporter:
             config_digest=record.digest,
             config_text_hash=text_hash(record.document),
             config_revision=record.revision,
+            config_change=self._config.change,
             config_refused=refusal.reason if refusal is not None else "",
             config_refusal_code=refusal.code if refusal is not None else None,
         )

@@ -10,7 +10,13 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from hamgr.model.probes import Expectations, ProbeReply, Target
-from hamgr.model.types import SECOND, Duration, GroupName, NodeName
+from hamgr.model.spec import MANDATORY
+from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, NodeName
+from hamgr.options.constraints import (
+    ABSOLUTE_PATH,
+    POSITIVE,
+    Range,
+)
 from hamgr.options.values import Command, LinkName, TimeSpan
 
 KINDS = ("tcp", "http", "command", "ping", "arp")
@@ -49,19 +55,19 @@ class Check(Struct, frozen=True, kw_only=True):
     """Regular expression (Python syntax) that must occur in the first 64 KiB of the HTTP body."""
     host: str = ""
     """Name for the HTTP `Host` header and for TLS, if it differs from the host in the URL."""
-    ca_file: str = ""
+    ca_file: Annotated[str, ABSOLUTE_PATH] = ""
     """Path of the CA certificates (PEM) for HTTPS. The default is the system's certificates."""
     verify: bool = True
     """Verify the HTTPS server's certificate and name."""
-    interval: TimeSpan = TimeSpan(2 * SECOND)
-    """Time between the beginnings of two samples, at least 100 ms. Samples never overlap."""
-    timeout: TimeSpan = TimeSpan(2 * SECOND)
+    interval: Annotated[TimeSpan, Range(TimeSpan(100 * MILLISECOND))] = TimeSpan(2 * SECOND)
+    """Time between the beginnings of two samples. Samples never overlap."""
+    timeout: Annotated[TimeSpan, POSITIVE] = TimeSpan(2 * SECOND)
     """Maximum duration of a sample. A sample that takes longer has failed."""
-    rise: int = 2
+    rise: Annotated[int, Range(1, 1000)] = 2
     """Number of consecutive successful samples after which a failed check passes again."""
-    fall: int = 3
+    fall: Annotated[int, Range(1, 1000)] = 3
     """Number of consecutive failed samples after which the check has failed."""
-    weight: int = 0
+    weight: Annotated[int, Range(1 - MANDATORY, MANDATORY - 1)] = 0
     """For `track_checks`: change the node's score instead of excluding the node. A positive weight
     is added while the check passes, and a negative weight while it does not."""
 

@@ -7,8 +7,9 @@ from pathlib import Path
 import click
 import tomli_w
 
-from hamgr.cli import apply, screen
-from hamgr.cli.options import file_argument, json_option
+from hamgr.cli import apply, revisions, screen
+from hamgr.cli.options import file_argument, json_option, run_dir_option
+from hamgr.client.configuration import ConfigClient
 from hamgr.config.keys import new_key, read_keys
 from hamgr.config.load import ParseResult, digest, read, to_tables
 from hamgr.config.schema import Config
@@ -17,9 +18,11 @@ from hamgr.options.secrets import SecretFileError
 from hamgr.status.formatting import plural
 
 
-@click.group(commands=[apply.diff, apply.apply])
+@click.group(
+    commands=[apply.diff, apply.apply, revisions.edit, revisions.history, revisions.rollback]
+)
 def config() -> None:
-    """Check, show and apply the configuration.
+    """Check, show and change the configuration.
 
     For `check`, `show`, `diff` and `apply`, FILE defaults to `HAMGR_CONFIG` or
     /etc/hamgr/hamgr.toml.
@@ -86,12 +89,24 @@ def _read_before_init(file: Path) -> ParseResult:
 
 @config.command()
 @file_argument
+@click.option("--applied", is_flag=True, help="Print the text of the applied revision instead.")
+@click.option(
+    "--revision",
+    type=click.IntRange(1),
+    metavar="NUMBER",
+    help="Print the text of this revision instead.",
+)
 @json_option
-def show(file: Path, as_json: bool) -> None:
-    """Print FILE with all defaults filled in.
+@run_dir_option
+def show(file: Path, as_json: bool, applied: bool, revision: int | None, run_dir: Path) -> None:
+    """Print FILE with all defaults filled in, or the text of a revision.
 
-    Exit status: 0 shown; 1 FILE is invalid.
+    Exit status: 0 shown; 1 FILE is invalid, or the revision is not kept; 3 the applied
+    configuration cannot be read.
     """
+    if applied or revision:
+        revisions.show_text(ConfigClient(run_dir, file), revision, as_json)
+        return
     parsed = read(file)
     if parsed.config is None:
         screen.fail(ConfigError(str(file), parsed.errors), 1)

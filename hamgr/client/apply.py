@@ -2,33 +2,38 @@
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamgr.client.agent import AgentRefused, Progress
 from hamgr.client.configuration import AppliedConfig, ChangeRefused, ConfigClient, StateUnknown
 from hamgr.client.operations import OperationResult, current_operator, new_request_id
+from hamgr.client.proposal import absence, propose
+from hamgr.client.trial import conclude
+from hamgr.client.trial_rules import new_trial
 from hamgr.config.diff import (
     Difference,
-    added_services,
-    changes_during_maintenance,
-    conflicts_with_plan,
     differences,
-    in_maintenance,
-    moved_services,
-    unsupported_changes,
+    guarded_removals,
+    rollback_obstacle,
     voters,
 )
 from hamgr.config.forecast import Consequence, forecast
 from hamgr.config.load import ParseResult, digest
+from hamgr.config.revisions import next_record, split_header
 from hamgr.config.schema import Config
-from hamgr.model.records import ConfigRecord, Request
+from hamgr.control import text_hash
+from hamgr.model.records import ConfigRecord, Request, Trial
 from hamgr.model.types import NodeName, RequestKind
 from hamgr.options.issues import ConfigIssue
+from hamgr.status.build import build_status
 
 POLL_S = 0.1
+FILE_TIMEOUT_S = 15.0
 STALE_REJECTION_S = 2.0
 """For this long after a write, the agent may still report its rejection of the old revision."""
 LEADER_DELAY_S = 2.0
@@ -48,6 +53,35 @@ class ConfigDiff(Struct, frozen=True, kw_only=True):
     errors: tuple[str, ...] = ()
     """The reasons why the file cannot be applied."""
     warnings: tuple[ConfigIssue, ...] = ()
+    removals: tuple[str, ...] = ()
+    """The databases and VIPs that the file removes."""
+    rollback_obstacle: str = ""
+    """Why hamgr would not roll this change back by itself."""
+
+    @property
+    def document(self) -> str:
+        """The text to store."""
+        return split_header(self.proposed.text).document
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the applied revision has this text."""
+        return self.document == split_header(self.applied.record.document).document
+
+
+class ApplyOptions(Struct, frozen=True, kw_only=True):
+    """How a change is made."""
+
+    test: bool = True
+    """Have the nodes test the revision."""
+    rollback: bool = True
+    """Watch the result, and restore the previous revision after a failure."""
+    is_external: bool = False
+    """See `ConfigRecord.is_external`."""
+    note: str = ""
+
+
+DEFAULT_OPTIONS = ApplyOptions()
 
 
 def compare(client: ConfigClient, file: Path, proposed: ParseResult) -> ConfigDiff:
@@ -66,10 +100,12 @@ def compare(client: ConfigClient, file: Path, proposed: ParseResult) -> ConfigDi
         attributes = client.attributes(live_nodes) if uses_attributes else {}
         changes = differences(old, new)
         consequences = forecast(old, new, applied.plan, live_nodes, attributes)
-        errors += _forbidden_changes(old, new, applied)
+        errors += applied.forbidden_changes(new)
         if not errors:
             errors += _ensemble_errors(old, new, applied.record.revision)
         pending = bool(changes or consequences) or not _is_rolled_out(new, applied)
+        texts = {split_header(each).document for each in (proposed.text, applied.record.document)}
+        pending = pending or len(texts) > 1 or applied.record.trial is not None
     return ConfigDiff(
         file=file,
         proposed=proposed,
@@ -79,20 +115,26 @@ def compare(client: ConfigClient, file: Path, proposed: ParseResult) -> ConfigDi
         consequences=consequences,
         errors=tuple(errors),
         warnings=proposed.warnings,
+        removals=guarded_removals(old, new) if old and new else (),
+        rollback_obstacle=rollback_obstacle(old, new) if old and new else "",
     )
 
 
 def apply_diff(
-    client: ConfigClient, diff: ConfigDiff, timeout_s: float, progress: Progress
+    client: ConfigClient,
+    diff: ConfigDiff,
+    timeout_s: float,
+    progress: Progress,
+    options: ApplyOptions = DEFAULT_OPTIONS,
 ) -> OperationResult:
-    """Apply a usable file and wait until the live nodes have adopted it.
+    """Test and apply a usable file, and wait for the result. A failed revision counts as refused.
 
-    `timeout_s` limits each step. Completed steps are skipped, so an interrupted change can be
-    resumed by comparing and applying again.
+    `timeout_s` limits each step but the test and the trial, which have limits of their own.
+    Completed steps are skipped, so an interrupted change can be resumed by applying it again.
     """
     source = diff.applied.source
     try:
-        remarks = _Rollout(client, diff, timeout_s, progress).run()
+        remarks = _Rollout(client, diff, timeout_s, progress, options).run()
     except (ChangeRefused, AgentRefused) as error:
         return OperationResult(state="refused", reason=str(error), source=source)
     except StateUnknown as error:
@@ -100,18 +142,15 @@ def apply_diff(
     return OperationResult(state="done", reason="; ".join(remarks), source=source)
 
 
-def _forbidden_changes(old: Config, new: Config, applied: AppliedConfig) -> Iterator[str]:
-    in_use = applied.in_use or old
-    yield from map(str, unsupported_changes(in_use, new))
-    yield from map(str, moved_services(in_use, new))
-    yield from map(str, changes_during_maintenance(in_use, new, in_maintenance(applied.plan)))
-    yield from conflicts_with_plan(applied.plan, new)
-    # An added service may be a removed one under a new name, and would then run twice.
-    if applied.stopping_orphans and (added := added_services(old, new)):
-        yield (
-            f"cannot add {', '.join(added)} while removed services are still stopping on "
-            f"{', '.join(applied.stopping_orphans)}; wait until `hamgr status` no longer lists them"
-        )
+def rehearse(client: ConfigClient, diff: ConfigDiff) -> None:
+    """Have the nodes test a usable file. Raises ChangeRefused, AgentRefused or StateUnknown."""
+    assert diff.proposed.config is not None, "an invalid file cannot be tested"
+    stored = diff.applied.record
+    if not diff.applied.can_verify:
+        raise ChangeRefused("a test needs a local agent of this version; use another node")
+    if stored.trial is not None:
+        raise ChangeRefused(f"revision {stored.revision} is still on trial; try again later")
+    client.amend(propose(client, stored, diff.document, diff.proposed.config.node), proposal=None)
 
 
 def _ensemble_errors(old: Config, new: Config, revision: int) -> Iterator[str]:
@@ -163,7 +202,12 @@ class _Rollout:
     """The steps of a configuration change."""
 
     def __init__(
-        self, client: ConfigClient, diff: ConfigDiff, timeout_s: float, progress: Progress
+        self,
+        client: ConfigClient,
+        diff: ConfigDiff,
+        timeout_s: float,
+        progress: Progress,
+        options: ApplyOptions,
     ) -> None:
         assert diff.proposed.config is not None, "an invalid file cannot be applied"
         self._new = diff.proposed.config
@@ -171,6 +215,9 @@ class _Rollout:
         self._diff = diff
         self._timeout_s = timeout_s
         self._progress = progress
+        self._options = options
+        self._absent: dict[NodeName, str] = {}
+        """Why each node that takes no part in the change cannot do so."""
 
     def run(self) -> list[str]:
         """Execute the outstanding steps and return remarks for the operator.
@@ -178,30 +225,82 @@ class _Rollout:
         Raises ChangeRefused, AgentRefused or StateUnknown.
         """
         new, applied = self._new, self._diff.applied
-        # A node must stop voting before it is removed, and must be configured before it votes.
-        remaining = tuple(name for name in applied.plan.voters.names if name in new.node)
-        if remaining != applied.plan.voters.names:
-            self._request(RequestKind.VOTERS, "voters", voters=remaining)
-        if applied.rejection or not _is_stored(new, applied):
-            self._write_record()
+        record, remarks = applied.record, []
+        if applied.rejection or not self._diff.is_stored:
+            record = self._commit()
+        else:
+            self._remove_voters()
+        if record.trial is not None and applied.can_verify:
+            self._progress(f"watching the result of revision {record.revision}")
+            remarks.append(conclude(self._client, record.revision, self._progress))
         applied = self._wait_for_agents()
         if {*voters(new)} != {*applied.plan.voters.names}:
             self._request(RequestKind.VOTERS, "voters", voters=voters(new))
         if applied.plan.times != new.timing:
             self._request(RequestKind.TIMING, "timing settings", times=new.timing)
-        return list(self._remarks(applied))
+        return list(filter(None, (*remarks, *self._remarks(applied, record))))
 
-    def _write_record(self) -> None:
-        applied = self._diff.applied
-        record = ConfigRecord(
-            revision=applied.record.revision + 1,
-            document=self._diff.proposed.text,
-            digest=digest(self._new),
-            applied_by=current_operator(),
+    def _remove_voters(self) -> None:
+        # A node must stop voting before it is removed, and must be configured before it votes.
+        current = self._diff.applied.plan.voters.names
+        if (remaining := tuple(name for name in current if name in self._new.node)) != current:
+            self._request(RequestKind.VOTERS, "voters", voters=remaining)
+
+    def _commit(self) -> ConfigRecord:
+        """Test and store the next revision, and return its record."""
+        options, document, applied = self._options, self._diff.document, self._client.read()
+        stored, trial = applied.record, None
+        self._require_unchanged(applied)
+        if stored.trial is not None and options.rollback:
+            if stored.trial.is_rollback or stored.history[0].text_hash != text_hash(document):
+                raise ChangeRefused(
+                    f"revision {stored.revision} is still on trial; wait until `hamgr config "
+                    "history` shows its result, or use --no-rollback"
+                )
+            trial = replace(stored.trial, is_rollback=True)
+        elif applied.can_verify and options.test:
+            self._progress("testing the change on all running nodes")
+            stored = propose(self._client, stored, document, self._new.node)
+        self._remove_voters()
+        if applied.can_verify and trial is None:
+            trial = self._survey()
+        record = replace(
+            next_record(stored, document, digest(self._new), current_operator()),
+            note=options.note,
+            is_external=options.is_external,
+            is_untested=not options.test,
+            trial=trial if options.rollback else None,
         )
+        if not applied.can_verify:
+            record = replace(record, serial=0)  # An agent of version 0.2 would drop it.
         self._client.write(record, self._progress)
         if applied.source == "zookeeper":
             time.sleep(LEADER_DELAY_S)
+        return record
+
+    def _require_unchanged(self, applied: AppliedConfig) -> None:
+        stored = applied.record
+        if stored.revision != self._diff.applied.record.revision:
+            raise ChangeRefused(
+                f"{stored.applied_by or 'another user'} applied revision {stored.revision} in the "
+                "meantime; review it with `hamgr config diff`, then apply again"
+            )
+        if self._options.rollback and not applied.can_verify:
+            raise ChangeRefused(
+                "the result cannot be watched, because the local agent is down or has an older "
+                "version; run the command on another node, or use --no-rollback"
+            )
+
+    def _survey(self) -> Trial:
+        """Note the nodes that take no part, and return the state before the change."""
+        inputs = self._client.inputs()
+        status = build_status(inputs)
+        nodes = [node for node in status.nodes if node.name in self._new.node]
+        reasons = {node.name: absence(inputs.agents.get(node.name)) for node in nodes}
+        self._absent = {name: reason for name, reason in reasons.items() if reason}
+        return new_trial(
+            status, {node.name: node.incarnation or 0 for node in nodes if not reasons[node.name]}
+        )
 
     def _wait_for_agents(self) -> AppliedConfig:
         """Wait until all live agents use the new configuration and have stopped removed services.
@@ -217,10 +316,12 @@ class _Rollout:
             applied = self._client.read()
             elapsed_s = time.monotonic() - started
             timed_out = elapsed_s > self._timeout_s
-            lagging = _lagging_nodes(self._new, applied)
+            if not _is_stored(self._new, applied):
+                raise StateUnknown("a later revision has been applied; see `hamgr config history`")
+            lagging = [n for n in _lagging_nodes(self._new, applied) if n not in self._absent]
             stopping = applied.stopping_orphans if removes_services else ()
             rejected = applied.rejection and elapsed_s > STALE_REJECTION_S
-            if rejected and _is_stored(self._new, applied):
+            if rejected:
                 raise ChangeRefused(
                     f"the configuration was stored, but this node rejected it: {applied.rejection}"
                 )
@@ -250,7 +351,7 @@ class _Rollout:
                 f"cannot change the {subject}: {result.reason}; correct this and apply again"
             )
 
-    def _remarks(self, applied: AppliedConfig) -> Iterator[str]:
+    def _remarks(self, applied: AppliedConfig, record: ConfigRecord) -> Iterator[str]:
         if applied.source == "zookeeper":
             yield (
                 "written directly to ZooKeeper; to verify that the agents adopted it, run "
@@ -258,9 +359,39 @@ class _Rollout:
             )
             return
         if offline := [name for name in self._new.node if name not in applied.digests]:
-            yield f"{', '.join(offline)} will adopt the configuration when back online"
+            yield f"{', '.join(offline)} will test and adopt the configuration when back online"
+        for name, reason in self._absent.items():
+            if name not in offline:
+                yield f"{name} has not tested the change, because it {reason}"
+        if applied.can_verify:
+            with suppress(StateUnknown, AgentRefused):
+                yield from self._final_remarks(record)
         if applied.stopping_orphans:
             yield (
                 f"removed services are still stopping on {', '.join(applied.stopping_orphans)} "
                 "(see `hamgr status`)"
             )
+
+    def _final_remarks(self, record: ConfigRecord) -> Iterator[str]:
+        """Wait until the nodes have updated their files, and yield what needs attention."""
+        deadline = time.monotonic() + min(self._timeout_s, FILE_TIMEOUT_S)
+        while True:
+            inputs = self._client.inputs()
+            changes = {
+                name: agent.process.config_change
+                for name, agent in inputs.agents.items()
+                if agent.process.config_change is not None and not absence(agent)
+            }
+            late = [name for name, each in changes.items() if each.file_revision < record.revision]
+            if not late or time.monotonic() > deadline:
+                break
+            time.sleep(POLL_S)
+        for name, change in sorted(changes.items()):
+            if name in late:
+                yield f"{name} has not updated its file yet"
+            elif change.file_error:
+                yield f"{name} keeps its file: {change.file_error}"
+        for problem in build_status(inputs).problems:
+            if problem.is_outage and record.trial is not None:
+                yield f"check `hamgr status`, because {problem.text}"
+                break

@@ -1,19 +1,33 @@
 """Read and replace the applied configuration, through the local agent or ZooKeeper."""
 
-from collections.abc import Collection, Mapping
+import time
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
+from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamgr.client import agent
 from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused, Progress
 from hamgr.client.operations import submit_to_agent
+from hamgr.config.diff import (
+    added_services,
+    changes_during_maintenance,
+    conflicts_with_plan,
+    in_maintenance,
+    moved_services,
+    unsupported_changes,
+)
 from hamgr.config.load import ParseResult, load, parse
 from hamgr.config.schema import Config
 from hamgr.control import ErrorCode
 from hamgr.model.records import CONFIG, ConfigRecord, Plan, Request
 from hamgr.model.types import NodeName
 from hamgr.options.issues import ConfigError
+from hamgr.status.inputs import StatusInputs
 from hamgr.status.peers import reachable_peers
 from hamgr.status.rejected_records import describe_rejection
 
@@ -49,6 +63,25 @@ class AppliedConfig(Struct, frozen=True, kw_only=True):
     ZooKeeper."""
     stopping_orphans: tuple[NodeName, ...] = ()
     """Nodes that are still stopping services that were removed from the configuration."""
+    can_verify: bool = False
+    """The local agent runs, and its version supports proposals and trials."""
+
+    def forbidden_changes(self, new: Config) -> Iterator[str]:
+        """Yield why the running cluster cannot change to `new`."""
+        old = self.parsed.config
+        assert old is not None, "the caller has checked the applied configuration"
+        in_use = self.in_use or old
+        yield from map(str, unsupported_changes(in_use, new))
+        yield from map(str, moved_services(in_use, new))
+        yield from map(str, changes_during_maintenance(in_use, new, in_maintenance(self.plan)))
+        yield from conflicts_with_plan(self.plan, new)
+        # An added service may be a removed one under a new name, and would then run twice.
+        if self.stopping_orphans and (added := added_services(old, new)):
+            yield (
+                f"cannot add {', '.join(added)} while removed services are still stopping on "
+                f"{', '.join(self.stopping_orphans)}; wait until `hamgr status` no longer lists "
+                "them"
+            )
 
 
 class ConfigClient:
@@ -62,6 +95,7 @@ class ConfigClient:
         self._run_dir = run_dir
         self._config_file = config_file
         self._agent_error = ""
+        self._parse = lru_cache(maxsize=4)(parse)
 
     def read(self) -> AppliedConfig:
         """Return the applied configuration. Raises StateUnknown or AgentRefused."""
@@ -73,6 +107,29 @@ class ConfigClient:
             except AgentDown as error:
                 self._agent_error = str(error)
         return self._read_from_zookeeper()
+
+    def read_from_agent(self) -> AppliedConfig:
+        """Like `read`, but raise StateUnknown instead of using ZooKeeper if the agent is down."""
+        try:
+            return self._read_from_agent()
+        except AgentDown as error:
+            raise StateUnknown(str(error)) from None
+
+    def inputs(self) -> StatusInputs:
+        """Return the status of all agents that answer. Raises StateUnknown or AgentRefused."""
+        try:
+            return StatusInputs.from_agent(agent.status(self._run_dir, peers=True))
+        except AgentDown as error:
+            raise StateUnknown(str(error)) from None
+
+    def amend(self, stored: ConfigRecord, **fields: Any) -> ConfigRecord:
+        """Change fields of the record through the agent, and return the new record.
+
+        Raises ChangeRefused if the record is no longer `stored`, or StateUnknown.
+        """
+        record = replace(stored, serial=stored.serial + 1, **fields)
+        self.write(record, lambda step: None)
+        return record
 
     def attributes(self, nodes: Collection[NodeName]) -> dict[NodeName, dict[str, str]]:
         """Return the attributes set at run time on each node; empty if the agent is down.
@@ -102,6 +159,7 @@ class ConfigClient:
             message = {"do": "apply", "config": record}
             try:
                 agent.run(self._run_dir, message, progress, WRITE_TIMEOUT_S)
+                self._wait_until_read(record)
             except AgentRefused as error:
                 if error.code == ErrorCode.OUTCOME_UNKNOWN:
                     raise StateUnknown(str(error)) from None
@@ -138,6 +196,16 @@ class ConfigClient:
         except zookeeper.ZooKeeperUnavailable as error:
             raise StateUnknown(str(error)) from None
 
+    def _wait_until_read(self, written: ConfigRecord) -> None:
+        deadline = time.monotonic() + WRITE_TIMEOUT_S
+        while time.monotonic() < deadline:
+            with suppress(AgentDown, AgentRefused):
+                read = agent.configuration(self._run_dir).applied
+                if read and (read.revision, read.serial) >= (written.revision, written.serial):
+                    return
+            time.sleep(0.05)
+        raise StateUnknown("the agent has not read the stored change; see `hamgr config history`")
+
     def _read_from_agent(self) -> AppliedConfig:
         status = agent.status(self._run_dir)
         response = agent.configuration(self._run_dir)
@@ -156,13 +224,13 @@ class ConfigClient:
         stopping_orphans = [peer.node for peer in peers if peer.has_orphans]
         if snapshot.has_orphans:
             stopping_orphans.append(status.node)
-        in_use = parse(response.own.document)
+        in_use = self._parse(response.own.document)
         return AppliedConfig(
             source="agent",
             source_detail=f"agent on {status.node}",
             node=status.node,
             record=record,
-            parsed=parse(record.document),
+            parsed=self._parse(record.document),
             in_use=in_use.config,
             rejection=response.refused,
             plan=snapshot.plan,
@@ -171,6 +239,7 @@ class ConfigClient:
                 **{peer.node: peer.config for peer in peers},
             },
             stopping_orphans=tuple(sorted(stopping_orphans)),
+            can_verify=status.process.config_change is not None,
         )
 
     def _read_from_zookeeper(self) -> AppliedConfig:

@@ -97,10 +97,15 @@ def _with_agent(status: AgentStatus) -> ClusterStatus:
 
 def _file_notes(process: ProcessStatus) -> Iterator[str]:
     """Yield a note if the local configuration file differs from the configuration in use."""
+    if process.config_change is not None and process.config_change.is_on_trial:
+        yield f"configuration revision {process.config_revision} is on trial"
+        return
     if not process.config or (os.geteuid() and not os.access(process.config, os.R_OK)):
         return
     with suppress(OSError, UnicodeDecodeError):
-        if text_hash(Path(process.config).read_bytes().decode()) == process.config_text_hash:
+        text = Path(process.config).read_bytes().decode()
+        without_header = text.partition("\n")[2] if text.startswith("#") else text
+        if process.config_text_hash in (text_hash(text), text_hash(without_header)):
             return
     from hamgr.config.load import digest, read
 

@@ -9,6 +9,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from hamgr.checks.settings import Check
 from hamgr.config.load import to_tables
 from hamgr.config.schema import Config, Group, Service
 from hamgr.config.validate_network import vip_key
@@ -32,6 +33,61 @@ def differences(old: Config, new: Config) -> tuple[Difference, ...]:
     return tuple(
         Difference(key=dotted(path), old=before, new=after) for path, before, after in found
     )
+
+
+def used_checks(config: Config, name: GroupName) -> dict[str, Check]:
+    """Return the health checks that a group or its services use, by name."""
+    group = config.group[name]
+    names = [group.end_to_end_check]
+    for service in group.service:
+        names += (*service.monitor_checks, *service.ready_checks)
+    return group.tracked_checks(config.check) | {each: config.check[each] for each in names if each}
+
+
+def changed_groups(old: Config, new: Config) -> set[GroupName]:
+    """Return the groups that are added or removed, or whose settings or health checks change."""
+    return {
+        name
+        for name in (*old.group, *new.group)
+        if old.group.get(name) != new.group.get(name)
+        or (old.check != new.check and used_checks(old, name) != used_checks(new, name))
+    }
+
+
+def guarded_removals(old: Config, new: Config) -> tuple[str, ...]:
+    """Return a description of each database and VIP that `new` removes."""
+    kept = {vip_key(vip) for group in new.group.values() for vip in group.vips}
+    vips = [vip for group in old.group.values() for vip in group.vips if vip_key(vip) not in kept]
+    return (
+        *(f"the database {name}" for name in sorted(_databases(old).keys() - _databases(new))),
+        *(f"the VIP {vip.address.ip}" for vip in vips),
+    )
+
+
+def rollback_obstacle(old: Config, new: Config) -> str:
+    """Return why only an operator may go back from `new` to `old`, or "" (rule 36.4)."""
+    before, after = _databases(old), _databases(new)
+    for name in (*before, *after):
+        # A new member may have the only copy of a commit, and a returning one may be cloned.
+        if before.get(name) != after.get(name):
+            return f"the change adds or removes the database {name} or one of its members"
+    members = [
+        {name: (node.addresses, node.voter) for name, node in each.node.items()}
+        for each in (old, new)
+    ]
+    if members[0] != members[1] or old.cluster != new.cluster:
+        return "the change concerns [cluster], or the nodes' membership or addresses"
+    return ""
+
+
+def _databases(config: Config) -> dict[str, set[NodeName]]:
+    """Return the members of each service that replicates data, by "GROUP/SERVICE"."""
+    return {
+        f"{name}/{service.name}": {*group.nodes}
+        for name, group in config.group.items()
+        for service in group.service
+        if service.promotable or service.driver_class.offer(service.settings).is_database
+    }
 
 
 def unsupported_changes(old: Config, new: Config) -> tuple[ConfigIssue, ...]:

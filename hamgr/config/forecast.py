@@ -9,34 +9,13 @@ from hamgr.config.diff import removed_services, voters
 from hamgr.config.schema import Config, Group, Service
 from hamgr.config.specs import group_spec
 from hamgr.config.validate_network import vip_key
-from hamgr.drivers.settings import ACTIONS
 from hamgr.engine.attribute_rules import unmet_attribute_rule
 from hamgr.model.records import GroupPlan, Plan
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, NEVER, GroupName, NodeName
+from hamgr.options.constraints import AT_AGENT_START, AT_NEXT_ACTION, changed_keys
 from hamgr.placement.model import Ban, GroupState, NodeState, PlacementInput
 from hamgr.placement.scheduler import place
-
-READ_AT_STARTUP = {
-    ("cluster", "zookeeper"): "cluster.zookeeper",
-    ("cluster", "key_file"): "cluster.key_file",
-    ("log", "ecs_address"): "log.ecs_address",
-    **{
-        ("zookeeper", key): f"zookeeper.{key}"
-        for key in (
-            "session_timeout",
-            "chroot",
-            "ca_file",
-            "cert_file",
-            "key_file",
-            "user",
-            "password_file",
-            "set_acls",
-        )
-    },
-}
-"""Keys that take effect only when an agent starts."""
-
 
 Attributes = Mapping[NodeName, Mapping[str, str]]
 
@@ -65,6 +44,7 @@ def forecast(
     """
     found = [
         *_groups(old, new, plan, alive, attributes),
+        *_new_databases(old, new),
         *_nodes(old, new, alive),
         *_voters(plan, new),
         *_times(plan.times, new.timing),
@@ -124,6 +104,15 @@ def _groups(
                 yield from _unmet(name, after, new_nodes[name], violations)
             if before != after:
                 yield from _changed(name, before, after, planned, available)
+
+
+def _new_databases(old: Config, new: Config) -> Iterator[Consequence]:
+    for name, group in new.group.items():
+        for service in removed_services(group, old.group.get(name)):
+            driver = service.driver_class
+            if driver.offer(service.settings).is_database and not driver.self_electing:
+                text = f"{name}: servers of {service.name} that run already are restarted by hamgr"
+                yield _effect("services", text)
 
 
 def _predict_nodes(
@@ -328,16 +317,7 @@ def _service(who: str, old: Service, new: Service) -> Iterator[Consequence]:
         yield _effect("services", f"{who}: the changed monitor is used at once")
     if old.monitor_checks != new.monitor_checks:
         yield _effect("services", f"{who}: the changed monitor_checks are used at once")
-    counted = (
-        *(f"{action}_timeout" for action in ACTIONS),
-        "max_restarts",
-        "restart_primary",
-        "restart_window",
-        "on_failure",
-        "ready_checks",
-        "after_vips",
-    )
-    changed = [key for key in counted if getattr(old, key) != getattr(new, key)]
+    changed = list(changed_keys(old, new, AT_NEXT_ACTION))
     if changed:
         yield _effect(
             "services",
@@ -411,9 +391,9 @@ def _other_settings(old: Config, new: Config) -> Iterator[Consequence]:
     for table in ("fencing", "watchdog", "web", "probes", "alerts", "consul", "datadog"):
         if getattr(old, table) != getattr(new, table):
             yield _effect("setting", f"the new [{table}] settings take effect immediately")
-    for (table, key), name in READ_AT_STARTUP.items():
-        if getattr(getattr(old, table), key) != getattr(getattr(new, table), key):
-            yield _effect("restart", f"{name} takes effect on each node when its agent restarts")
+    for table in new.__struct_fields__:
+        for key in changed_keys(getattr(old, table), getattr(new, table), AT_AGENT_START):
+            yield _effect("restart", f"{table}.{key} takes effect {AT_AGENT_START.when}")
     witnesses = [
         name
         for name, node in new.node.items()

@@ -7,6 +7,9 @@ from msgspec import Meta, Struct, field
 
 from hamgr.config.web import parse_listener
 from hamgr.model.types import SECOND, GroupName
+from hamgr.options.constraints import (
+    AT_AGENT_START,
+)
 from hamgr.options.issues import Issues
 from hamgr.options.values import Command, TimeSpan
 
@@ -64,7 +67,7 @@ class DatadogSettings(Struct, frozen=True, kw_only=True):
 class LogSettings(Struct, frozen=True, kw_only=True):
     """A copy of the log for [Elasticsearch or OpenSearch](../how-to/monitoring.md#logs)."""
 
-    ecs_address: Annotated[str, Meta(examples=['"127.0.0.1:7413"'])] = ""
+    ecs_address: Annotated[str, Meta(examples=['"127.0.0.1:7413"']), AT_AGENT_START] = ""
     """IP address and UDP port of a log shipper. Each log message is also sent there, as JSON in
     the Elastic Common Schema. A change takes effect when the agent restarts."""
 

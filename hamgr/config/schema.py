@@ -30,6 +30,15 @@ from hamgr.model.spec import (
 )
 from hamgr.model.timing import Timing, timing_for_interval, watchdog_reset_time
 from hamgr.model.types import MILLISECOND, SECOND, DeviceName, Duration, GroupName, NodeName
+from hamgr.options.constraints import (
+    ABSOLUTE_PATH,
+    AT_AGENT_START,
+    AT_NEXT_ACTION,
+    PORT,
+    POSITIVE,
+    OneOf,
+    Range,
+)
 from hamgr.options.issues import Issues, KeyPath, closest_match
 from hamgr.options.values import (
     Address,
@@ -59,10 +68,13 @@ class Cluster(Struct, frozen=True, kw_only=True):
     zookeeper: Annotated[
         tuple[Server, ...],
         Meta(examples=['["10.0.0.11:2181", "10.0.0.12:2181", "10.0.0.13:2181"]']),
+        AT_AGENT_START,
     ]
     """All servers of the ZooKeeper ensemble. The port defaults to 2181. Put an IPv6 address in
     brackets: `"[2001:db8::11]:2181"`."""
-    key_file: Annotated[str, Meta(examples=['"/etc/hamgr/cluster.key"'])]
+    key_file: Annotated[
+        str, Meta(examples=['"/etc/hamgr/cluster.key"']), ABSOLUTE_PATH, AT_AGENT_START
+    ]
     """Absolute path of the cluster key, which authenticates heartbeats and ZooKeeper
     records. `hamgr init` creates it. Only root may have access to it."""
 
@@ -82,7 +94,7 @@ class HeartbeatSettings(Struct, frozen=True, kw_only=True):
     """Time without a heartbeat after which a node is suspected. At least 1.2 leases + 10 ms, so
     that the old holder's lease expires first, and at most 10 minutes. The default is 3.5 intervals,
     adjusted slightly at intervals below 100 ms."""
-    port: int = 7410
+    port: Annotated[int, PORT] = 7410
     """UDP port for heartbeats on every ring."""
 
 
@@ -92,28 +104,32 @@ class ZooKeeperSettings(Struct, frozen=True, kw_only=True):
     credential does.
     """
 
-    session_timeout: TimeSpan = TimeSpan(4 * SECOND)
-    """Session timeout to request, at least 1 s. It does not affect the failover time."""
+    session_timeout: Annotated[
+        TimeSpan,
+        Range(TimeSpan(SECOND), remedy="raise it (the failover time does not depend on it)"),
+        AT_AGENT_START,
+    ] = TimeSpan(4 * SECOND)
+    """Session timeout to request. It does not affect the failover time."""
     lease_ttl: TimeSpan | None = None
     """Length of a ZooKeeper lease, which a node uses when it cannot reach a majority by heartbeats.
     At least 5 times `failure_timeout`. The default is that minimum or 2 s, whichever is longer. It
     cannot be changed in a running cluster."""
-    chroot: Annotated[str | None, Meta(examples=['"/teams/crm"'])] = None
+    chroot: Annotated[str | None, Meta(examples=['"/teams/crm"']), AT_AGENT_START] = None
     """A znode below which hamgr keeps its `/hamgr` tree, for an ensemble that is shared with other
     applications. hamgr creates it if it is missing and the ACLs allow that."""
-    ca_file: str | None = None
+    ca_file: Annotated[str | None, AT_AGENT_START] = None
     """Enables TLS. Path of the CA certificates (PEM) that sign the servers' certificates. No other
     CA is trusted. A server's certificate must contain the name used in `cluster.zookeeper`."""
-    cert_file: str | None = None
+    cert_file: Annotated[str | None, AT_AGENT_START] = None
     """Path of this node's client certificate (PEM)."""
-    key_file: str | None = None
+    key_file: Annotated[str | None, AT_AGENT_START] = None
     """Path of the private key for `cert_file` (PEM, no passphrase), readable only by root."""
-    user: str | None = None
+    user: Annotated[str | None, AT_AGENT_START] = None
     """User name for SASL authentication (DIGEST-MD5)."""
-    password_file: str | None = None
+    password_file: Annotated[str | None, AT_AGENT_START] = None
     """Path of a file with the password of `user`, readable only by root. The password is one line
     of ASCII without double quotes or backslashes."""
-    set_acls: bool = False
+    set_acls: Annotated[bool, AT_AGENT_START] = False
     """Set ACLs so that only `user` can read and write the cluster's records."""
 
 
@@ -131,7 +147,7 @@ class AddressSettings(Struct, frozen=True, kw_only=True):
 class WatchdogSettings(Struct, frozen=True, kw_only=True):
     """The kernel watchdog, which resets a machine that hangs while it holds a group."""
 
-    device: Annotated[str | None, Meta(examples=['"/dev/watchdog"'])] = None
+    device: Annotated[str | None, Meta(examples=['"/dev/watchdog"']), ABSOLUTE_PATH] = None
     """Path of the watchdog device, usually `"/dev/watchdog"`. If unset, no watchdog is used."""
     timeout: TimeSpan = TimeSpan(10 * SECOND)
     """Whole seconds without a keepalive after which the machine is reset. At least twice
@@ -162,7 +178,7 @@ class Node(Struct, frozen=True, kw_only=True):
 class FencingSettings(Struct, frozen=True, kw_only=True):
     """Settings that apply to all fence devices."""
 
-    max_per_hour: int = CLUSTER_DEFAULTS.fences_per_hour
+    max_per_hour: Annotated[int, Range(1)] = CLUSTER_DEFAULTS.fences_per_hour
     """Maximum number of automatic fence actions per node and hour. This limit stops a fencing
     loop. `hamgr fence NODE` is exempt."""
     priority_delay: TimeSpan = TimeSpan(CLUSTER_DEFAULTS.priority_delay)
@@ -188,18 +204,18 @@ class Fence(Struct, frozen=True, kw_only=True):
     secrets: dict[str, str] = field(default_factory=dict)
     """Options whose values are secret. Each names a file that only root can read, or a systemd
     credential as `"credential:NAME"`: `{ password = "/etc/hamgr/ipmi.password" }`."""
-    level: int = DEVICE_DEFAULTS.level
-    """Fencing level, from 1. All of a node's devices at one level must succeed. If one fails, hamgr
+    level: Annotated[int, Range(1)] = DEVICE_DEFAULTS.level
+    """Fencing level. All of a node's devices at one level must succeed. If one fails, hamgr
     tries the next level."""
-    timeout: TimeSpan = TimeSpan(DEVICE_DEFAULTS.timeout)
+    timeout: Annotated[TimeSpan, POSITIVE] = TimeSpan(DEVICE_DEFAULTS.timeout)
     """Time limit for each action of the device."""
-    retries: int = DEVICE_DEFAULTS.retries
+    retries: Annotated[int, Range(0, remedy="write 0 to try once")] = DEVICE_DEFAULTS.retries
     """Number of retries of a failed action."""
     delay: TimeSpan = TimeSpan(DEVICE_DEFAULTS.delay)
     """Fixed delay before fencing. It decides the winner when two nodes fence each other."""
     delay_max: TimeSpan = TimeSpan(DEVICE_DEFAULTS.delay_max)
     """Maximum random delay, added to `delay`."""
-    action: str = "reboot"
+    action: Annotated[str, OneOf("reboot", "off")] = "reboot"
     """`"reboot"` powers the node on again after it has been confirmed off. `"off"` leaves it
     off."""
     status: bool = DEVICE_DEFAULTS.has_status
@@ -242,25 +258,25 @@ class Route(Struct, frozen=True, kw_only=True):
     subnet."""
     source: HostAddress | None = None
     """Source address for outgoing connections, which must be a VIP of the group."""
-    metric: int = 0
+    metric: Annotated[int, Range(0, 2**30 - 1)] = 0
     """Among routes to the same destination, the lowest metric wins. With 0, the route takes
     precedence over the node's own."""
-    table: int = 254
+    table: Annotated[int, Range(1, 2**32 - 1)] = 254
     """Number of the routing table. 254 is `main`."""
 
 
 class Rule(Struct, frozen=True, kw_only=True):
     """A policy routing rule (`ip rule`) that the holder has while it has the group's VIPs."""
 
-    priority: Annotated[int, Meta(examples=["1000"])]
-    """Position among the node's rules, from 1 to 32765. Lower numbers are evaluated first."""
-    table: Annotated[int, Meta(examples=["100"])]
+    priority: Annotated[int, Meta(examples=["1000"]), Range(1, 32765)]
+    """Position among the node's rules. Lower numbers are evaluated first."""
+    table: Annotated[int, Meta(examples=["100"]), Range(1, 2**32 - 1)]
     """Number of the routing table for matching packets."""
     source: Selector | None = None
     """Matches packets from this address or subnet. A rule needs `source`, `destination` or both."""
     destination: Selector | None = None
     """Matches packets to this address or subnet."""
-    fwmark: int = 0
+    fwmark: Annotated[int, Range(0, 2**32 - 1)] = 0
     """If not 0, matches only packets with this firewall mark."""
 
 
@@ -287,30 +303,44 @@ class Service(Struct, frozen=True, kw_only=True):
     monitor_checks: tuple[str, ...] = ()
     """Names of [checks](#check) that monitor the service, in addition to `monitor`. A start waits
     until they pass. For a promotable service, they apply only to the primary."""
-    ready_checks: tuple[str, ...] = ()
+    ready_checks: Annotated[tuple[str, ...], AT_NEXT_ACTION] = ()
     """Names of checks that must pass before the start or promotion is complete, within its timeout.
     Later services and the VIPs wait for that."""
-    after_vips: bool = SERVICE_DEFAULTS.after_vips
+    after_vips: Annotated[bool, AT_NEXT_ACTION] = SERVICE_DEFAULTS.after_vips
     """Start the service after the VIPs have been added, and stop it before they are removed. If the
     lease expires, the VIPs are removed first. All later services must also set this key."""
-    start_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.start_timeout)
+    start_timeout: Annotated[TimeSpan, POSITIVE, AT_NEXT_ACTION] = TimeSpan(
+        SERVICE_DEFAULTS.start_timeout
+    )
     """Maximum duration of a start, counted from the last progress that the driver reports."""
-    stop_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.stop_timeout)
+    stop_timeout: Annotated[TimeSpan, POSITIVE, AT_NEXT_ACTION] = TimeSpan(
+        SERVICE_DEFAULTS.stop_timeout
+    )
     """Maximum duration of a stop."""
-    promote_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.promote_timeout)
+    promote_timeout: Annotated[TimeSpan, POSITIVE, AT_NEXT_ACTION] = TimeSpan(
+        SERVICE_DEFAULTS.promote_timeout
+    )
     """Maximum duration of a promotion, counted from the last progress that the driver reports."""
-    demote_timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.demote_timeout)
+    demote_timeout: Annotated[TimeSpan, POSITIVE, AT_NEXT_ACTION] = TimeSpan(
+        SERVICE_DEFAULTS.demote_timeout
+    )
     """Maximum duration of a demotion."""
-    max_restarts: int = SERVICE_DEFAULTS.max_restarts
+    max_restarts: Annotated[
+        int, Range(0, remedy="write 0 to move the group at the first failure"), AT_NEXT_ACTION
+    ] = SERVICE_DEFAULTS.max_restarts
     """How often a failed service is restarted on the same node within `restart_window` before
     `on_failure` applies."""
-    restart_primary: bool = False
+    restart_primary: Annotated[bool, AT_NEXT_ACTION] = False
     """For a promotable service with `on_failure = "move"`: restart a failed primary on its node,
     up to `max_restarts` times. By default a replica takes over at once, because a restarted
     primary may have lost data that its replicas still have."""
-    restart_window: TimeSpan = TimeSpan(SERVICE_DEFAULTS.restart_window)
+    restart_window: Annotated[TimeSpan, POSITIVE, AT_NEXT_ACTION] = TimeSpan(
+        SERVICE_DEFAULTS.restart_window
+    )
     """Period in which failures count towards `max_restarts`."""
-    on_failure: str = SERVICE_DEFAULTS.on_failure.value
+    on_failure: Annotated[str, OneOf("move", "block", "fence", "ignore"), AT_NEXT_ACTION] = (
+        SERVICE_DEFAULTS.on_failure.value
+    )
     """Reaction when `max_restarts` is exceeded. `"move"` moves the group to another node, `"block"`
     leaves it for the operator to repair, and `"fence"` fences the node. `"ignore"` only reports
     failures and never restarts the service."""
@@ -440,10 +470,10 @@ class Group(Struct, frozen=True, kw_only=True):
     track_interfaces: tuple[LinkName, ...] = ()
     """Further interfaces that must be up and have a carrier, such as the uplink of a bridge. Each
     is written like the `interface` of a VIP."""
-    mode: str = "active-passive"
+    mode: Annotated[str, OneOf("active-passive", "clone")] = "active-passive"
     """`"active-passive"` runs the group on one node at a time. `"clone"` runs it on all of its
     nodes, without VIPs and without a lease."""
-    fencing: str = "lease"
+    fencing: Annotated[str, OneOf("lease", "required")] = "lease"
     """`"lease"` starts the group elsewhere once the failed holder's lease has expired. `"required"`
     also waits until the holder has been fenced, and needs a fence device for each node."""
     stop_within: TimeSpan | None = None

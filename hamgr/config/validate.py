@@ -7,7 +7,7 @@ they run only on a node.
 
 import re
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import UTC, datetime
 
 import msgspec
@@ -20,8 +20,6 @@ from hamgr.config.validate_checks import check_health_checks
 from hamgr.config.validate_network import check_networks
 from hamgr.config.web import check_web
 from hamgr.drivers import registry
-from hamgr.drivers.settings import ACTIONS as SERVICE_ACTIONS
-from hamgr.drivers.settings import Monitor
 from hamgr.engine.attribute_rules import COMPARISONS, parse_number
 from hamgr.model.heartbeat import BODY_MAX, REASON_MAX, ROOM_MIN, VOTERS_MAX, fixed_bytes
 from hamgr.model.records import Grant, GroupPlan, Plan, Voters
@@ -167,16 +165,6 @@ def _zookeeper_key(name: str) -> KeyPath:
     return ("zookeeper", name)
 
 
-ON_FAILURE = ("move", "block", "fence", "ignore")
-
-
-def choice(allowed: Sequence[str], value: str, path: KeyPath, issues: Issues) -> None:
-    """Record an error unless `value` is one of `allowed`."""
-    if value not in allowed:
-        choices = " or ".join(f'"{choice}"' for choice in allowed)
-        issues.error(path, f'"{value}" is not valid; write {choices}')
-
-
 def check_services(group: Group, path: KeyPath, issues: Issues) -> None:
     """Check the keys that all services have, whatever their driver."""
     names: set[str] = set()
@@ -187,10 +175,8 @@ def check_services(group: Group, path: KeyPath, issues: Issues) -> None:
                 f'another service of this group is already named "{service.name}"; rename one',
             )
         names.add(service.name)
-        choice(ON_FAILURE, service.on_failure, (*here, "on_failure"), issues)
         if service.settings is not None:
             _driver_capabilities(service, here, issues)
-        _limits(service, here, issues)
     _self_electing_services(group, path, issues)
 
 
@@ -237,30 +223,6 @@ def _driver_capabilities(service: Service, path: KeyPath, issues: Issues) -> Non
         )
 
 
-def _limits(service: Service, path: KeyPath, issues: Issues) -> None:
-    for key in (*(f"{action}_timeout" for action in SERVICE_ACTIONS), "restart_window"):
-        _positive(service, key, path, issues)
-    if service.monitor is not None:
-        for key in ("interval", "timeout"):
-            _positive(service.monitor, key, (*path, "monitor"), issues)
-        for key in ("fall", "fall_on_timeout"):
-            if getattr(service.monitor, key) < 1:
-                issues.error(
-                    (*path, "monitor", key),
-                    "must be at least 1; write 1 to act on the first failure",
-                )
-    if service.max_restarts < 0:
-        issues.error(
-            (*path, "max_restarts"),
-            f"{service.max_restarts} is negative; write 0 to move the group at the first failure",
-        )
-
-
-def _positive(table: Service | Monitor, key: str, path: KeyPath, issues: Issues) -> None:
-    if getattr(table, key) <= 0:
-        issues.error((*path, key), f'{key} must be more than 0; write a duration such as "5s"')
-
-
 def check_stop_within(config: Config, issues: Issues) -> None:
     """Reject a `stop_within` that a driver cannot meet, and point out a derived one (rule 14.1)."""
     for name, group in config.group.items():
@@ -283,8 +245,6 @@ def check_stop_within(config: Config, issues: Issues) -> None:
             )
 
 
-ACTIONS = ("reboot", "off")
-PER_HOUR_MIN = 1
 _FENCE_AGENT = re.compile(r"fence_\w+")
 _KEY = re.compile(r"\w[\w-]*")
 _RESERVED_OPTIONS = {
@@ -307,13 +267,7 @@ def check_fencing(config: Config, issues: Issues) -> None:
         _device_nodes(config, fence, path, issues)
         _options(fence, path, issues)
         _secrets(fence, path, issues)
-        _fencing_limits(fence, path, issues)
     _duplicate_devices(config, issues)
-    if config.fencing.max_per_hour < PER_HOUR_MIN:
-        issues.error(
-            ("fencing", "max_per_hour"),
-            f"{config.fencing.max_per_hour} would prevent all fencing; write a number from 1",
-        )
     _fence_coverage(config, issues)
 
 
@@ -437,21 +391,6 @@ def _secret_location(file: str, path: KeyPath, issues: Issues) -> None:
         )
 
 
-def _fencing_limits(fence: Fence, path: KeyPath, issues: Issues) -> None:
-    choice(ACTIONS, fence.action, (*path, "action"), issues)
-    if fence.level < 1:
-        issues.error(
-            (*path, "level"),
-            f"{fence.level} is not a valid level; write a number from 1 (the first level tried)",
-        )
-    if fence.timeout <= 0:
-        issues.error(
-            (*path, "timeout"), 'timeout must be more than 0; write a duration such as "60s"'
-        )
-    if fence.retries < 0:
-        issues.error((*path, "retries"), f"{fence.retries} is negative; write 0 to try once")
-
-
 def _fence_coverage(config: Config, issues: Issues) -> None:
     """Check that each node of a group that needs fencing has a fence device."""
     if issues.lost_item(("fence",)) or any(
@@ -497,11 +436,6 @@ PLAN_BYTES_MAX = 1_000_000
 """ZooKeeper disconnects a client whose request exceeds 1,048,575 bytes (jute.maxbuffer). The margin
 is for the other operations of the transaction.
 """
-
-_CHOICES = {
-    "mode": ("active-passive", "clone"),
-    "fencing": ("lease", "required"),
-}
 
 
 def check_groups(config: Config, issues: Issues) -> None:
@@ -595,8 +529,6 @@ def _has_valid_failback(group: Group) -> bool:
 
 def _group(config: Config, group: Group, path: KeyPath, issues: Issues) -> None:
     _group_nodes(config, group, path, issues)
-    for key, possible in _CHOICES.items():
-        choice(possible, getattr(group, key), (*path, key), issues)
     for name, rule in group.node_attributes.items():
         sign = next((sign for sign in COMPARISONS if rule.startswith(sign)), "")
         if sign and parse_number(rule[len(sign) :]) is None:
@@ -707,7 +639,6 @@ def _clone(group: Group, path: KeyPath, issues: Issues) -> None:
             )
 
 
-_DEVICE: KeyPath = ("watchdog", "device")
 _TIMEOUT: KeyPath = ("watchdog", "timeout")
 
 
@@ -718,10 +649,6 @@ def check_watchdog(config: Config, issues: Issues) -> None:
         if watchdog != WatchdogSettings():
             issues.error(_TIMEOUT, 'has no effect without a device; add device = "/dev/watchdog"')
         return
-    if not watchdog.device.startswith("/"):
-        issues.error(
-            _DEVICE, f'"{watchdog.device}" is not an absolute path, such as "/dev/watchdog"'
-        )
     if issues.rejected(_TIMEOUT):
         return
     if watchdog.timeout < SECOND or watchdog.timeout % SECOND:
@@ -766,8 +693,6 @@ INTERVAL_MAX, FAILURE_TIMEOUT_MAX = 10 * SECOND, 600 * SECOND
 """Upper limits. They also keep the derived lease_ttl within the longest duration, one day."""
 INTERVAL_PER_GROUP = MILLISECOND // 2
 """With this share of the interval, 1,000 groups fail over reliably (`many_groups` benchmark)."""
-SESSION_MIN = 1 * SECOND
-"""A ZooKeeper server raises any shorter session timeout to two ticks."""
 
 _TIMING_REMEDIES = {
     "interval": ", because ordinary scheduling delays would otherwise make leases expire",
@@ -861,11 +786,6 @@ def _names(config: Config, issues: Issues) -> None:
 
 def _cluster(config: Config, issues: Issues) -> None:
     cluster = config.cluster
-    if not cluster.key_file.startswith("/"):
-        issues.error(
-            ("cluster", "key_file"),
-            f'"{cluster.key_file}" is not an absolute path; write a path that begins with /',
-        )
     servers: KeyPath = ("cluster", "zookeeper")
     seen: list[Server] = []
     for path, server in issues.items(servers, cluster.zookeeper):
@@ -909,17 +829,6 @@ def _times(config: Config, issues: Issues) -> None:
     if known.issuperset(_TIMES):
         _warn_of_tight_timeout(config.timing, issues)
         _warn_of_many_groups(config, issues)
-    if not 1 <= config.heartbeat.port <= 65535:
-        issues.error(
-            ("heartbeat", "port"),
-            f"{config.heartbeat.port} is not a port; write a number between 1 and 65535",
-        )
-    if config.zookeeper.session_timeout < SESSION_MIN:
-        issues.error(
-            ("zookeeper", "session_timeout"),
-            f"session_timeout ({config.zookeeper.session_timeout}) must be at least 1s; "
-            "raise it (the failover time does not depend on it)",
-        )
     _address_lifetime(config, issues)
 
 

@@ -7,12 +7,9 @@ from urllib.parse import urlsplit
 
 from hamgr.checks.settings import KINDS, Check
 from hamgr.config.schema import Config, Group, Service
-from hamgr.model.spec import MANDATORY
-from hamgr.model.types import MILLISECOND
 from hamgr.options.issues import Issues, KeyPath, closest_match
 from hamgr.options.values import Server
 
-INTERVAL_MIN = 100 * MILLISECOND
 _KINDS_OF_KEY = {
     **dict.fromkeys(("status", "body", "host", "ca_file", "verify"), ("http",)),
     "interface": ("ping", "arp"),
@@ -39,7 +36,6 @@ def check_health_checks(config: Config, issues: Issues) -> None:
             used.update(service.monitor_checks, service.ready_checks)
     for name, check in config.check.items():
         _kind(check, ("check", name), issues)
-        _limits(check, ("check", name), issues)
         if name not in used:
             issues.warn(
                 ("check", name),
@@ -184,8 +180,6 @@ def _http_options(check: Check, path: KeyPath, issues: Issues) -> None:
         issues.error((*path, "body"), f"is not a regular expression ({error}); escape it with \\")
     if not re.fullmatch(r"[\w.:\[\]-]*", check.host, re.ASCII):
         issues.error((*path, "host"), 'is not a host name; write one such as "www.example.com"')
-    if check.ca_file and not check.ca_file.startswith("/"):
-        issues.error((*path, "ca_file"), "is not an absolute path; begin it with /")
     if check.ca_file and not (check.verify and check.http.lower().startswith("https:")):
         issues.error(
             (*path, "ca_file"), "has no effect without an https:// URL and verify = true; remove it"
@@ -202,19 +196,3 @@ def _address(text: str, path: KeyPath, issues: Issues, has_interface: bool = Fal
         issues.error(path, f'"{text}" is not a unicast address; write the address of one host')
     elif address.version == 6 and address.is_link_local and not (has_interface or "%" in text):
         issues.error(path, f'"{text}" is link-local; add its interface, as in "{text}%eth0"')
-
-
-def _limits(check: Check, path: KeyPath, issues: Issues) -> None:
-    if check.interval < INTERVAL_MIN:
-        issues.error((*path, "interval"), 'is too short; write at least "100ms"')
-    if check.timeout <= 0:
-        issues.error((*path, "timeout"), 'must be more than 0; write a duration such as "2s"')
-    for key in ("rise", "fall"):
-        if not 1 <= getattr(check, key) <= 1000:
-            issues.error((*path, key), "is out of range; write a number from 1 to 1000")
-    if abs(check.weight) >= MANDATORY:
-        issues.error(
-            (*path, "weight"),
-            "is out of range; write a number from -999999 to 999999, or remove the key to exclude "
-            "a node that fails the check",
-        )

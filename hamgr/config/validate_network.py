@@ -13,10 +13,7 @@ VIPS_MAX = 4096
 """One node may hold all VIPs, and renewing them takes time in proportion to their square."""
 VIRTUAL_MACS_MAX = 8
 """Setting a macvlan down blocks the agent for several milliseconds."""
-_U32_MAX = 2**32 - 1
 _RESERVED_TABLES = (253, 255)
-_RULE_PRIORITY_MAX = 32765
-"""The kernel's rule for the table `main` follows."""
 
 
 def check_networks(config: Config, issues: Issues) -> None:
@@ -130,7 +127,6 @@ def _route(group: Group, route: Route, path: KeyPath, issues: Issues) -> None:
             (*path, "source"),
             f'"{route.source}" is not a VIP of this group; name one, or remove the key',
         )
-    _number(route.metric, 0, 2**30 - 1, (*path, "metric"), issues)
     _table(route.table, (*path, "table"), issues)
 
 
@@ -144,20 +140,12 @@ def _rule(rule: Rule, path: KeyPath, issues: Issues) -> None:
         )
     elif len(versions) > 1:
         issues.error(path, "mixes IPv4 and IPv6; write one rule for each")
-    _number(rule.priority, 1, _RULE_PRIORITY_MAX, (*path, "priority"), issues)
-    _number(rule.fwmark, 0, _U32_MAX, (*path, "fwmark"), issues)
     _table(rule.table, (*path, "table"), issues)
 
 
 def _table(table: int, path: KeyPath, issues: Issues) -> None:
     if table in _RESERVED_TABLES:
         issues.error(path, f"table {table} is reserved; use 254 (main) or another number")
-    _number(table, 1, _U32_MAX, path, issues)
-
-
-def _number(value: int, lowest: int, highest: int, path: KeyPath, issues: Issues) -> None:
-    if not lowest <= value <= highest:
-        issues.error(path, f"{value} is out of range; use a number from {lowest} to {highest}")
 
 
 def _unique_vips(config: Config, issues: Issues) -> None:

@@ -5,6 +5,9 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from hamgr.options.constraints import (
+    Range,
+)
 from hamgr.options.issues import Issues
 from hamgr.options.values import Address
 
@@ -35,7 +38,7 @@ class WebSettings(Struct, frozen=True, kw_only=True):
     token_file: Annotated[str, Meta(examples=['"/etc/hamgr/web.token"'])] = ""
     """File or systemd credential with the token that permits actions, such as a switchover. Only
     the agent reads it. Without a token, the API is read-only."""
-    retention_days: int = 90
+    retention_days: Annotated[int, Range(1, RETENTION_DAYS_MAX)] = 90
     """Number of days for which outages and measurements are kept."""
 
 
@@ -83,5 +86,3 @@ def check_web(web: WebSettings, issues: Issues) -> None:
             f"anyone who reaches {web.listen} can read the dashboard and run its queries; set "
             "password_file, or write anonymous = true",
         )
-    if not 1 <= web.retention_days <= RETENTION_DAYS_MAX:
-        issues.error(("web", "retention_days"), f"write a number from 1 to {RETENTION_DAYS_MAX}")

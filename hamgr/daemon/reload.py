@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from hamgr.adapters.net.interfaces import missing_interface_reasons
 from hamgr.checks.settings import ProbePlan
 from hamgr.config.diff import (
+    changed_groups,
     changes_during_maintenance,
     immutable_key_changes,
     in_maintenance,
@@ -28,6 +29,12 @@ from hamgr.model.types import GroupName, NodeName
 from hamgr.options.issues import ConfigIssue, Issues
 from hamgr.options.secrets import SecretFileError
 from hamgr.ports import ConfigRefusedError, NodeConfig, RefusalCode
+
+_NODE_DEFECTS = (
+    RefusalCode.UNUSABLE_FILE,
+    RefusalCode.MISSING_CAPABILITY,
+    RefusalCode.NO_INTERFACE,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,7 +91,8 @@ def check_config(record: ConfigRecord, state: NodeState) -> LoadedConfig:
         raise ConfigRefusedError(RefusalCode.INVALID, "; ".join(map(str, parsed.errors)))
     for code, problems in _checks(config, state):
         for problem in problems:
-            raise ConfigRefusedError(code, str(problem))
+            groups = changed_groups(state.config, config) if code in _NODE_DEFECTS else set()
+            raise ConfigRefusedError(code, str(problem), groups)
     return loaded_config(record, config, merge_configs(config, state.merged), has_former=True)
 
 

@@ -17,6 +17,7 @@ from hamgr.adapters.net.addresses import Addresses
 from hamgr.adapters.net.interfaces import VipLocation, locate_vips
 from hamgr.adapters.net.vip import Vip
 from hamgr.adapters.peer_status import PeerStatusExchange
+from hamgr.adapters.process.client import join_lines
 from hamgr.adapters.process.procedures import ProcedureProcess
 from hamgr.adapters.runtime.lock import RunLock
 from hamgr.adapters.runtime.realtime import ManualCollector, RealTime
@@ -36,15 +37,18 @@ from hamgr.attributes.gossip import AttributeGossip
 from hamgr.attributes.persistence import FILE, AttributeFile, FileCopy, boot_id
 from hamgr.attributes.replication import SharedAttributes
 from hamgr.checks.prober import Prober
-from hamgr.config.diff import groups_exempt_from_cleanup, missing_maintenance_items
+from hamgr.config.diff import changed_groups, groups_exempt_from_cleanup, missing_maintenance_items
 from hamgr.config.keys import read_keys
 from hamgr.config.load import digest, read
 from hamgr.config.network import group_network, group_networks, local_vip
+from hamgr.config.node_file import update_file
 from hamgr.config.probes import probe_plan, service_certificates
+from hamgr.config.revisions import unpack
 from hamgr.config.schema import Config, Group
 from hamgr.config.specs import drivers_config
 from hamgr.config.wiring import configured_devices, fence_device_digests, zookeeper_access
 from hamgr.control import LINKS
+from hamgr.daemon.config_programs import run_test, run_trial
 from hamgr.daemon.expiry import CertificateExpiry
 from hamgr.daemon.protections import ProtectionMonitor
 from hamgr.daemon.reload import LoadedConfig, NodeState, check_config, rings
@@ -55,17 +59,19 @@ from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import cluster_topology, is_service_up, may_be_in_maintenance
 from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.events import Event, RecordRead
-from hamgr.model.records import ConfigRecord, MemberRecord, Plan, member_path
+from hamgr.model.records import ConfigRecord, MemberRecord, Plan, Proposal, member_path
 from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import SECOND, Duration, GroupName, Instant, NodeName
 from hamgr.options.issues import ConfigIssue
 from hamgr.options.secrets import SecretFileError
 from hamgr.ports import (
     AdapterStatus,
+    ConfigRefusedError,
     KernelAddress,
     NodeConfig,
     Ports,
     Post,
+    RefusalCode,
     ReloadCode,
     ReloadNote,
     Timer,
@@ -84,6 +90,7 @@ class Adapters:
         config = self.config = startup.config
         self._merged, self._text = startup.merged, startup.text
         self._node, self._config_file = startup.node, startup.config_file
+        self._run_dir = startup.run_dir
         self._loop = asyncio.get_running_loop()
         keys = read_keys(config.cluster.key_file)
         self._codec = HeartbeatCodec(config.cluster.name, keys)
@@ -211,6 +218,31 @@ class Adapters:
             missing_in_maintenance=lambda config: missing_in_maintenance(config, self.store),
         )
         return check_config(record, state)
+
+    def check_proposal(self, proposal: Proposal) -> LoadedConfig:
+        """Verify that this node could use a proposal. Raises ConfigRefusedError or OSError."""
+        return self.check(ConfigRecord(revision=0, document=unpack(proposal.packed)), None)
+
+    async def test(self, config: NodeConfig) -> None:
+        """Test the changed groups of this node. Raises ConfigRefusedError or OSError."""
+        assert isinstance(config, LoadedConfig)
+        changed, groups = changed_groups(self.config, config.config), config.config.group
+        if not any(self._node in groups[name].nodes for name in changed & groups.keys()):
+            return
+        if errors := await run_test(self._run_dir, self._node, self._text, config.record.document):
+            raise ConfigRefusedError(RefusalCode.SYSTEM_ERROR, join_lines(errors), changed)
+
+    def exclude(self, groups: frozenset[GroupName], reason: str) -> None:
+        """Make this node ineligible for these groups, and no longer for any others."""
+        self.addresses.set_excluded({name: reason for name in groups if name in self.config.group})
+
+    def update_file(self, record: ConfigRecord) -> str:
+        """Replace the local file unless it was edited. Returns why not, or ""."""
+        return update_file(self._config_file, record)
+
+    async def conclude_trial(self) -> str:
+        """Confirm or roll back the revision on trial. Returns the outcome for the log."""
+        return await run_trial(self._run_dir)
 
     async def probe(self, config: NodeConfig) -> tuple[str, ...]:
         """Check that no host uses a new VIP. Returns those not probed. Raises OSError."""

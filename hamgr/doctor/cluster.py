@@ -37,8 +37,8 @@ def configuration_in_use(here: LocalNode, agent: AgentStatus) -> Iterator[Findin
         yield warning(
             agent.node,
             "the agent's configuration differs from the file, which the other checks used",
-            "run `hamgr config diff`; then apply the file with `hamgr config apply`, "
-            "or restore the file that is in use",
+            "run `hamgr config diff`, which tells an edit from an outdated file; "
+            "`hamgr config show --applied` prints the text that is in use",
         )
 
 

@@ -228,9 +228,31 @@ class Driver(ABC, Generic[SettingsT]):
     ) -> Iterable[Diagnosis]:
         """Return the problems that prevent these services from working on this machine.
 
-        `hamgr config apply` shows them for new and changed services. May block and raise OSError.
+        A new problem makes the node reject a configuration. May block and raise OSError.
         """
         return ()
+
+    @classmethod
+    def test_settings(
+        cls, service: ServiceConfig[SettingsT], old: SettingsT | None, directory: Path
+    ) -> Iterable[Diagnosis]:
+        """Return the errors that the service's own programs find in new settings (rule 36.1).
+
+        This runs in a process of its own if no prerequisite is missing, and must not affect a
+        running service. `old` is None if the service is new on this node. Root may create
+        `directory`, which is in memory and is removed afterwards. May block and raise OSError.
+        """
+        return ()
+
+    @classmethod
+    def test_user(cls, settings: SettingsT) -> str:
+        """Return the user as whom a node tests new settings, or "" for the agent's privileges."""
+        return ""
+
+    @classmethod
+    def detection_time(cls, settings: SettingsT) -> Duration:
+        """Return how long the service's own checks need to notice that new settings are wrong."""
+        return 0
 
     @classmethod
     def diagnose(cls, services: Sequence[ServiceConfig[SettingsT]]) -> Iterable[Diagnosis]:

@@ -12,6 +12,10 @@ from msgspec import Meta, Struct
 from hamgr.checks.settings import ChecksConfig
 from hamgr.model.spec import SERVICE_DEFAULTS
 from hamgr.model.types import SECOND, Duration, GroupName, NodeName, ServiceName
+from hamgr.options.constraints import (
+    POSITIVE,
+    Range,
+)
 from hamgr.options.issues import KeyPath
 from hamgr.options.values import Command, TimeSpan
 
@@ -28,13 +32,13 @@ class Monitor(Struct, frozen=True, kw_only=True):
     command: Annotated[Command | None, Meta(examples=['"/usr/local/lib/app/check"'])] = None
     """Command that exits with status 0 if the service is healthy. Required by the `hook` driver.
     The `systemd` and `ocf` drivers have their own check and reject this key."""
-    interval: TimeSpan = TimeSpan(2 * SECOND)
+    interval: Annotated[TimeSpan, POSITIVE] = TimeSpan(2 * SECOND)
     """Time between two checks."""
-    timeout: TimeSpan = TimeSpan(SERVICE_DEFAULTS.monitor_timeout)
+    timeout: Annotated[TimeSpan, POSITIVE] = TimeSpan(SERVICE_DEFAULTS.monitor_timeout)
     """Maximum duration of a check. A check that takes longer counts as failed."""
-    fall: int = SERVICE_DEFAULTS.monitor_fall
+    fall: Annotated[int, Range(1)] = SERVICE_DEFAULTS.monitor_fall
     """Number of consecutive failed checks at which the service has failed."""
-    fall_on_timeout: int = SERVICE_DEFAULTS.monitor_fall_on_timeout
+    fall_on_timeout: Annotated[int, Range(1)] = SERVICE_DEFAULTS.monitor_fall_on_timeout
     """The same number if the latest check timed out, which load alone can cause. A value below
     `fall` has no effect."""
 

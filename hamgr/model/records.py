@@ -268,13 +268,63 @@ class Plan(BaseRecord, frozen=True, kw_only=True):
     reason: str = ""
 
 
+class Revision(Struct, frozen=True, kw_only=True):
+    """An entry of the configuration's history. `ConfigRecord` describes the shared fields."""
+
+    revision: int
+    applied_by: str = ""
+    applied_at: int = 0
+    note: str = ""
+    failure: str = ""
+    is_external: bool = False
+    text_hash: str
+    packed: str
+    """The text, as `hamgr.config.revisions.pack` returns it."""
+
+
+class Proposal(Struct, frozen=True, kw_only=True):
+    """A configuration that the nodes test but do not use (rule 36.1)."""
+
+    id: str
+    by: str
+    packed: str
+
+
+class Trial(Struct, frozen=True, kw_only=True):
+    """The state of the cluster before a revision that is not confirmed yet (rule 36.3)."""
+
+    nodes: dict[NodeName, int]
+    """The incarnation of each node that takes part."""
+    known: tuple[str, ...] = ()
+    """The keys of the requirements that were not met."""
+    broken: tuple[str, ...] = ()
+    """What did not work, as "GROUP" or "GROUP/NODE"."""
+    is_rollback: bool = False
+    """The revision replaces one that was on trial, and is never rolled back itself."""
+
+
 class ConfigRecord(BaseRecord, frozen=True, kw_only=True):
-    """The applied configuration as TOML text."""
+    """The applied configuration as TOML text, its history, and the change in progress."""
 
     revision: int
     document: str
     digest: str = ""
     applied_by: str = ""
+    applied_at: int = 0
+    """The Unix time on the author's node; 0 if it is not known."""
+    serial: int = 0
+    """Counts the writes, including those that keep the revision. Version 0.2 writes none."""
+    note: str = ""
+    failure: str = ""
+    """Why the revision failed its trial."""
+    is_external: bool = False
+    """The text comes from configuration management, so the nodes' files get no header."""
+    is_untested: bool = False
+    """The operator has told the nodes not to test the revision."""
+    proposal: Proposal | None = None
+    trial: Trial | None = None
+    history: tuple[Revision, ...] = ()
+    """The earlier revisions, newest first."""
 
 
 class Request(BaseRecord, frozen=True, kw_only=True):

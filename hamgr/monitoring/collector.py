@@ -170,6 +170,7 @@ class Collector:
             )
             author = next(filter(None, authors), "an unknown user")
             text = f"configuration {revision} was applied by {author}"
+            text += f": {note}" if (note := reply["own"].get("note")) else ""
             self._events.add(new_entry(EntryKind.CONFIGURATION, str(revision), time.time(), text))
             self.checkpoint = replace(self.checkpoint, revision=revision)
 

@@ -24,6 +24,7 @@ from msgspec.structs import FieldInfo, fields
 
 from hamgr.model.spec import FORBIDDEN, MANDATORY
 from hamgr.options import values
+from hamgr.options.constraints import constraints, declared
 from hamgr.options.issues import Issues, KeyPath, closest_match, dotted
 
 REJECTED: Final = object()
@@ -139,6 +140,10 @@ def _field(info: FieldInfo, kind: Any, raw: dict[str, Any], path: KeyPath, issue
     here = (*path, info.encode_name)
     if info.encode_name in raw:
         value = _convert(kind, raw[info.encode_name], here, issues)
+        if value is not REJECTED and value != info.default:
+            for constraint in constraints(kind):
+                if not constraint.admits(value):
+                    issues.reject(here, constraint.error(value))
     elif info.required and not _is_struct(bare):
         issues.reject(here, f"is missing; write {info.encode_name} = {example}")
         value = REJECTED
@@ -175,8 +180,10 @@ def _bare(kind: Any) -> tuple[Any, str]:
     """Strip Annotated and None from a type. Return the type and its example value."""
     example = "..."
     if get_origin(kind) is Annotated and kind not in _LEAVES:
-        kind, meta = get_args(kind)
-        example = meta.examples[0] if isinstance(meta, Meta) and meta.examples else example
+        example = next(
+            (meta.examples[0] for meta in declared(kind, Meta) if meta.examples), example
+        )
+        kind = get_args(kind)[0]
     if kind not in _LEAVES and NoneType in get_args(kind):
         kind = next(element for element in get_args(kind) if element is not NoneType)
     return kind, example

@@ -28,7 +28,7 @@ PRESETS = {
 _SERVERS_MAX = 5
 _INTERVALS_PER_SESSION = 16
 _HEADER = """\
-# To change this file: edit it on one node, then run `hamgr config apply` there.
+# To change this file on all nodes, run `hamgr config edit` on one of them.
 # `hamgr config show` prints all keys with their defaults.
 """
 _MANAGED_ACCESS = {

@@ -154,7 +154,9 @@ def apply(clusters: Clusters) -> Iterator[Step]:
         file.with_suffix(".new").write_text(changed_hamgr(original, number, lab.spec.members))
         file.with_suffix(".new").replace(file)
         node = lab.spec.members[number % len(lab.spec.members)]
-        result = lab.hamgr(node, "config", "apply", "--yes")
+        result = lab.hamgr(
+            node, "config", "apply", "--yes", "--overwrite", "--allow-removal", "--no-rollback"
+        )
         statuses.append(result.returncode)
         with open(lab.directory / APPLY_LOG, "a") as log:
             log.write(f"{time.monotonic():.3f} {node}: exit status {result.returncode}\n")

@@ -11,7 +11,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "hamgr"
 SIMULATION = PACKAGE / "simulation"
 
-RULES = frozenset(range(1, 36))
+RULES = frozenset(range(1, 37))
 
 STARTED_BY_NAME = frozenset(
     {"hamgr.__main__", "hamgr.deadman", "hamgr.lab.breaker", "hamgr.provision.quorum_filter"}

@@ -262,6 +262,10 @@ class Addresses:
         """Make this node ineligible for a group or, with "", eligible again (rule 12.21)."""
         self._reconciler.conditions.set_unreachable(group, reason)
 
+    def set_excluded(self, reasons: dict[GroupName, str]) -> None:
+        """Replace the groups for which a rejected configuration makes this node ineligible."""
+        self._reconciler.conditions.set_excluded(reasons)
+
     def macs(self) -> tuple[str, ...]:
         """Return the sorted MAC addresses with which this node answers for VIPs."""
         return self._macs

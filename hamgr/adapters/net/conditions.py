@@ -22,13 +22,14 @@ class ConditionReporter:
         self._post = post
         self._current: dict[GroupName, str] = {}
         self._unreachable: dict[GroupName, str] = {}
+        self._excluded: dict[GroupName, str] = {}
         self._reported: dict[GroupName, str] = {}
         self._timers: dict[GroupName, asyncio.TimerHandle] = {}
 
     def update(self, group: GroupName, problem: str, *, is_tolerable: bool = False) -> None:
         """Set a group's problem, or "". A tolerable problem is reported only if it lasts."""
         self._current[group] = problem
-        problem = problem or self._unreachable.get(group, "")
+        problem = problem or self._external(group)
         reported = self._reported.get(group, "")
         if problem and (reported or not is_tolerable):
             self._report(group)
@@ -45,10 +46,18 @@ class ConditionReporter:
             self._unreachable[group] = reason
             self.update(group, self._current[group])
 
+    def set_excluded(self, reasons: dict[GroupName, str]) -> None:
+        """Replace the groups whose new configuration this node has rejected (rule 36.2)."""
+        previous, self._excluded = self._excluded, reasons
+        for group in previous.keys() | reasons.keys():
+            if previous.get(group) != reasons.get(group):
+                self.update(group, self._current.get(group, ""))
+
     def forget(self, group: GroupName) -> None:
         """Withdraw the problem of a group that is no longer configured."""
         self._current[group] = ""
         self._unreachable.pop(group, None)
+        self._excluded.pop(group, None)
         self._report(group)
         del self._current[group]
 
@@ -57,9 +66,12 @@ class ConditionReporter:
         for group in list(self._timers):
             self._cancel(group)
 
+    def _external(self, group: GroupName) -> str:
+        return self._excluded.get(group) or self._unreachable.get(group, "")
+
     def _report(self, group: GroupName) -> None:
         self._cancel(group)
-        problem = self._current[group] or self._unreachable.get(group, "")
+        problem = self._current[group] or self._external(group)
         previous = self._reported.pop(group, "")
         if problem:
             self._reported[group] = problem

@@ -4,12 +4,14 @@ import asyncio
 import contextlib
 import logging
 import os
+import re
 import shutil
 import time
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any, ClassVar, TypeVar
 
 from msgspec import to_builtins
@@ -24,7 +26,8 @@ from hamgr.adapters.process.worker import (
 from hamgr.drivers import draining
 from hamgr.drivers.balancer import validate
 from hamgr.drivers.balancer.messages import OBSERVATION_TTL_S, POOL_FILE, Act, Report, Setup, Update
-from hamgr.drivers.balancer.pool import Observation, replica_lags
+from hamgr.drivers.balancer.pool import Observation, candidates, replica_lags
+from hamgr.drivers.balancer.provider import ProviderError
 from hamgr.drivers.balancer.settings import (
     Algorithm,
     AwsSettings,
@@ -317,6 +320,39 @@ class ProxyDriver(BalancerDriver[ProxyT]):
                 if (file := getattr(service.settings, key)) and not os.path.isfile(file):
                     remedy = "copy it to each node of the group"
                     yield Diagnosis(service.key, key, f"{file} does not exist", remedy)
+
+    @classmethod
+    def test_settings(
+        cls, service: ServiceConfig[ProxyT], old: ProxyT | None, directory: Path
+    ) -> Iterator[Diagnosis]:
+        """Have the proxy validate the configuration that hamgr would generate."""
+        settings = service.settings
+        if not settings.listen:
+            return
+        # `nginx -t` binds the address, which may be a VIP on another node.
+        listen = f"0.0.0.0:{parse_endpoint(settings.listen)[1]}"
+        setup = Setup(
+            name=service.name,
+            provider=cls.provider,
+            settings=to_builtins(settings, enc_hook=int) | {"listen": listen},
+            group=service.backend_group,
+            directory=str(directory),
+        )
+        directory.mkdir(exist_ok=True)
+        try:
+            resolve_name(cls.provider)(setup).dry_run(candidates(settings.backends, setup.group))
+        except ProviderError as error:
+            # Without the process ID, equal errors of several nodes are shown once.
+            cause = re.sub(r" +\(\d+\) :", "", str(error))
+            message = f"{cls.program} rejects the generated configuration: {cause}"
+            key = "directives" if settings.directives else "listen"
+            yield Diagnosis(service.key, key, message, "correct the setting")
+
+    @classmethod
+    def detection_time(cls, settings: ProxyT) -> Duration:
+        """Return the time in which the proxy gives up a backend."""
+        check = settings.health_check
+        return check.fall * check.interval + check.timeout
 
 
 class HaproxyDriver(ProxyDriver[HaproxySettings]):

@@ -85,6 +85,16 @@ class Nginx(Proxy[NginxSettings]):
             self._create_temporary_directory()
         super().start(pool)
 
+    def dry_run(self, pool: Pool) -> None:
+        """Validate the generated configuration together with its upstream."""
+        self._save_upstream(self._upstream(pool))
+        self._create_temporary_directory()
+        try:
+            super().dry_run(pool)
+        finally:
+            # A recursive removal would fail, because the agent may not list this directory.
+            (self.directory / "temporary" / str(self.user().pw_uid)).rmdir()
+
     def _create_temporary_directory(self) -> None:
         """Create the directory as its owner, because the agent's unit does not permit chown."""
         parent, user = self.directory / "temporary", self.user()

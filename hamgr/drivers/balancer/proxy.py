@@ -110,6 +110,11 @@ class Proxy(Provider[SettingsT]):
         """Close the connections from before a reload, by terminating the old proxy processes."""
         send_signal(self.old_processes(), signal.SIGTERM)
 
+    def dry_run(self, pool: Pool) -> None:
+        """Generate and validate the configuration, in a directory that no proxy uses."""
+        self.config_file.write_text(self.render(pool))
+        self.test(self.config_file)
+
     def start(self, pool: Pool) -> None:
         """Generate and validate the configuration, and start the proxy."""
         if self.settings.listen:

@@ -6,7 +6,12 @@ from typing import Annotated
 
 from msgspec import Meta, Struct, field
 
-from hamgr.model.types import SECOND, Duration, NodeName
+from hamgr.model.types import MILLISECOND, SECOND, Duration, NodeName
+from hamgr.options.constraints import (
+    ABSOLUTE_PATH,
+    OneOf,
+    Range,
+)
 from hamgr.options.values import TimeSpan
 
 
@@ -53,13 +58,13 @@ class HealthCheck(Struct, frozen=True, kw_only=True):
     path: str = ""
     """Path that must answer `GET` with a status from 200 to 399. If unset, the backend only has to
     accept a connection. `least-response-time` measures the time of this request."""
-    interval: TimeSpan = TimeSpan(SECOND)
+    interval: Annotated[TimeSpan, Range(TimeSpan(100 * MILLISECOND))] = TimeSpan(SECOND)
     """Time between two checks."""
-    timeout: TimeSpan = TimeSpan(2 * SECOND)
+    timeout: Annotated[TimeSpan, Range(TimeSpan(100 * MILLISECOND))] = TimeSpan(2 * SECOND)
     """Maximum duration of a check."""
-    rise: int = 2
+    rise: Annotated[int, Range(1, 1000)] = 2
     """Number of consecutive successful checks after which a failed backend is used again."""
-    fall: int = 3
+    fall: Annotated[int, Range(1, 1000)] = 3
     """Number of consecutive failed checks after which a backend is not used."""
 
 
@@ -68,7 +73,7 @@ class BalancerSettings(Struct, frozen=True, kw_only=True):
 
     backends: Backends
     """The servers that receive traffic. See [Backends](#backends)."""
-    protocol: str = "http"
+    protocol: Annotated[str, OneOf("http", "tcp")] = "http"
     """`"http"` balances each request, and `"tcp"` each connection. Cannot be changed for an
     existing service."""
     algorithm: str = ""
@@ -102,17 +107,17 @@ class ProxySettings(BalancerSettings, frozen=True, kw_only=True):
     listen: Annotated[str, Meta(examples=['"0.0.0.0:80"'])] = ""
     """Address and port for clients, such as `"0.0.0.0:80"` or `"[::]:80"`. hamgr then generates the
     whole configuration and runs the proxy."""
-    cert_file: str = ""
+    cert_file: Annotated[str, ABSOLUTE_PATH] = ""
     """Certificate chain (PEM) that turns on TLS for `listen`. A renewed file is loaded
     automatically."""
-    key_file: str = ""
+    key_file: Annotated[str, ABSOLUTE_PATH] = ""
     """Private key of `cert_file`, unless that file contains it."""
     health_check: HealthCheck = HealthCheck()
     """See [Backend health check](#backend-health-check)."""
     idle_timeout: TimeSpan | None = None
     """Time after which a silent connection is closed. The default is 1 minute for HTTP, and 1 hour
     for TCP."""
-    max_connections: int = 4000
+    max_connections: Annotated[int, Range(100)] = 4000
     """Maximum number of client connections. For NGINX, it applies to each worker process."""
     directives: tuple[str, ...] = ()
     """Further lines for the generated `listen` section of HAProxy or `server` block of NGINX."""
@@ -131,7 +136,7 @@ class ProxySettings(BalancerSettings, frozen=True, kw_only=True):
 class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
     """Keys of a service with `driver = "haproxy"`."""
 
-    socket: Annotated[str, Meta(examples=['"/run/haproxy/admin.sock"'])] = ""
+    socket: Annotated[str, Meta(examples=['"/run/haproxy/admin.sock"']), ABSOLUTE_PATH] = ""
     """Instead of `listen`: the runtime API socket of your own HAProxy, with `level admin`."""
     backend: str = ""
     """Name of the `backend` or `listen` section in your own HAProxy configuration (see `socket`).
@@ -141,13 +146,15 @@ class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
 class NginxSettings(ProxySettings, frozen=True, kw_only=True):
     """Keys of a service with `driver = "nginx"`."""
 
-    upstream_file: Annotated[str, Meta(examples=['"/etc/nginx/conf.d/app.conf"'])] = ""
+    upstream_file: Annotated[
+        str, Meta(examples=['"/etc/nginx/conf.d/app.conf"']), ABSOLUTE_PATH
+    ] = ""
     """Instead of `listen`: a file that your own NGINX includes. hamgr writes an `upstream` block
     with the service's name to it."""
-    config_file: str = "/etc/nginx/nginx.conf"
+    config_file: Annotated[str, ABSOLUTE_PATH] = "/etc/nginx/nginx.conf"
     """Main configuration file of your own NGINX (see `upstream_file`). hamgr tests it with
     `nginx -t` before each reload."""
-    pid_file: str = "/run/nginx.pid"
+    pid_file: Annotated[str, ABSOLUTE_PATH] = "/run/nginx.pid"
     """PID file of your own NGINX (see `upstream_file`). hamgr signals that process to reload."""
 
 

@@ -17,22 +17,18 @@ from hamgr.drivers.balancer.settings import (
     parse_endpoint,
 )
 from hamgr.drivers.settings import BackendGroup, ServiceConfig
-from hamgr.model.types import MILLISECOND
 from hamgr.options.issues import Issues, KeyPath
 from hamgr.options.values import TimeSpan
 
 Service = ServiceConfig[Any]
 _TARGET_GROUP = r"arn:[\w-]+:elasticloadbalancing:[\w-]+:\d{12}:targetgroup/[\w-]+/\w+"
 _GENERATED_KEYS = ("cert_file", "key_file", "idle_timeout", "max_connections", "directives")
-_PATH_KEYS = ("cert_file", "key_file", "socket", "upstream_file", "config_file", "pid_file")
 
 
 def check_balancer(service: Service, algorithms: Sequence[str], issues: Issues) -> bool:
     """Check the keys of all balancers, and return whether the backends can be listed."""
     settings, path = service.settings, service.path
-    if settings.protocol not in ("http", "tcp"):
-        issues.error((*path, "protocol"), 'is not a protocol; write "http" or "tcp"')
-    elif settings.algorithm and settings.algorithm not in algorithms:
+    if settings.algorithm not in ("", *algorithms) and not issues.rejected((*path, "protocol")):
         problem = "is not an algorithm"
         if settings.algorithm in tuple(Algorithm):
             problem = f"is not possible with {service.driver} in this {settings.protocol} setup"
@@ -136,9 +132,6 @@ def check_proxy(service: Service, own_key: str, issues: Issues) -> None:
         for key in _GENERATED_KEYS:
             if getattr(settings, key) != getattr(defaults, key):
                 issues.error((*path, key), "needs listen; set it in your own configuration instead")
-    for key in _PATH_KEYS:
-        if not getattr(settings, key, "/").startswith("/") and getattr(settings, key):
-            issues.error((*path, key), "is not an absolute path; begin it with /")
     for key in ("user", "backend"):
         if not re.fullmatch(r"[\w.:-]*", getattr(settings, key, ""), re.ASCII):
             issues.error((*path, key), 'is not a name; use letters, digits, "-", "_" and "."')
@@ -162,8 +155,6 @@ def _listener(service: Service, issues: Issues) -> None:
             )
     if settings.key_file and not settings.cert_file:
         issues.error((*path, "key_file"), "has no effect without cert_file; add that key")
-    if settings.max_connections < 100:
-        issues.error((*path, "max_connections"), "is too low; write at least 100")
 
 
 def _health_check(check: HealthCheck, path: KeyPath, issues: Issues) -> None:
@@ -172,12 +163,6 @@ def _health_check(check: HealthCheck, path: KeyPath, issues: Issues) -> None:
             (*path, "path"),
             'is not a path; write one such as "/health", and percent-encode spaces and quotes',
         )
-    for key in ("interval", "timeout"):
-        if getattr(check, key) < 100 * MILLISECOND:
-            issues.error((*path, key), 'is too short; write at least "100ms"')
-    for key in ("rise", "fall"):
-        if not 1 <= getattr(check, key) <= 1000:
-            issues.error((*path, key), "is out of range; write a number from 1 to 1000")
 
 
 def check_cloud(service: Service, has_backends: bool, issues: Issues) -> None:

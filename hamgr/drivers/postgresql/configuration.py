@@ -93,8 +93,6 @@ class Configuration:
         self._parameters: dict[str, object] = {}
         """The values of `parameters` that the server's program has accepted."""
         self._checked: Mapping[str, object] = {}
-        self._previous_hba: list[str] | None = None
-        """The lines of `pg_hba` to restore if the server rejects the new ones."""
         self.silent_addresses: frozenset[str] = frozenset()
         """The peers' addresses on rings that have failed."""
         self._failed_at: dict[str, float] = {}
@@ -119,8 +117,8 @@ class Configuration:
     async def check_parameters(self) -> None:
         """Accept the valid values of `parameters`. Raises ServerError or OSError.
 
-        An invalid one keeps its previous value. In the file, it would make the server ignore every
-        reload, and so every change of role.
+        A first or untested revision can have an invalid one, which is left out. In the file, it
+        would make the server ignore every reload, and so every change of role.
         """
         wanted = self.settings.parameters
         if wanted == self._checked:
@@ -137,8 +135,6 @@ class Configuration:
                 except ServerError as refusal:
                     error = f"parameters.{name} is not applied; correct it: {refusal}"
                     del accepted[name]
-                    if name in self._parameters:
-                        accepted[name] = self._parameters[name]
         self._parameters, self._checked, self.parameter_error = accepted, wanted, error
 
     async def _try(self, parameters: Mapping[str, object]) -> None:
@@ -285,38 +281,23 @@ class Configuration:
             return not default_tls.is_true(parameter_value(line))
         return name in MANAGED_PARAMETERS
 
-    def conclude_hba(self, bad_line: int | None) -> bool:
-        """Keep or withdraw new lines of `pg_hba`, given the first line that the server rejects.
-
-        Return whether the server must reload. Raises OSError.
-        """
-        previous, self._previous_hba = self._previous_hba, None
-        if previous is None or bad_line is None:
-            return False
-        text = _read(self.layout.config / "pg_hba.conf")
-        if bad_line > text.partition(_END)[0].count("\n"):
-            return False
-        return self._update_hba([self._rejection(), *previous])
-
     def _rejection(self) -> str:
-        """Return the comment that keeps rejected lines out of the file, even after a reboot."""
+        """Return the comment by which version 0.2 kept rejected lines out of the file."""
         checksum = zlib.crc32("\n".join(self.settings.pg_hba).encode())
         return (
             f"# The server rejected the pg_hba key ({checksum:08x}); these are the previous lines"
         )
 
-    def _update_hba(self, restored: list[str] | None = None) -> bool:
+    def _update_hba(self) -> bool:
         settings, service = self.settings, self.service
         file = self.layout.config / "pg_hba.conf"
         text = file.read_text(errors=_RAW)
         block = "".join(_BLOCK.findall(text))
-        current = restored or block.partition(_LAST_RULE)[2].splitlines()[1:-1]
+        current = block.partition(_LAST_RULE)[2].splitlines()[1:-1]
         wanted, self.hba_error = list(settings.pg_hba), ""
         if self._rejection() in current:
             wanted = current
             self.hba_error = f"pg_hba is not applied; correct it (see {self.log})"
-        elif wanted != current and self._previous_hba is None:
-            self._previous_hba = [line for line in current if not line.startswith("#")]
         lines = [_BEGIN, f"local postgres {settings.user} peer"]
         for node in service.policy.members:
             for address in service.addresses.get(node, ()):

@@ -2,6 +2,7 @@
 
 import signal
 from collections.abc import Hashable, Iterable, Sequence
+from pathlib import Path
 from typing import Any
 
 from msgspec import to_builtins
@@ -73,6 +74,15 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
     def missing_prerequisites(cls, services: Sequence[Service]) -> Iterable[Diagnosis]:
         """Return what keeps the services from running on this machine."""
         return [each for service in services for each in checks.missing_prerequisites(service)]
+
+    @classmethod
+    def test_settings(
+        cls, service: Service, old: PostgresqlSettings | None, directory: Path
+    ) -> Iterable[Diagnosis]:
+        """Start a temporary server with changed `parameters`, `pg_hba` or `tls`."""
+        from hamgr.drivers.postgresql import scratch  # The agent does not need its imports.
+
+        return scratch.find_errors(service, old)
 
     @classmethod
     def diagnose(cls, services: Sequence[Service]) -> Iterable[Diagnosis]:

@@ -256,11 +256,8 @@ class PeriodicWork:
         )
         self.pending_restart = [name for (name,) in rows]
 
-    async def check_files(self) -> bool:
-        """Find errors in the configuration. Return whether the server must reload.
-
-        Raises ServerError or OSError.
-        """
+    async def check_files(self) -> None:
+        """Find errors in the configuration. Raises ServerError or OSError."""
         query, configuration = self._session.query, self._configuration
         errors = await query(
             "SELECT coalesce(name, sourcefile) || ': ' || error FROM pg_file_settings "
@@ -274,13 +271,12 @@ class PeriodicWork:
         except ServerError as error:
             self.reload_error = f"the configuration files are invalid; correct them: {error}"
         rules = await query(
-            "SELECT 'pg_hba.conf line ' || line_number || ': ' || error, line_number "
+            "SELECT 'pg_hba.conf line ' || line_number || ': ' || error "
             "FROM pg_hba_file_rules WHERE error IS NOT NULL ORDER BY line_number"
         )
         rows = errors or rules or await self._unsafe_settings()
         self.config_error = rows[0][0] if rows else ""
         self.slot_warning = next((text for (text,) in await self._leftover_slots()), "")
-        return configuration.conclude_hba(rules[0][1] if rules else None)
 
     async def read_certificate(self) -> None:
         """Update `certificates`. Raises ServerError."""

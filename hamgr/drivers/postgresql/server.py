@@ -468,9 +468,8 @@ class PostgresServer:
                     self._mark_as_replica()
                 await self._periodic.run(self._seen)
                 rounds += 1
-                if rounds % FILE_CHECK_ROUNDS == 1 and await self._periodic.check_files():
-                    self._postmaster.reload()
                 if rounds % FILE_CHECK_ROUNDS == 1:
+                    await self._periodic.check_files()
                     await self._periodic.fit_retention()
                     await self._periodic.read_certificate()
                     if self._seen.streaming or self._seen.primary:

@@ -9,6 +9,12 @@ from msgspec import Meta, Struct
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.drivers.units.definition import validate_limits
 from hamgr.model.types import SECOND, NodeName
+from hamgr.options.constraints import (
+    ABSOLUTE_PATH,
+    UNPRIVILEGED_PORT,
+    OneOf,
+    Range,
+)
 from hamgr.options.issues import Issues
 from hamgr.options.values import Scalar, TimeSpan
 from hamgr.replication.model import Mode, Policy
@@ -42,7 +48,6 @@ MANAGED_PARAMETERS = frozenset(
 SAFE_COMMIT_LEVELS = ("on", "true", "yes", "1", "remote_apply")
 """The values of `synchronous_commit` with which a commit waits until a replica has flushed it."""
 _UNITS = {"B": 1, "kB": 1 << 10, "MB": 1 << 20, "GB": 1 << 30}
-_SSL_MODES = ("verify-full", "verify-ca")
 
 
 class Tls(Struct, frozen=True, kw_only=True):
@@ -54,22 +59,22 @@ class Tls(Struct, frozen=True, kw_only=True):
     """This node's server certificate."""
     key_file: Annotated[str, Meta(examples=['"/etc/postgresql/server.key"'])]
     """The private key of `cert_file`."""
-    ssl_mode: str = "verify-full"
+    ssl_mode: Annotated[str, OneOf("verify-full", "verify-ca")] = "verify-full"
     """`"verify-full"` requires that a certificate names its node. `"verify-ca"` does not."""
 
 
 class PostgresqlSettings(Struct, frozen=True, kw_only=True):
     """The keys of a service with `driver = "postgresql"`."""
 
-    replication: str = Mode.SYNCHRONOUS.value
+    replication: Annotated[str, OneOf(*Mode)] = Mode.SYNCHRONOUS.value
     """`"synchronous"` acknowledges a commit once a replica has it, and commits alone while no
     replica works. `"strict"` makes commits wait instead. `"asynchronous"` never waits, so a
     failover can lose commits."""
     maximum_lag: str = "16MB"
     """In asynchronous mode, the amount of WAL that an automatic failover may lose."""
-    replica_timeout: TimeSpan = TimeSpan(5 * SECOND)
+    replica_timeout: Annotated[TimeSpan, Range(TimeSpan(SECOND))] = TimeSpan(5 * SECOND)
     """Time after which a replica that does not replicate leaves the sync set."""
-    flush_timeout: TimeSpan = TimeSpan(8 * SECOND)
+    flush_timeout: Annotated[TimeSpan, Range(TimeSpan(6 * SECOND))] = TimeSpan(8 * SECOND)
     """Time after which a primary that [cannot flush WAL](drivers/postgresql.md#disk-faults) is
     replaced. Raise it if your storage pauses for longer, as in a path failover."""
     prepare_timeout: TimeSpan = TimeSpan(20 * SECOND)
@@ -87,25 +92,25 @@ class PostgresqlSettings(Struct, frozen=True, kw_only=True):
     tls: Tls | None = None
     """Your own certificates, for clients and replication. Members verify each other without
     them too."""
-    version: Annotated[int | None, Meta(examples=["15"])] = None
+    version: Annotated[int | None, Meta(examples=["15"]), Range(15)] = None
     """Major version in Debian's layout. The default is that of the only matching cluster, or else
     the newest that is installed."""
     cluster: str = "main"
     """Name of the cluster in Debian's layout."""
-    port: int = 5432
+    port: Annotated[int, UNPRIVILEGED_PORT] = 5432
     """TCP port of the server. hamgr uses the UDP port with the same number."""
     user: str = "postgres"
     """System user that runs the server, and name of the database's superuser."""
-    bin_directory: str = ""
+    bin_directory: Annotated[str, ABSOLUTE_PATH] = ""
     """Directory of the server's programs. The default is Debian's."""
-    data_directory: str = ""
+    data_directory: Annotated[str, ABSOLUTE_PATH] = ""
     """Data directory. The default is that of the Debian cluster."""
-    config_directory: str = ""
+    config_directory: Annotated[str, ABSOLUTE_PATH] = ""
     """Directory of `postgresql.conf` and `pg_hba.conf`. The default is that of the Debian cluster,
     or else the data directory."""
-    socket_directory: str = "/run/postgresql"
+    socket_directory: Annotated[str, ABSOLUTE_PATH] = "/run/postgresql"
     """Directory of the server's Unix socket. hamgr also keeps generated files there."""
-    log_file: str = ""
+    log_file: Annotated[str, ABSOLUTE_PATH] = ""
     """File for the server's output. By default, the output goes to the journal."""
 
 
@@ -193,36 +198,23 @@ def _validate_topology(service: ServiceConfig[PostgresqlSettings], issues: Issue
 def _validate_values(service: ServiceConfig[PostgresqlSettings], issues: Issues) -> None:
     settings = service.settings
     checks = {
-        "replication": (
-            settings.replication in tuple(Mode),
-            'write "synchronous", "strict" or "asynchronous"',
-        ),
         "maximum_lag": (
             parse_size(settings.maximum_lag) is not None,
             'write a size such as "16MB"',
         ),
-        "replica_timeout": (settings.replica_timeout >= SECOND, 'write at least "1s"'),
-        "flush_timeout": (settings.flush_timeout >= 6 * SECOND, 'write at least "6s"'),
-        "port": (1024 <= settings.port <= 65535, "write a number from 1024 to 65535"),
         "cluster": (bool(re.fullmatch(r"\w[\w.-]*", settings.cluster)), 'write a name like "main"'),
         "user": (
             bool(re.fullmatch(r"[a-z_][\w-]*", settings.user)) and settings.user != "root",
             "write the name of a user other than root",
         ),
-        "version": (settings.version is None or settings.version >= 15, "write 15 or later"),
         "pg_hba": (
             all(line.isprintable() and not line.endswith("\\") for line in settings.pg_hba),
             "write each line as a separate string",
         ),
     }
-    for key in ("bin_directory", "data_directory", "config_directory", "log_file"):
-        checks[key] = getattr(settings, key)[:1] in ("", "/"), "write an absolute path"
-    checks["socket_directory"] = settings.socket_directory[:1] == "/", "write an absolute path"
     for key, (is_valid, remedy) in checks.items():
         if not is_valid:
             issues.error((*service.path, key), f"is not valid; {remedy}")
-    if settings.tls is not None and settings.tls.ssl_mode not in _SSL_MODES:
-        issues.error((*service.path, "tls", "ssl_mode"), 'write "verify-full" or "verify-ca"')
 
 
 def _validate_parameters(service: ServiceConfig[PostgresqlSettings], issues: Issues) -> None:

@@ -44,9 +44,16 @@ def issue(directory: Path, configure: Configure) -> dict[str, object]:
     return {
         # The version changes the configuration file, so that a renewal reloads the server.
         "hamgr.certificate": identity.renew(configure, authority_secrets(configure)),
+        **issued_parameters(identity.pem_file),
+    }
+
+
+def issued_parameters(pem_file: Path) -> dict[str, object]:
+    """Return the parameters with which a server uses the certificate that hamgr has issued."""
+    return {
         "ssl": "on",
-        "ssl_cert_file": identity.pem_file,
-        "ssl_key_file": identity.pem_file,
+        "ssl_cert_file": pem_file,
+        "ssl_key_file": pem_file,
         # While TLS was off, these could name files that do not exist.
         **{f"ssl_{name}": "" for name in ("ca_file", "crl_file", "crl_dir", "dh_params_file")},
     }

@@ -89,6 +89,13 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
         return settings.unit
 
     @classmethod
+    def missing_prerequisites(cls, services: Sequence[SystemdService]) -> Iterator[Diagnosis]:
+        """Yield the units that systemd cannot load. Silence of systemctl proves nothing."""
+        for service in services:
+            if (unit := query_unit(service.settings.unit)).load_state not in ("", "loaded"):
+                yield from diagnose_unit(service.key, unit)
+
+    @classmethod
     def diagnose(cls, services: Sequence[SystemdService]) -> Iterator[Diagnosis]:
         """Check that each unit exists and that systemd does not start it by itself."""
         for service in services:

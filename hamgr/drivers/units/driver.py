@@ -30,6 +30,12 @@ class UnitDriver(AsyncDriver[SettingsT]):
         return None
 
     @classmethod
+    def test_user(cls, settings: SettingsT) -> str:
+        """Return the server's user, whose private files the agent cannot read."""
+        profile = cls.profile(settings)
+        return profile.user if profile is not None and profile.user != "root" else ""
+
+    @classmethod
     def preload(cls) -> None:
         """Import dbus-fast."""
         import_module("hamgr.drivers.units.jobs")

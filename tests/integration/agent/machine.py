@@ -123,7 +123,16 @@ class Machine:
     def apply(self, *options: str) -> subprocess.CompletedProcess[str]:
         """Run `hamgr config apply` with the current file."""
         return self.hamgr(
-            "config", "apply", str(self.config), "--yes", *options, "--run-dir", str(self.run_dir)
+            "config",
+            "apply",
+            str(self.config),
+            "--yes",
+            "--overwrite",
+            "--allow-removal",
+            "--no-rollback",
+            *options,
+            "--run-dir",
+            str(self.run_dir),
         )
 
     def until_applied(self, revision: int) -> None:

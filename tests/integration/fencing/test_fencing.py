@@ -279,7 +279,7 @@ def test_standby_after_fencing_lasts_until_resume(
         wait_for_output(lab, requester, "failback is disabled", "why-not", "app", holder)
         assert_exclusive(cluster, since)
     finally:
-        lab.hamgr(requester, "config", "apply", str(base), "--yes")
+        lab.hamgr(requester, "config", "rollback", "--yes")
 
 
 def test_short_soak(

@@ -108,7 +108,9 @@ def apply_groups(lab: Lab, groups: str, node: str = "n1") -> subprocess.Complete
     """Run `hamgr config apply` with these group tables in place of the current ones."""
     file = lab.nodes[node].configuration
     file.write_text(file.read_text().partition("[group.")[0] + groups)
-    return lab.hamgr(node, "config", "apply", "--yes")
+    return lab.hamgr(
+        node, "config", "apply", "--yes", "--overwrite", "--allow-removal", "--no-rollback"
+    )
 
 
 def _enter(space: str) -> None:

@@ -12,6 +12,11 @@ from tests.integration.field.support import field_lab, wait_until
 AUDIT = """
 import os, sys, threading
 
+def open_by_full_path(path, flags, mode=0o777, *, dir_fd=None, real=os.open):
+    # The audit event does not name the directory of a relative path.
+    base = "" if dir_fd is None else os.readlink(f"/proc/self/fd/{dir_fd}")
+    return real(os.path.join(base, path), flags, mode)
+
 def audit(event, arguments):
     if event == "import":  # It holds the GIL in any thread.
         pass
@@ -24,7 +29,7 @@ def audit(event, arguments):
             if frame.f_code.co_name == "write_file":
                 path = str(frame.f_locals["path"])
         is_in_memory = isinstance(arguments[0], int) or path.startswith(("/proc", "/sys", "/run"))
-        if is_in_memory and not path.startswith(STATE):
+        if path == "/" or (is_in_memory and not path.startswith(STATE)):
             return
     elif event not in ("subprocess.Popen", "os.fork", "_thread.start_new_thread"):
         return
@@ -35,6 +40,7 @@ if "--state-dir" in sys.orig_argv:
     STATE = sys.orig_argv[sys.orig_argv.index("--state-dir") + 1]
     SWITCH = os.path.join(os.path.dirname(__file__), "on")
     LOG = os.open(SWITCH + ".log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    os.open = open_by_full_path
     sys.addaudithook(audit)
 """
 VIP_ONLY = '[group.app]\nnodes = ["n1", "n2", "n3"]\nvips = ["10.77.1.100/24"]\n'

@@ -192,7 +192,7 @@ def test_checks_follow_the_applied_configuration(lab: Lab) -> None:
         (original, "absent"),
     ):
         file.write_text(text)
-        result = lab.hamgr("n1", "config", "apply", "--yes")
+        result = lab.hamgr("n1", "config", "apply", "--yes", "--overwrite", "--no-rollback")
         assert result.returncode == 0, result.stdout + result.stderr
         wait_state(lab, "link", state)
     wait_healthy(lab)

@@ -32,7 +32,9 @@ def shared():
         file = lab.nodes["n1"].configuration
         head = file.read_text().partition("[group.")[0]
         file.write_text(f'{head}{GROUPS}[probes]\nmove_after = "{MOVE_AFTER_S}s"\n')
-        applied = lab.hamgr("n1", "config", "apply", "--yes")
+        applied = lab.hamgr(
+            "n1", "config", "apply", "--yes", "--overwrite", "--allow-removal", "--no-rollback"
+        )
         assert applied.returncode == 0, applied.stdout + applied.stderr
         yield lab
 

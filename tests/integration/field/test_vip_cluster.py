@@ -81,7 +81,7 @@ def test_node_added_to_a_group_knows_that_its_link_is_down(lan):
 
 def test_duplicate_address_is_refused_before_a_revision_is_written(lan):
     def revision() -> str:
-        return lan.lab.hamgr("n2", "config", "diff", "--json").stdout
+        return lan.lab.hamgr("n2", "config", "diff", "--json", "--overwrite").stdout
 
     configure(lan, "dup", 'vips = ["192.0.2.106/24"]')
     lan.ip(CLIENT, "addr add 192.0.2.120/32 dev lan0")

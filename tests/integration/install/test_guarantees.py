@@ -144,9 +144,9 @@ def test_missing_watchdog_device_degrades_every_node(cluster):
     changed = text.replace('stop_within = "6s"', 'stop_within = "30s"')
     first.write("/etc/hamgr/hamgr.toml", f'{changed}\n[watchdog]\ndevice = "/dev/watchdog"\n')
     try:
-        first.run("hamgr config apply --yes")
+        first.run("hamgr config apply --yes --overwrite --no-rollback")
         for node in cluster.site.nodes:
             wait_for(lambda: "watchdog_missing" in problem_codes(node), "the report")  # noqa: B023
     finally:
         first.write("/etc/hamgr/hamgr.toml", text)
-        first.run("hamgr config apply --yes")
+        first.run("hamgr config apply --yes --overwrite")

@@ -105,7 +105,7 @@ def test_missing_capabilities_are_named_before_the_first_start(node):
     node.run("cp /usr/share/hamgr/hamgr.hooks.conf /etc/systemd/system/hamgr.service.d/")
     node.run("systemctl daemon-reload; systemctl restart hamgr")
     wait_for(lambda: status(node)["groups"][0]["active"], "the group")
-    node.attempt("hamgr config apply --yes")
+    node.attempt("hamgr config apply --yes --no-rollback")
     wait_for(lambda: "data" in node.run("hamgr config show"), "the new configuration")
 
 

@@ -166,3 +166,11 @@ def assert_uninterrupted(harness: Harness, holder: str, since: Instant = 0) -> N
     record = harness.finish()
     assert record.nodes == [holder]
     assert record.outage(since).ms < MAX_JITTER_MS
+
+
+def original_config(lab: Lab) -> str:
+    """Return the lab's configuration as of the first call. The agents update the file itself."""
+    copy = lab.directory / "original.toml"
+    if not copy.exists():
+        copy.write_text(lab.nodes["n1"].configuration.read_text())
+    return copy.read_text()

@@ -22,6 +22,7 @@ from tests.integration.lab.harness import (
     Harness,
     assert_took_over,
     assert_uninterrupted,
+    original_config,
     run_operation,
     running_lab,
 )
@@ -45,12 +46,12 @@ def restore_configuration(harness: Harness) -> Iterator[None]:
     for node in harness.lab.nodes.values():
         node.wait_agent()
     wait_until(
-        harness.lab, lambda: apply(harness.lab, original_config(harness.lab)).returncode == DONE
+        harness.lab,
+        lambda: (
+            apply(harness.lab, original_config(harness.lab), "n1", "--no-rollback").returncode
+            == DONE
+        ),
     )
-
-
-def original_config(lab: Lab) -> str:
-    return lab.nodes["n1"].configuration.read_text()
 
 
 def free_address(number: int) -> str:
@@ -65,7 +66,16 @@ def write_config(lab: Lab, text: str) -> str:
 
 
 def apply(lab: Lab, text: str, host: str = "n1", *args: str) -> subprocess.CompletedProcess[str]:
-    return lab.hamgr(host, "config", "apply", write_config(lab, text), "--yes", *args)
+    return lab.hamgr(
+        host,
+        "config",
+        "apply",
+        write_config(lab, text),
+        "--yes",
+        "--overwrite",
+        "--allow-removal",
+        *args,
+    )
 
 
 def apply_ok(lab: Lab, text: str, host: str = "n1") -> str:
@@ -75,7 +85,7 @@ def apply_ok(lab: Lab, text: str, host: str = "n1") -> str:
 
 
 def diff(lab: Lab, text: str) -> tuple[int, dict]:
-    result = lab.hamgr("n1", "config", "diff", write_config(lab, text), "--json")
+    result = lab.hamgr("n1", "config", "diff", write_config(lab, text), "--json", "--overwrite")
     return result.returncode, json.loads(result.stdout)
 
 
@@ -159,7 +169,7 @@ def test_removing_clone_waits_for_slow_services_to_stop(harness: Harness) -> Non
     apply_ok(lab, text)
     wait_until(lab, lambda: all(path.exists() for path in state_files))
     output = apply_ok(lab, original_config(lab))
-    assert "lb is removed and stops on n2" in output and "stopping removed services on n2" in output
+    assert "lb is removed and stops on n2" in output
     assert not any(path.exists() for path in state_files), (
         "apply returned before the services stopped"
     )
@@ -270,7 +280,7 @@ def test_invalid_changes_are_rejected_without_effect(harness: Harness) -> None:
         (
             text.replace('interface = "ring1"', 'interface = "nowhere"'),
             REFUSED,
-            "this node cannot use the configuration: app: ",
+            "app: there is no interface nowhere",
         ),
     ):
         result = apply(lab, bad)
@@ -301,7 +311,9 @@ def test_apply_uses_zookeeper_when_agent_is_down(harness: Harness) -> None:
     host = next(name for name in ("n3", "n2") if name != holder)
     lab.nodes[host].stop_agent()
     before = digests(lab)
-    result = apply(lab, original_config(lab).replace('"500ms"', '"400ms"'), host)
+    text = original_config(lab).replace('"500ms"', '"400ms"')
+    assert apply(lab, text, host).returncode == REFUSED
+    result = apply(lab, text, host, "--no-rollback")
     assert result.returncode == DONE, result.stdout + result.stderr
     assert "ZooKeeper, because" in result.stdout and "directly to ZooKeeper" in result.stdout
     wait_until(lab, lambda: digests(lab).isdisjoint(before))
@@ -317,7 +329,9 @@ class ConfirmationPrompt:
     def __init__(self, lab: Lab, host: str, path: str) -> None:
         self._master, slave = pty.openpty()
         self._process = subprocess.Popen(
-            lab._joined(host, [sys.executable, "-m", "hamgr", "config", "apply", path]),
+            lab._joined(
+                host, [sys.executable, "-m", "hamgr", "config", "apply", path, "--overwrite"]
+            ),
             env=lab._environment(host),
             stdin=slave,
             stdout=subprocess.PIPE,

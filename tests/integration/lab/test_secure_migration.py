@@ -88,7 +88,7 @@ def restart_agents(harness: Harness, text: str) -> None:
     """Apply a configuration and restart all agents in maintenance, so that no group moves."""
     lab = harness.lab
     (lab.directory / document.FILE).write_text(text)
-    applied = lab.hamgr(next(iter(lab.nodes)), "config", "apply", "--yes")
+    applied = lab.hamgr(next(iter(lab.nodes)), "config", "apply", "--yes", "--overwrite")
     assert applied.returncode == 0, applied.stdout + applied.stderr
     assert "start" in applied.stdout
     run_operation(harness, next(iter(lab.nodes)), "maintenance", "on")

@@ -27,7 +27,7 @@ def test_database_of_another_node_is_adopted_after_a_switchover() -> None:
 
         file = cluster.lab.nodes["n1"].configuration
         file.write_text(file.read_text() + header + service)
-        cluster.hamgr("n1", "config", "apply", "--yes")
+        cluster.hamgr("n1", "config", "apply", "--yes", "--no-rollback")
 
         # A new service never moves a working group, and the empty database must not be promoted.
         def successor() -> object:

@@ -16,6 +16,7 @@ from hamgr.lab import netns
 from hamgr.lab.lab import Lab
 from hamgr.lab.spec import CLIENT, GROUP, address, namespace
 from tests.integration.field.support import WAIT_S, active_nodes, wait_until
+from tests.integration.lab.harness import original_config
 
 Fields = dict[str, Any]
 
@@ -129,10 +130,19 @@ def succeed(lab: Lab, node: str, *arguments: str) -> str:
 def apply(
     lab: Lab, edit: Callable[[str], str] = str, node: str = "n1"
 ) -> subprocess.CompletedProcess[str]:
-    """Apply an edited copy of the lab's configuration file."""
+    """Apply an edited copy of the lab's original configuration file."""
     file = lab.directory / f"{time.monotonic_ns()}.toml"
-    file.write_text(edit(lab.nodes[node].configuration.read_text()))
-    return lab.hamgr(node, "config", "apply", str(file), "--yes")
+    file.write_text(edit(original_config(lab)))
+    return lab.hamgr(
+        node,
+        "config",
+        "apply",
+        str(file),
+        "--yes",
+        "--overwrite",
+        "--allow-removal",
+        "--no-rollback",
+    )
 
 
 def erase_state(lab: Lab, node: str) -> None:

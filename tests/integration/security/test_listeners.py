@@ -211,7 +211,7 @@ def test_filter_survives_a_flush_and_admits_a_node_that_is_about_to_join(cluster
     first.run("hamgr config apply --yes new.toml")
     wait_for(lambda: connects(newcomer, second, ELECTION_PORT), "the filter to admit the node")
     wait_for(lambda: not connects(third.command(*NOBODY), third, ELECTION_PORT), "the filter")
-    first.run("hamgr config apply --yes")
+    first.run("hamgr config rollback --yes")
     cluster.site.each(lambda node: node.run("systemctl start hamgr-zookeeper-filter"))
     assert not connects(newcomer, second, ELECTION_PORT)
 
@@ -240,7 +240,7 @@ def test_dashboard_on_the_network_needs_a_password(cluster):
     assert apply('password_file = "/etc/hamgr/web/password"') == 0
     assert wait_for(lambda: status("wrong"), "the listener") == 401
     assert status(password) == 200
-    node.run("hamgr config apply --yes")
+    node.run("hamgr config rollback --yes")
 
 
 def test_agent_rejoins_despite_an_interface_name_that_is_not_utf8(cluster):

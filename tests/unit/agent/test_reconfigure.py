@@ -17,7 +17,7 @@ from hamgr.engine.inspect import config_state
 from hamgr.model.effects import Write
 from hamgr.model.events import ConfigurationApplied, Event, RecordRead, WriteAnswered
 from hamgr.model.reasons import Reason
-from hamgr.model.records import CONFIG, PLAN, ConfigRecord
+from hamgr.model.records import CONFIG, PLAN, ConfigRecord, Proposal, Trial
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, Outcome
 from hamgr.ports import ConfigRefusedError, NodeConfig, RefusalCode
@@ -44,6 +44,10 @@ class Harness:
         self.steps: list[str] = []
         self.written: list[Write] = []
         self.outcome = Outcome.DONE
+        self.test_errors: dict[str, str] = {}
+        self.tested: list[str] = []
+        self.excluded: frozenset[str] = frozenset()
+        self.file = ""
         self.refusals: dict[str, str] = {}
         self.state = ConfigState(spec=SPEC, is_leader=is_leader)
         self.calls, self.disk = PendingCalls(), DiskWorker()
@@ -65,6 +69,21 @@ class Harness:
         if reason := self.refusals.get(record.document):
             raise ConfigRefusedError(RefusalCode.NO_INTERFACE, reason)
         return node_config(record, has_former=True)
+
+    def check_proposal(self, proposal: Proposal) -> NodeConfig:
+        return node_config(config(0, proposal.packed), has_former=True)
+
+    async def test(self, config: NodeConfig) -> None:
+        self.tested.append(config.record.document)
+        if error := self.test_errors.get(config.record.document):
+            raise ConfigRefusedError(RefusalCode.SYSTEM_ERROR, error, ["crm"])
+
+    def exclude(self, groups: frozenset[str], reason: str) -> None:
+        self.excluded = groups
+
+    def update_file(self, record: ConfigRecord) -> str:
+        self.file = record.document
+        return ""
 
     async def prepare(self, config: NodeConfig) -> None:
         self.steps.append("prepare")
@@ -285,3 +304,41 @@ def test_apply_replaces_the_record_or_fails_with_a_code(
         with pytest.raises(CommandError, match=refusal or None) as caught:
             run(scenario)
         assert (caught.value.code, progress) == (code, [])
+
+
+def test_proposal_is_tested_once_and_reaches_the_file_only_after_its_trial() -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.read(replace(CURRENT, proposal=Proposal(id="p", by="", packed="new")))
+        await until(lambda: harness.manager.change.proposal == "p")
+        assert not harness.steps
+        harness.read(replace(config(5), trial=Trial(nodes={})))
+        await until(lambda: harness.manager.change.is_on_trial)
+        assert harness.file == "old"
+        harness.read(config(5))
+        await until(lambda: harness.file == "new")
+
+    assert run(scenario).tested == ["new"]
+
+
+def test_failed_test_excludes_the_node_only_if_a_peer_uses_the_revision() -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.test_errors["new"] = "the unit is missing"
+        harness.read(config(5))
+        await until(lambda: "post old, not new" in harness.steps)
+        assert not harness.excluded
+        harness.set_state(peer_digests=(("n2", "new"),))
+        await until(lambda: harness.excluded == {"crm"})
+        harness.test_errors.clear()
+        await until(lambda: "post new" in harness.steps and not harness.excluded)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("stored", [replace(CURRENT, serial=8), replace(config(5), serial=8)])
+def test_rollback_never_overwrites_a_confirmation_or_a_later_revision(stored: ConfigRecord) -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.read(stored)
+        with pytest.raises(CommandError):
+            await harness.manager.apply(replace(config(5, "older"), serial=8), print)
+
+    assert not run(scenario).written

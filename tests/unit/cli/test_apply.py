@@ -99,14 +99,17 @@ def test_configuration_rejected_by_the_agent_counts_as_a_difference(invoke: Invo
     assert "there is no interface ring1" in result.output
 
 
-def test_missing_command_of_a_changed_service_is_a_warning(invoke: Invoke, text: str) -> None:
-    """Without the warning, a misspelled path would go unnoticed until the next failover."""
-    former = text.replace("/usr/local/lib/", "/opt/")
-    result = invoke(document=former, digest=digest(document(former)))
-    assert result.exit_code == 1, result.output
-    warnings = [line for line in result.output.splitlines() if line.endswith("(warning)")]
-    assert len(warnings) > 1 and all("n2" in line for line in warnings), result.output
-    assert any("monitor.command" in line for line in warnings)
+def test_outdated_file_is_refused_and_the_preview_shows_the_lost_line(
+    invoke: Invoke, text: str
+) -> None:
+    result = invoke("--yes", command=apply, document=f"{text}# added later\n")
+    assert result.exit_code == 2 and "-# added later" in result.output.splitlines()
+
+
+def test_yes_does_not_permit_the_removal_of_a_vip(invoke: Invoke, text: str) -> None:
+    newer = f'{text}[group.more]\nnodes = ["n1", "n2"]\nvips = ["10.0.0.222/24"]\n'
+    result = invoke("--yes", "--overwrite", "--json", command=apply, document=newer)
+    assert result.exit_code == 1 and "10.0.0.222" in json.loads(result.output)["reason"]
 
 
 @pytest.mark.parametrize("orphans_on", ["", "n3"])
@@ -115,6 +118,8 @@ def test_services_cannot_be_added_while_removed_services_are_stopping(
 ) -> None:
     """The added service may be the removed one in another group, and would then run twice."""
     former = text[: text.index("[[group.crm.service]]")]
-    result = invoke(orphans_on=orphans_on, document=former, digest=digest(document(former)))
+    result = invoke(
+        "--overwrite", orphans_on=orphans_on, document=former, digest=digest(document(former))
+    )
     message = "cannot add app while removed services are still stopping on n3"
     assert (result.exit_code, message in result.output) == ((2, True) if orphans_on else (1, False))

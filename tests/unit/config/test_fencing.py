@@ -119,7 +119,7 @@ BAD = [
         "not its value",
     ),
     (('lanplus = "1"', 'password_script = "/x"'), "", ""),
-    (("level = 2", "level = 0"), "fence.pdu.level", "from 1"),
+    (("level = 2", "level = 0"), "fence.pdu.level", "at least 1"),
     (("retries = 0", "retries = -1"), "fence.pdu.retries", "write 0"),
     (('timeout = "20s"', 'timeout = "0s"'), "fence.pdu.timeout", "more than 0"),
     (('action = "off"', 'action = "cycle"'), "fence.pdu.action", 'write "reboot" or "off"'),
@@ -129,7 +129,11 @@ BAD = [
         'nodes = ["n2"]',
     ),
     (("[fence.pdu]", "[fence.PDU]"), "fence.PDU", "not a valid name"),
-    (("[fence.pdu]", "[fencing]\nmax_per_hour = 0\n[fence.pdu]"), "fencing.max_per_hour", "from 1"),
+    (
+        ("[fence.pdu]", "[fencing]\nmax_per_hour = 0\n[fence.pdu]"),
+        "fencing.max_per_hour",
+        "at least 1",
+    ),
     (
         ("[fence.pdu]", '[fencing]\ntest_interval = "500d"\n[fence.pdu]'),
         "fencing.test_interval",

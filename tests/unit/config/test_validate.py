@@ -148,7 +148,7 @@ TIMES = [
         '[zookeeper]\nsession_timeout = "500ms"\n[address]',
         10,
         "zookeeper.session_timeout",
-        "at least 1s",
+        "1s",
     ),
     ('lifetime = "2s"', 'lifetime = "2500ms"', 10, "address.lifetime", "whole number of sec"),
     (

@@ -1,0 +1,168 @@
+"""The program that tests a revision with this node's drivers and kernel (rule 36.1).
+
+It runs at normal priority, with the agent's privileges, and changes nothing that is in use. Its
+argument is a private directory with the file REQUEST, in which it creates the file RESULT.
+"""
+
+import errno
+import os
+import pwd
+import socket
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from functools import partial
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any
+
+from msgspec import DecodeError, json
+from msgspec.structs import replace
+
+from hamgr.adapters.net.desired import resolve
+from hamgr.adapters.net.interfaces import NetworkState
+from hamgr.adapters.net.rtnetlink import Rtnetlink
+from hamgr.adapters.net.vip import GroupNetwork
+from hamgr.config.load import parse
+from hamgr.config.network import group_networks
+from hamgr.config.schema import Config
+from hamgr.config.specs import service_configs
+from hamgr.drivers import registry
+from hamgr.drivers.replicated.system import change_user
+from hamgr.drivers.settings import ServiceConfig
+from hamgr.model.types import NodeName
+from hamgr.options.secrets import SecretFileError, read_secret
+
+REQUEST = "request"
+"""A JSON list of the node's name, the text in use, and the new text."""
+RESULT = "result"
+"""A JSON list of the errors."""
+_OUTPUT_BYTES_MAX = 1 << 20
+
+Service = ServiceConfig[Any]
+
+
+def find_errors(old: Config, new: Config, node: NodeName, directory: Path) -> Iterator[str]:
+    """Yield why `node` could not run what `new` changes. Errors that `old` has too are omitted."""
+    yield from _network_errors(old, new, node)
+    before = {each.key: each for each in service_configs(old) if node in each.nodes}
+    ports = {registry.resolve(each.driver).offer(each.settings).port for each in before.values()}
+    for index, service in enumerate(service_configs(new)):
+        former = before.get(service.key)
+        if node not in service.nodes or (former and _tested(former) == _tested(service)):
+            continue
+        if former is not None and former.driver != service.driver:
+            former = None  # A placeholder stood in for the driver.
+        driver = registry.resolve(service.driver)
+        test = partial(_driver_errors, service, former, directory / str(index))
+        errors = (
+            *_secret_errors(service, former),
+            *_listener_errors(service, new, ports),
+            *_run_as(driver.test_user(service.settings), test),
+        )
+        yield from (f"{'/'.join(service.key)}: {error}" for error in errors)
+
+
+def _tested(service: Service) -> object:
+    return service.settings, service.monitor, service.secrets
+
+
+def _network_errors(old: Config, new: Config, node: NodeName) -> Iterator[str]:
+    before, after = group_networks(old, node), group_networks(new, node)
+    vips = {vip.packed for each in (*before.values(), *after.values()) for vip in each.vips}
+    with closing(Rtnetlink()) as netlink:
+        state = NetworkState(netlink, vips)
+
+        def errors(network: GroupNetwork | None) -> set[str]:
+            if network is None or not network.is_member:
+                return set()
+            # The macvlan of a virtual MAC address does not exist before the commit.
+            desired = resolve("", replace(network, virtual_mac=b""), state, {})
+            return {desired.error, desired.missing_link} - {""}
+
+        for name, network in after.items():
+            for error in sorted(errors(network) - errors(before.get(name))):
+                yield f"{name}: {error}"
+
+
+def _secret_errors(service: Service, former: Service | None) -> Iterator[str]:
+    for key, file in service.secrets.items():
+        # Only the agent itself can see its systemd credentials.
+        if file.startswith("/") and (former is None or former.secrets.get(key) != file):
+            try:
+                read_secret(file)
+            except SecretFileError as error:
+                yield f"secrets.{key}: {error}"
+
+
+def _listener_errors(service: Service, config: Config, own_ports: set[int]) -> Iterator[str]:
+    """Bind a new port, because an idle node would otherwise fail only in a failover."""
+    offer = registry.resolve(service.driver).offer(service.settings)
+    if not offer.port or offer.is_database:  # A running database is adopted.
+        return
+    address = ip_address(offer.address)
+    is_vip = any(vip.address.ip == address for each in config.group.values() for vip in each.vips)
+    try:
+        with socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind((offer.address, 0 if offer.port in own_ports else offer.port))
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            yield f"another program uses port {offer.port}; stop it, or choose another port"
+        elif error.errno == errno.EADDRNOTAVAIL and not is_vip:
+            yield f"cannot listen on {address}, which is neither a VIP nor an address of this node"
+
+
+def _driver_errors(service: Service, former: Service | None, directory: Path) -> Iterator[str]:
+    driver = registry.resolve(service.driver)
+    found = list(driver.missing_prerequisites([service]))
+    if not found:
+        found = list(driver.test_settings(service, former.settings if former else None, directory))
+    elif former is not None:
+        known = list(driver.missing_prerequisites([former]))
+        found = [each for each in found if each not in known]
+    return (f"{each.key}: {each.message}; {each.remedy}" for each in found if each.is_error)
+
+
+def _run_as(user: str, test: Callable[[], Iterable[str]]) -> list[str]:
+    """Run a test in a child, as `user` unless that is empty. The child's answer is not trusted."""
+    try:
+        account = pwd.getpwnam(user) if user else None
+    except KeyError:
+        return [f"user {user} does not exist; install the server, or set `user`"]
+    reader, writer = os.pipe()
+    if (child := os.fork()) == 0:
+        try:
+            with open(writer, "wb") as pipe:
+                pipe.write(json.encode(_guarded(account, test)))
+        finally:
+            os._exit(0)
+    os.close(writer)
+    with open(reader, "rb") as answer:
+        output = answer.read(_OUTPUT_BYTES_MAX)
+    os.waitpid(child, 0)
+    try:
+        return json.decode(output, type=list[str])
+    except DecodeError:
+        return ["the driver's test ended without a result"]
+
+
+def _guarded(account: pwd.struct_passwd | None, test: Callable[[], Iterable[str]]) -> list[str]:
+    try:
+        os.chdir("/")
+        if account is not None:
+            change_user(account)
+        return list(test())
+    except Exception as error:  # third-party code can raise anything
+        return [f"the driver cannot test the settings: {error}"]
+
+
+def _main(directory: Path) -> None:
+    node, *texts = json.decode((directory / REQUEST).read_bytes(), type=list[str])
+    old, new = (parse(text, placeholders=True).config for text in texts)
+    assert old is not None and new is not None, "the agent has validated both"
+    (directory / RESULT).write_bytes(json.encode(list(find_errors(old, new, node, directory))))
+
+
+if __name__ == "__main__":
+    _main(Path(sys.argv[1]))

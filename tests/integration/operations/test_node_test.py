@@ -1,0 +1,88 @@
+"""A node's test of a revision, with the real PostgreSQL, HAProxy and NGINX. No cluster runs."""
+
+import asyncio
+import shutil
+import socket
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from hamgr.config.load import parse
+from hamgr.config.specs import service_configs
+from hamgr.daemon.config_programs import run_test
+from hamgr.daemon.config_test import _run_as
+from hamgr.drivers import registry
+
+BASE = """
+cluster = { name = "crm", zookeeper = ["10.0.0.1"], key_file = "/key" }
+node.n1.addresses = ["10.0.0.1"]
+node.n2.addresses = ["10.0.0.2"]
+node.n3.addresses = ["10.0.0.3"]
+[group.crm]
+nodes = ["n1", "n2", "n3"]
+[[group.crm.service]]
+name = "app"
+"""
+
+
+@pytest.fixture
+def directory() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory() as name:
+        shutil.chown(name, "postgres")
+        yield Path(name)
+
+
+def errors(keys: str, directory: Path) -> str:
+    parsed = parse(BASE + keys)
+    assert parsed.config is not None, parsed.errors
+    [service] = service_configs(parsed.config)
+    driver = registry.load(service.driver)
+
+    def test() -> Iterator[str]:
+        return map(str, driver.test_settings(service, None, directory / "0"))
+
+    return "".join(_run_as(driver.test_user(service.settings), test))
+
+
+@pytest.mark.parametrize(
+    ("keys", "cause"),
+    [
+        (
+            'pg_hba = ["hostssl all all 10.0.0.0/8 cert"]\nparameters = { shared_buffers = "1GB", '
+            'shared_preload_libraries = "pg_stat_statements", wal_level = "logical", jit = false }',
+            "",
+        ),
+        ('pg_hba = ["host all all all md5", "host all all all md6"]', "entry 2"),
+        ('parameters.session_preload_libraries = "absent"', "absent"),
+        ('parameters.wal_level = "minimal"', "wal_level"),
+        ('parameters.shared_buffers = "7TB"', "memory"),
+        ('parameters.listen_addresses = "localhost"', "listen_addresses"),
+        ('parameters = { ssl = "on", ssl_cert_file = "/etc/passwd" }', "/etc/passwd"),
+    ],
+)
+def test_postgresql(directory: Path, keys: str, cause: str) -> None:
+    service = f'driver = "postgresql"\npromotable = true\ndata_directory = "{directory}/data"\n'
+    found = errors(service + keys, directory)
+    assert cause in found and bool(found) == bool(cause), found
+    assert not any(directory.iterdir())
+
+
+@pytest.mark.parametrize("driver", ["haproxy", "nginx"])
+def test_proxy_whose_port_is_in_use_and_whose_address_is_elsewhere(
+    directory: Path, driver: str
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as running:
+        keys = f'driver = "{driver}"\nlisten = "192.0.2.1:{running.getsockname()[1]}"\n'
+        keys += 'backends.addresses = ["10.0.0.1:80"]\n'
+        assert not errors(keys, directory)
+        assert "nonsense" in errors(f'{keys}directives = ["nonsense on;"]', directory)
+
+
+def test_only_new_problems_count(directory: Path) -> None:
+    shutil.chown(directory, "root")
+    old = f'{BASE}start = "/opt/missing"\nstop = "/bin/true"\n'
+    [error] = asyncio.run(run_test(directory, "n1", old, old.replace("/bin/true", "/opt/typo")))
+    assert "/opt/typo" in error
+    assert not any(directory.iterdir())

@@ -1,0 +1,99 @@
+"""Which problems a trial blames on a revision, and which revisions it may roll back."""
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.client.trial_rules import Assessment, new_trial
+from hamgr.config.diff import guarded_removals, rollback_obstacle
+from hamgr.config.load import parse
+from hamgr.status.model import (
+    ClusterStatus,
+    GroupRow,
+    Health,
+    NodeRow,
+    NodeState,
+    ProblemCode,
+    degraded,
+    failed,
+    met,
+)
+
+NODES = {"n1": 1, "n2": 1, "n3": 1}
+TEXT = """
+cluster = { name = "crm", zookeeper = ["10.0.0.1"], key_file = "/key" }
+node.n1.addresses = ["10.0.0.1"]
+node.n2.addresses = ["10.0.0.2"]
+node.n3.addresses = ["10.0.0.3"]
+[group.web]
+nodes = ["n1", "n2", "n3"]
+vips = ["10.0.0.101/24"]
+[group.crm]
+nodes = ["n1", "n2"]
+vips = ["10.0.0.100/24"]
+"""
+DATABASE = TEXT + 'service = [{ name = "db", driver = "postgresql", promotable = true }]\n'
+OLD, NEW = parse(TEXT).config, parse(f"{TEXT}priority = 5\n").config
+DOWN = failed(ProblemCode.GROUP_NOT_RUNNING, "crm", "down")
+INELIGIBLE = degraded(ProblemCode.NODE_INELIGIBLE, "crm/n2", "ineligible")
+
+
+def status(*problems, dead="", moving=()):
+    row = NodeRow(name="", state=NodeState.ONLINE, alive=True, voter=True, witness=False)
+    return ClusterStatus(
+        source="agent",
+        source_detail="",
+        cluster="crm",
+        health=Health.UNKNOWN,
+        nodes=tuple(replace(row, name=n, alive=n != dead, incarnation=1) for n in NODES),
+        groups=(GroupRow(name="crm", moving=moving),),
+        problems=problems,
+    )
+
+
+def verdict(before, *after):
+    """Judge one status per second, and healthy ones after those."""
+    assessment = Assessment(OLD, NEW, new_trial(before, NODES))
+    for second, each in enumerate((*after, *[status()] * 20)):
+        assessment.observe(each, second, second)
+        if assessment.has_failed or assessment.has_passed:
+            return "failed" if assessment.has_failed else "passed"
+    return "open"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        (status(), status(DOWN), "failed"),
+        (status(), status(INELIGIBLE), "failed"),
+        (status(), status(failed(ProblemCode.END_TO_END_FAILING, "web/users", "500")), "failed"),
+        (status(INELIGIBLE), status(DOWN), "failed"),
+        (status(DOWN), status(DOWN, INELIGIBLE), "passed"),
+        (status(INELIGIBLE), status(INELIGIBLE), "passed"),
+        (status(), status(replace(INELIGIBLE, subject="web/n2")), "passed"),
+        (status(), status(DOWN, moving=("n2",)), "passed"),
+        (status(), status(DOWN, dead="n1"), "passed"),
+    ],
+)
+def test_problem_that_lasts_twenty_seconds(before, after, expected):
+    assert verdict(before, *[after] * 20) == expected
+
+
+def test_intermittent_and_endless_problems_fail():
+    assert verdict(status(), *[status(DOWN), status(), status()] * 15) == "failed"
+    assert verdict(status(), *[status(DOWN, moving=("n2",))] * 100) == "failed"
+
+
+def test_probe_from_before_the_change_confirms_nothing():
+    stale = (
+        replace(status(), met=(met(ProblemCode.END_TO_END_FAILING, "web/users", age),))
+        for age in range(30)
+    )
+    assert verdict(status(), *stale, *[status(DOWN)] * 15) == "failed"
+
+
+def test_rollback_never_changes_the_members_of_a_database():
+    database = parse(DATABASE).config
+    grown = parse(DATABASE.replace('["n1", "n2"]', '["n1", "n2", "n3"]')).config
+    assert not rollback_obstacle(OLD, NEW)
+    assert rollback_obstacle(OLD, database) and rollback_obstacle(database, grown)
+    assert guarded_removals(database, OLD) and not guarded_removals(OLD, database)
