@@ -145,7 +145,8 @@ class Assessment:
         code, group, node = problem.code, _group(problem), _node(problem)
         is_of_node = node in self._new.node and not problem.is_outage
         was_unknown = problem.state is RequirementState.UNKNOWN and problem.key in self._trial.known
-        if was_unknown or (is_of_node and not self._is_present(node)):
+        is_ordered = code is ProblemCode.GROUP_STOPPED
+        if was_unknown or is_ordered or (is_of_node and not self._is_present(node)):
             return False
         if code not in _OF_GROUP:
             return problem.key not in self._trial.known and (

@@ -1,4 +1,4 @@
-"""Which problems a trial blames on a revision, and which revisions it may roll back."""
+"""Which problems a trial blames on a revision, and which revisions it may roll back (rule 36)."""
 
 import pytest
 from msgspec.structs import replace
@@ -67,6 +67,7 @@ def verdict(before, *after):
         (status(), status(INELIGIBLE), "failed"),
         (status(), status(failed(ProblemCode.END_TO_END_FAILING, "web/users", "500")), "failed"),
         (status(INELIGIBLE), status(DOWN), "failed"),
+        (status(), status(failed(ProblemCode.GROUP_STOPPED, "crm", "by root")), "passed"),
         (status(DOWN), status(DOWN, INELIGIBLE), "passed"),
         (status(INELIGIBLE), status(INELIGIBLE), "passed"),
         (status(), status(replace(INELIGIBLE, subject="web/n2")), "passed"),
