@@ -59,6 +59,7 @@ nav:
       - reference/configuration.md
       - reference/status.md
       - reference/troubleshooting.md
+      - reference/jobs.md
       - reference/import.md
       - reference/http-api.md
       - reference/metrics.md

@@ -18,7 +18,7 @@ from hamgr.config import monitoring, schema
 from hamgr.config.web import WebSettings
 from hamgr.drivers import registry
 from hamgr.drivers.balancer import settings as balancer
-from hamgr.options import values
+from hamgr.options import schedule, values
 from hamgr.options.constraints import TakesEffect, constraints, declared
 
 PAGE = Path(__file__).parent / "reference" / "configuration.md"
@@ -66,6 +66,7 @@ SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Constraint", "colocate_with = [{ ... }]", schema.Constraint),
     ("Service", "[[group.NAME.service]]", schema.Service),
     ("Monitor", "monitor = { ... }", schema.Monitor),
+    ("Job", "[[group.NAME.job]]", schema.Job),
     ("Backends", "backends = { ... }", balancer.Backends),
     ("Backend health check", "health_check = { ... }", balancer.HealthCheck),
 )
@@ -78,6 +79,8 @@ TYPE_NAMES: dict[Any, str] = {
     values.Scalar: "value",
     values.TimeSpan: "duration",
     values.LongTimeSpan: "duration",
+    schedule.Schedule: "string",
+    schedule.TimeZone: "string",
     values.Command: "command",
     values.Plugs: "list or table",
     values.Server: "server",

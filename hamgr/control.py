@@ -13,6 +13,7 @@ from msgspec import Meta, Struct, field
 
 from hamgr.model.drill import DrillResult, DrillStep
 from hamgr.model.event_log import PAGE, Entry
+from hamgr.model.jobs import JobRequest, JobStatus
 from hamgr.model.operation import Checkpoint, Timeout
 from hamgr.model.probes import Expectations, ProbeStatus
 from hamgr.model.records import ConfigRecord, Request
@@ -314,6 +315,7 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     checks: tuple[CheckStatus, ...] = ()
     timeline: Timeline = Timeline()
     web: WebState = field(default_factory=WebState)
+    jobs: tuple[JobStatus, ...] = ()
     drills: tuple[DrillResult, ...] = ()
     """The results of the latest drills, oldest first."""
     peer_statuses: dict[NodeName, str] | None = None
@@ -465,6 +467,15 @@ class DatabaseCommand(_Command, frozen=True, tag="database"):
     node: NodeName
 
 
+class JobCommand(_Command, frozen=True, tag="job"):
+    """Start, query or cancel a run of a job.
+
+    Reply: {"answer": JobReply}. The answer is null if the holder did not respond.
+    """
+
+    request: JobRequest
+
+
 class DrillCommand(_Command, frozen=True, tag="drill"):
     """Execute a step of a drill on a node.
 
@@ -583,6 +594,7 @@ ControlCommand = (
     | ExplainCommand
     | AttributesCommand
     | FenceTestCommand
+    | JobCommand
     | DrillCommand
     | CheckpointCommand
     | DatabaseCommand

@@ -17,6 +17,7 @@ from hamgr.model.drill import DrillReply, DrillResult, DrillStep
 from hamgr.model.effects import NotifyReplicas, RunDevice, RunService, Write
 from hamgr.model.events import Event
 from hamgr.model.heartbeat import Heartbeat
+from hamgr.model.jobs import JobReply, JobRequest, JobStatus
 from hamgr.model.probes import Expectations, ProbeStatus
 from hamgr.model.records import ConfigRecord, Plan, Proposal, Record
 from hamgr.model.spec import ClusterSpec
@@ -98,6 +99,22 @@ class Procedures(Protocol):
 
         Cancellation kills the worker.
         """
+
+
+class Jobs(Protocol):
+    """Runs the scheduled jobs of the groups that this node holds."""
+
+    async def start(self) -> None:
+        """Begin to run jobs."""
+
+    def statuses(self) -> tuple[JobStatus, ...]:
+        """Return all configured jobs."""
+
+    async def call(self, request: JobRequest) -> JobReply | None:
+        """Execute a request on the group's holder. Return None if that does not answer in time."""
+
+    async def close(self) -> None:
+        """End all runs, without waiting for their processes."""
 
 
 class Drills(Protocol):
@@ -710,6 +727,7 @@ class Ports:
     probes: Probes
     drills: Drills
     procedures: Procedures
+    jobs: Jobs
     coordinator: Coordinator
     addresses: Addresses
     deadman: DeadmanPort

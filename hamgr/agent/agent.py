@@ -182,6 +182,7 @@ class Agent:
                 ),
             ).recover,
             fence_test=self._fence_tester.test,
+            job=ports.jobs.call,
             drill=ports.drills.call,
             checkpoint=self._operations.save,
             database=ports.services.operate,
@@ -255,6 +256,7 @@ class Agent:
             ("open the heartbeat sockets", ports.transport.start),
             ("start the ZooKeeper client", ports.coordinator.start),
             ("start the probes", ports.probes.start),
+            ("start the job scheduler", ports.jobs.start),
         )
 
     async def _run_incarnation(self, above: int) -> EndCause:
@@ -455,6 +457,7 @@ class Agent:
         await self._monitor_server.close()
         self._config.close()
         await ports.probes.close()
+        await ports.jobs.close()
         await ports.coordinator.close(CLOSE_S)
         await ports.services.close()
         await ports.devices.close()

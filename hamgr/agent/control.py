@@ -40,6 +40,7 @@ from hamgr.control import (
     ExplainCommand,
     FenceTestCommand,
     FenceTestResult,
+    JobCommand,
     RebuildCommand,
     RecorderCommand,
     RecoverCommand,
@@ -53,6 +54,7 @@ from hamgr.control import (
 )
 from hamgr.engine.inspect import Explanation
 from hamgr.model.drill import DrillReply, DrillStep
+from hamgr.model.jobs import JobReply, JobRequest
 from hamgr.model.operation import Checkpoint
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.types import GroupName, NodeName
@@ -88,6 +90,7 @@ _LongCommand = (
     | RebuildCommand
     | RecoverCommand
     | FenceTestCommand
+    | JobCommand
     | DrillCommand
     | CheckpointCommand
     | DatabaseCommand
@@ -114,6 +117,7 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     apply: Callable[[ConfigRecord, Progress], Awaitable[ConfigRecord]]
     rebuild: Callable[[tuple[NodeName, ...], Progress], Awaitable[str]]
     recover: Callable[[RecoverCommand, Progress], Awaitable[str]]
+    job: Callable[[JobRequest], Awaitable[JobReply | None]]
     drill: Callable[[NodeName, DrillStep], Awaitable[DrillReply | None]]
     checkpoint: Callable[[str, Checkpoint], Awaitable[str]]
     fence_test: Callable[[FenceTestCommand, float, Progress], Awaitable[FenceTestResult]]
@@ -270,6 +274,7 @@ class ControlServer:
                 | DatabaseCommand()
                 | RecoverCommand()
                 | FenceTestCommand()
+                | JobCommand()
                 | DrillCommand()
                 | CheckpointCommand()
             ):
@@ -348,6 +353,8 @@ class ControlServer:
                 return handlers.fence_test(command, min(within_s, WITHIN_S_MAX), progress)
             case CheckpointCommand(operation, checkpoint):
                 return handlers.checkpoint(operation, checkpoint)
+            case JobCommand():
+                return handlers.job(command.request)
             case DrillCommand(node, step):
                 return handlers.drill(node, step)
             case DatabaseCommand(group, service, operation, node):

@@ -92,6 +92,7 @@ class StatusReporter:
             fence_tests=dict(ports.fence_tests.last()),
             fence_test_interval_s=config.fence_test_interval / SECOND,
             databases=ports.services.databases(),
+            jobs=ports.jobs.statuses(),
             drills=ports.drills.results(),
             wall_clock=wall_clock(),
             service_details=ports.services.details(),

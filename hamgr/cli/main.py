@@ -60,6 +60,7 @@ COMMANDS: Mapping[str, Subcommand] = {
     "why-not": Subcommand("hamgr.cli.explain:why_not", "Explain why a group is not on a node."),
     "clear": Subcommand("hamgr.cli.operate:clear", "Clear recorded service failures."),
     "database": Subcommand("hamgr.cli.database:database", "Operate a replicated database."),
+    "job": Subcommand("hamgr.cli.job:job", "List, run and cancel scheduled jobs."),
     "attribute": Subcommand("hamgr.cli.attribute:attribute", "Show or set node attributes."),
     "simulate": Subcommand("hamgr.cli.simulate:simulate", "Predict the effect of a failure."),
     "drill": Subcommand("hamgr.cli.drill:drill", "Inject a real fault and measure the outage."),

@@ -1,11 +1,13 @@
 """Render a cluster status as text. Importing this module loads Rich."""
 
-from collections.abc import Iterator
+import time
+from collections.abc import Iterable, Iterator
 
 from rich.text import Text
 
 from hamgr.cli import overview
 from hamgr.cli.layout import printable, styled_table, wrap
+from hamgr.model.jobs import JobStatus, RunState
 from hamgr.model.types import CheckState, InstanceState, Maintenance
 from hamgr.replication.summary import LAST_FLUSH
 from hamgr.status.formatting import format_duration
@@ -45,6 +47,7 @@ BACKEND_HEADER = (
 )
 CHECK_HEADER = ("CHECK", "KIND", "NODE", "SERVICE", "STATE", "LATENCY")
 PROBE_HEADER = ("PROBE", "FROM", "AGE", "RESULT")
+JOB_HEADER = ("JOB", "SCHEDULE", "NEXT RUN", "LAST SUCCESS", "LATEST RUN")
 UNKNOWN = "?"
 NO_BREAK_SPACE = "\xa0"
 
@@ -61,9 +64,29 @@ def text(status: ClusterStatus, width: int | None = None, *, verbose: bool = Fal
     return styled(status, width, verbose=verbose).plain + "\n"
 
 
+def job_table(jobs: Iterable[JobStatus], width: int | None) -> Text:
+    """Return one row for each job."""
+    return styled_table(JOB_HEADER, [_job_row(job, time.time()) for job in jobs], width)
+
+
+def _job_row(job: JobStatus, now: float) -> Cells:
+    success, latest = job.last_success, "-"
+    if run := max(job.runs, key=lambda run: (run.state is RunState.RUNNING, run.id), default=None):
+        latest = ": ".join(filter(None, (f"{run.state} on {run.node}", run.message)))
+    return [
+        job.subject,
+        job.schedule or "on request",
+        f"in {format_duration(max(0, job.next_at - now))}" if job.next_at else "-",
+        f"{format_duration(max(0, now - success.ended_at))} ago" if success else "never",
+        latest,
+    ]
+
+
 def _sections(status: ClusterStatus, width: int | None, verbose: bool) -> Iterator[Text]:
     yield overview.verdict(status, width, verbose=verbose)
     yield from (_details if verbose else overview.tables)(status, width)
+    if status.jobs:
+        yield job_table(status.jobs, width)
     if status.requests:
         yield _paragraph([f"pending requests: {'; '.join(status.requests)}"], width)
     if status.notes:

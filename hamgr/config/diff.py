@@ -315,7 +315,7 @@ def _differ(old: Any, new: Any, path: KeyPath) -> Iterator[tuple[KeyPath, Any, A
     if isinstance(old, dict) and isinstance(new, dict):
         for key in dict.fromkeys((*old, *new)):
             yield from _differ(old.get(key), new.get(key), (*path, key))
-    elif path[-1:] == ("service",) and old != new:
+    elif len(path) == 3 and path[0] == "group" and path[2] in ("service", "job") and old != new:
         before, after = _by_name(old), _by_name(new)
         if list(before) != list(after) and {*before} == {*after}:
             yield (*path, "order"), list(before), list(after)

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct, structs
 
-from hamgr.config.schema import Config
+from hamgr.config.schema import Config, Job
 from hamgr.options.issues import Issues, KeyPath
 from hamgr.options.permissions import unsafe_command
 from hamgr.options.secrets import SecretFileError, read_secret
@@ -12,19 +12,19 @@ from hamgr.options.values import Command
 
 
 def check_service_secrets(config: Config, issues: Issues) -> None:
-    """Warn about each secret of a service that this machine cannot read.
+    """Warn about each secret of a service or a job that this machine cannot read.
 
     This is no error, because only the nodes of the service's group need the file.
     """
     for name, group in config.group.items():
-        for path, service in issues.items(("group", name, "service"), group.service):
-            for key, file in service.secrets.items():
-                try:
-                    read_secret(file)
-                except SecretFileError as error:
-                    issues.warn(
-                        (*path, "secrets", key), f"the service cannot start on this node: {error}"
-                    )
+        for kind in ("service", "job"):
+            for path, table in issues.items(("group", name, kind), getattr(group, kind)):
+                for key, file in table.secrets.items():
+                    try:
+                        read_secret(file)
+                    except SecretFileError as error:
+                        text = f"the {kind} cannot start on this node: {error}"
+                        issues.warn((*path, "secrets", key), text)
 
 
 def check_commands(config: Config, issues: Issues) -> None:
@@ -38,6 +38,8 @@ def _commands(value: object, path: KeyPath) -> Iterator[tuple[KeyPath, Command]]
     match value:
         case Command():
             yield path, value
+        case Job() if value.user != "root":
+            pass  # An application's user usually owns its scripts.
         case Struct():
             for info in structs.fields(value):
                 is_inlined = info.name == getattr(value, "INLINE", "")

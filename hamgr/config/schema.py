@@ -40,6 +40,7 @@ from hamgr.options.constraints import (
     Range,
 )
 from hamgr.options.issues import Issues, KeyPath, closest_match
+from hamgr.options.schedule import Schedule, TimeZone
 from hamgr.options.values import (
     Address,
     Command,
@@ -438,6 +439,37 @@ def _driver_name(table: dict[str, Any]) -> object:
     return registry.DEFAULT_DRIVER
 
 
+class Job(Struct, frozen=True, kw_only=True):
+    """A command that runs on the holder of its group, and never twice at the same time. See
+    [Scheduled jobs](jobs.md).
+    """
+
+    name: Annotated[str, Meta(examples=['"mail"'])]
+    """Name of the job, unique within its group."""
+    command: Annotated[Command, Meta(examples=['"/usr/local/lib/app/send-mail"'])]
+    """The command. Exit status 0 means success."""
+    schedule: Schedule = Schedule("")
+    """The five fields of cron, such as `"30 2 * * *"`; one of `"@hourly"`, `"@daily"`, `"@weekly"`,
+    `"@monthly"` and `"@yearly"`; or an interval, such as `"every 30s"`. Without a schedule, only
+    `hamgr job run` starts the job."""
+    time_zone: TimeZone = TimeZone("UTC")
+    """Time zone of a cron schedule, such as `"Europe/Berlin"`."""
+    user: str = "root"
+    """User that runs the command."""
+    timeout: LongTimeSpan = LongTimeSpan(3600 * SECOND)
+    """Time after which a run is stopped and has failed. `"0s"` means no limit."""
+    catch_up: bool = False
+    """Run once as soon as possible if a run was interrupted, or if scheduled times passed while the
+    group was down or in maintenance. The command must tolerate being repeated."""
+    retry_after: TimeSpan = TimeSpan(0)
+    """Time after which a failed run is repeated. `"0s"` waits for the next scheduled time."""
+    environment: dict[str, str] = field(default_factory=dict)
+    """Environment variables for the command."""
+    secrets: dict[str, str] = field(default_factory=dict)
+    """Secret values, written as for a [service](#service). The command receives `password` as
+    `HAMGR_SECRET_PASSWORD`."""
+
+
 class Constraint(Struct, frozen=True, kw_only=True):
     """An entry of `colocate_with` or `anti_colocate_with`. The string `"db"` is short for a table
     with only `group`.
@@ -513,6 +545,8 @@ class Group(Struct, frozen=True, kw_only=True):
     """Groups that must be active before this group starts. Their failure does not stop it."""
     service: tuple[Service, ...] = ()
     """Services of the group, in start order. See [Service](#service)."""
+    job: tuple[Job, ...] = ()
+    """Commands that the holder runs on a schedule or on request. See [Job](#job)."""
 
     def tracked_checks(self, checks: Mapping[str, Check]) -> dict[str, Check]:
         """Return those of `checks` that the group tracks, and the check of its gateway."""

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from hamgr.config.jobs import check_jobs
 from hamgr.config.monitoring import check_addresses, check_consul
 from hamgr.config.probes import check_probes
 from hamgr.config.schema import Config, Fence, Group, Service, WatchdogSettings
@@ -211,10 +212,7 @@ def _driver_capabilities(service: Service, path: KeyPath, issues: Issues) -> Non
             f'driver "{service.driver}" cannot pass secrets to its services; remove the key, and '
             "let the service read them itself, for example with LoadCredential= in its unit",
         )
-    for key, file in service.secrets.items():
-        if not (key.isascii() and key.isidentifier()):
-            issues.error((*path, "secrets", key), "is not a valid name; use letters, digits and _")
-        _secret_location(file, (*path, "secrets", key), issues)
+    _named_secrets(service.secrets, path, issues)
     monitor = service.monitor
     if monitor is not None and monitor.command and not driver.accepts_monitor_command:
         issues.error(
@@ -382,6 +380,13 @@ def _secrets(fence: Fence, path: KeyPath, issues: Issues) -> None:
             _secret_location(file, here, issues)
 
 
+def _named_secrets(secrets: dict[str, str], path: KeyPath, issues: Issues) -> None:
+    for key, file in secrets.items():
+        if not (key.isascii() and key.isidentifier()):
+            issues.error((*path, "secrets", key), "is not a valid name; use letters, digits and _")
+        _secret_location(file, (*path, "secrets", key), issues)
+
+
 def _secret_location(file: str, path: KeyPath, issues: Issues) -> None:
     if not file.startswith(("/", CREDENTIAL_PREFIX, CREDENTIAL_SCHEME)):
         issues.error(
@@ -537,9 +542,11 @@ def _group(config: Config, group: Group, path: KeyPath, issues: Issues) -> None:
                 f'"{rule}" is not valid: {sign} must be followed by a number, as in "{sign} 100"',
             )
     check_services(group, path, issues)
+    for here, job in issues.items((*path, "job"), group.job):
+        _named_secrets(job.secrets, here, issues)
     if group.mode == "clone":
         _clone(group, path, issues)
-    if not group.vips and not group.service and not issues.rejected_below(path):
+    if not (group.vips or group.service or group.job) and not issues.rejected_below(path):
         issues.error(
             path,
             "has neither vips nor a service, so there is nothing to move; "
@@ -745,6 +752,7 @@ def check(config: Config, issues: Issues) -> None:
     _names(config, issues)
     check_policies(config, issues)
     check_probes(config, issues)
+    check_jobs(config, issues)
 
 
 def _node_names(config: Config, issues: Issues) -> None:
@@ -775,6 +783,8 @@ def _names(config: Config, issues: Issues) -> None:
             ((*path, "name"), service.name)
             for path, service in issues.items(("group", name, "service"), group.service)
         ]
+        jobs = issues.items(("group", name, "job"), group.job)
+        named += [((*path, "name"), job.name) for path, job in jobs]
     for path, name in named:
         if not _NAME.fullmatch(name):
             issues.error(

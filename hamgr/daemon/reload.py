@@ -15,6 +15,7 @@ from hamgr.config.diff import (
     removed_voters,
     unsupported_changes,
 )
+from hamgr.config.jobs import job_configs
 from hamgr.config.keys import read_keys
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.local_files import check_commands
@@ -24,6 +25,7 @@ from hamgr.config.schema import Config
 from hamgr.config.specs import service_configs
 from hamgr.config.validate import check_files, check_secrets
 from hamgr.drivers.manager import missing_capabilities
+from hamgr.drivers.settings import JobConfig
 from hamgr.model.records import ConfigRecord, Plan
 from hamgr.model.types import GroupName, NodeName
 from hamgr.options.issues import ConfigIssue, Issues
@@ -42,6 +44,7 @@ class LoadedConfig(NodeConfig):
     """A NodeConfig together with the complete settings, which the adapters need."""
 
     probes: ProbePlan
+    jobs: tuple[JobConfig, ...]
     config: Config
     merged: Config
     """`config` plus the groups and services of former configurations."""
@@ -60,6 +63,7 @@ def loaded_config(
         fence_test_interval=int(config.fencing.test_interval),
         web_token_file=config.web.token_file,
         probes=probe_plan(config),
+        jobs=job_configs(config),
         config=config,
         merged=merged,
     )

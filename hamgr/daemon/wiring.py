@@ -38,6 +38,7 @@ from hamgr.attributes.persistence import FILE, AttributeFile, FileCopy, boot_id
 from hamgr.attributes.replication import SharedAttributes
 from hamgr.checks.prober import Prober
 from hamgr.config.diff import changed_groups, groups_exempt_from_cleanup, missing_maintenance_items
+from hamgr.config.jobs import job_configs
 from hamgr.config.keys import read_keys
 from hamgr.config.load import digest, read
 from hamgr.config.network import group_network, group_networks, local_vip
@@ -57,6 +58,9 @@ from hamgr.drivers.manager import DriverManager
 from hamgr.engine.cleanup import kill_delay
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import cluster_topology, is_service_up, may_be_in_maintenance
+from hamgr.jobs.execution import Launcher
+from hamgr.jobs.records import JobRecords
+from hamgr.jobs.scheduler import JobScheduler
 from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.events import Event, RecordRead
 from hamgr.model.records import ConfigRecord, MemberRecord, Plan, Proposal, member_path
@@ -110,6 +114,7 @@ class Adapters:
         )
         self.transport.add = gossip.add
         self.peer_status = PeerStatusExchange(self.transport.channel)
+        job_records = JobRecords()
         drill_results = DrillResults()
         self._current_engine: Callable[[], Engine | None] = lambda: None
         self.addresses = create_addresses(startup, post, self._interfaces_changed, self._is_managed)
@@ -128,8 +133,10 @@ class Adapters:
             attributes=attributes,
             fence_tests=self.fence_tests,
             drills=drill_results,
+            jobs=job_records,
         )
         drill_results.publish = self.coordinator.drills_changed
+        job_records.publish = self.coordinator.jobs_changed
         attributes.set_admitted(False)
         attributes.publish = self.coordinator.attributes_changed
         self.fence_tests.publish = self.coordinator.fence_tests_changed
@@ -143,6 +150,10 @@ class Adapters:
         self.watchdog = KernelWatchdog(startup.run_dir)
         self._configure_watchdog()
         self.drivers = create_drivers(startup, post, attributes)
+        launcher = Launcher(config.cluster.name, startup.run_dir / "job-runs")
+        self.jobs = JobScheduler(startup.node, job_records, launcher, self.transport.channel)
+        self.jobs.configure(job_configs(config))
+        self.drivers.jobs = self.jobs
         self.prober = Prober(
             startup.node,
             probe_plan(config),
@@ -173,6 +184,7 @@ class Adapters:
             probes=self.prober,
             drills=self.drills,
             procedures=self._procedures,
+            jobs=self.jobs,
             coordinator=self.coordinator,
             addresses=self.addresses,
             deadman=self.deadman,
@@ -201,7 +213,7 @@ class Adapters:
             return engine is not None and is_service_up(engine, group, service)
 
         self.drivers.set_topology_source(topology)
-        self.prober.topology = topology
+        self.prober.topology = self.jobs.topology = topology
         self.drivers.checks.is_service_up = is_up
         self._current_engine = current_engine
 
@@ -279,6 +291,7 @@ class Adapters:
         assert isinstance(config, LoadedConfig)
         self.config, self._merged, self._text = config.config, config.merged, config.record.document
         self.prober.plan = config.probes
+        self.jobs.configure(config.jobs)
         self.service_certificates.configure(service_certificates(self.config, self._node))
         self.fence_tests.configure(fence_device_digests(self.config))
         self._configure_watchdog()
@@ -383,7 +396,8 @@ class Adapters:
         limit = self._merged.stop_within(name) if name in self._merged.group else 0
         if not limit:
             return KillRule()
-        return KillRule(kill_delay(limit), self.drivers.control_groups(name))
+        paths = (*self.drivers.control_groups(name), *self.jobs.control_groups(name))
+        return KillRule(kill_delay(limit), paths)
 
 
 class _Runtime:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar, Generic, NamedTuple
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol
 
 from msgspec import Struct
 
@@ -35,6 +35,7 @@ from hamgr.drivers.settings import (
     ACTIONS,
     BackendUse,
     Diagnosis,
+    JobConfig,
     Monitor,
     Offer,
     ServiceConfig,
@@ -43,6 +44,7 @@ from hamgr.drivers.settings import (
 )
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import ServiceAnswered, ServiceScored
+from hamgr.model.jobs import JobStatus
 from hamgr.model.topology import ClusterTopology
 from hamgr.model.types import SECOND, Duration, GroupName, NodeName, ObservedState
 from hamgr.options.issues import Issues
@@ -68,6 +70,16 @@ class ActionResult(NamedTuple):
     STARTED has left a working replica, which is demoted but not restarted."""
     reason: str = ""
     """Explanation for logs and `hamgr status`."""
+
+
+class LocalJobs(Protocol):
+    """The part of the job scheduler that `DriverContext` uses."""
+
+    def start_job(self, group: GroupName, name: str, arguments: Sequence[str] = ()) -> str:
+        """Queue a run on this node. Return the refusal, or ""."""
+
+    def status(self, group: GroupName, name: str) -> JobStatus | None:
+        """Return one job, or None if it is not configured."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,6 +109,17 @@ class DriverContext:
     """Returns the cluster keys, the signing key first. Derive keys of your own from them."""
     summary: Callable[[ServiceKey], Summary | None] = lambda service: None
     """Returns the state of a replicated database of any driver, or None if it is unknown."""
+    scheduler: Callable[[], LocalJobs | None] = lambda: None
+
+    def start_job(self, group: GroupName, name: str, arguments: Sequence[str] = ()) -> str:
+        """Queue a run of a job, whose group must be up on this node. Return the refusal, or ""."""
+        jobs = self.scheduler()
+        return AGENT_STOPPING if jobs is None else jobs.start_job(group, name, arguments)
+
+    def job(self, group: GroupName, name: str) -> JobStatus | None:
+        """Return the latest runs of a job on all nodes, or None if it is not configured."""
+        jobs = self.scheduler()
+        return None if jobs is None else jobs.status(group, name)
 
     def environment(self, effect: RunService) -> dict[str, str]:
         """Return the HAMGR_* variables that describe an action to a command."""
@@ -207,6 +230,11 @@ class Driver(ABC, Generic[SettingsT]):
     def offer(cls, settings: SettingsT) -> Offer:
         """Return what a service provides to clients, so that hamgr can verify it."""
         return Offer()
+
+    @classmethod
+    def jobs(cls, service: ServiceConfig[SettingsT]) -> Iterable[JobConfig]:
+        """Return the jobs that a valid service implies. Begin their names with the service's."""
+        return ()
 
     @classmethod
     def backend_use(cls, settings: SettingsT) -> BackendUse | None:

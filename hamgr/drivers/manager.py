@@ -20,7 +20,14 @@ from hamgr.attributes.store import SCORE_PREFIX, Attributes, Lifetime
 from hamgr.checks.manager import CheckManager
 from hamgr.control import Attribute, AttributesCommand
 from hamgr.drivers import registry
-from hamgr.drivers.base import ActionResult, Driver, DriverContext, answer, internal_error
+from hamgr.drivers.base import (
+    ActionResult,
+    Driver,
+    DriverContext,
+    LocalJobs,
+    answer,
+    internal_error,
+)
 from hamgr.drivers.draining import Draining
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import ACTIONS, DriversConfig, ServiceConfig, ServiceKey
@@ -82,6 +89,7 @@ class DriverManager:
         self._topology: Callable[[], ClusterTopology] = partial(single_node_topology, node)
         self.keys: tuple[bytes, ...] = (os.urandom(32),)
         """The cluster keys. Until they are set, no peer can verify what the drivers sign."""
+        self.jobs: LocalJobs | None = None
         self._cgroup_mount = cgroup.mount_point()
         self._drivers: dict[str, Driver[Any]] = {}
         self._running: dict[int, str] = {}
@@ -383,6 +391,7 @@ class DriverManager:
             secrets=self._secrets,
             cluster_keys=lambda: self.keys,
             summary=self._summary,
+            scheduler=lambda: self.jobs,
             state_dir=self._state_dir / driver,
             run_dir=self._run_dir / driver,
         )

@@ -8,7 +8,7 @@ from typing import Any
 
 from hamgr.adapters.process.masking import masked
 from hamgr.adapters.runtime.periodic import PeriodicTask
-from hamgr.drivers.settings import ServiceConfig
+from hamgr.drivers.settings import JobConfig, ServiceConfig
 from hamgr.options.secrets import SecretFileError, read_secret
 
 log = logging.getLogger(__name__)
@@ -31,7 +31,7 @@ class ServiceSecrets:
         self._reader: threading.Thread | None = None
         self._refresh = PeriodicTask(REFRESH_S, self._start_reader)
 
-    async def load(self, services: Iterable[ServiceConfig[Any]]) -> None:
+    async def load(self, services: Iterable[ServiceConfig[Any] | JobConfig]) -> None:
         """Read the secrets of these services now and periodically. Waits at most READ_TIMEOUT_S.
 
         A secret that has become unreadable keeps its cached value.
@@ -47,12 +47,12 @@ class ServiceSecrets:
             self._start_reader()
             await asyncio.sleep(_POLL_S)
 
-    def values(self, service: ServiceConfig[Any]) -> dict[str, str]:
+    def values(self, service: ServiceConfig[Any] | JobConfig) -> dict[str, str]:
         """Return the secrets of a service by name, omitting those that could not be read."""
         known = self._values
         return {name: known[path] for name, path in service.secrets.items() if path in known}
 
-    def error(self, service: ServiceConfig[Any]) -> str:
+    def error(self, service: ServiceConfig[Any] | JobConfig) -> str:
         """Return why a secret of the service is missing from `values`, or "" if none is."""
         for name, path in service.secrets.items():
             if path not in self._values:

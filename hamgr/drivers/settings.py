@@ -129,6 +129,25 @@ class DriversConfig:
     checks: ChecksConfig = field(default_factory=ChecksConfig)
 
 
+class JobConfig(Struct, frozen=True, kw_only=True):
+    """A job of the file or of a driver. `config.schema.Job` describes the shared fields."""
+
+    group: GroupName
+    name: str
+    command: tuple[str, ...]
+    user: str = "root"
+    schedule: str = ""
+    time_zone: str = "UTC"
+    timeout: Duration = 0
+    catch_up: bool = False
+    runs_at_once: bool = False
+    """A job that has never run does not wait for its first scheduled time."""
+    retry_after: Duration = 0
+    stdin: str = ""
+    environment: Mapping[str, str] = {}
+    secrets: Mapping[str, str] = {}
+
+
 class Diagnosis(NamedTuple):
     """A problem that a driver found with a service on the local node."""
 

@@ -9,6 +9,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from hamgr.control import AgentStatus, OutageCause
+from hamgr.model.jobs import RunState
 from hamgr.model.types import CheckState, InstanceState
 from hamgr.monitoring.anomalies import SIGNALS
 from hamgr.monitoring.collector import Collector, Observation
@@ -22,6 +23,7 @@ from hamgr.status.model import (
 
 _GROUP, _LINK, _CHECK = ("group",), ("peer", "ring"), ("check", "group", "service")
 _SERVICE = ("group", "service")
+_JOB = ("group", "name")  # Prometheus reserves the label "job".
 _BACKEND = (*_SERVICE, "backend")
 
 
@@ -60,6 +62,10 @@ class Family(Enum):
     CHECK_SAMPLES_TOTAL = "Samples of the health check.", _CHECK
     CHECK_FAILURES_TOTAL = "Failed samples of the health check.", _CHECK
     CHECK_DURATION_SECONDS_TOTAL = "The total duration of the health check's samples.", _CHECK
+    JOB_RUNNING = "1 if the job runs on any node.", _JOB
+    JOB_FAILED = "1 if a run of the job has failed since its last success.", _JOB
+    JOB_LAST_SUCCESS_TIMESTAMP_SECONDS = "When the last successful run ended, or 0.", _JOB
+    JOB_LAST_DURATION_SECONDS = "The duration of the last successful run.", _JOB
     ANOMALIES = "The number of anomalous series of a signal on this node.", ("signal",)
     BROKEN_INTEGRATIONS = "The number of configured integrations that could not start.", ()
     ALERT_FAILURES_TOTAL = "Failed attempts to deliver a notice.", ()
@@ -100,6 +106,7 @@ def current_values(collector: Collector) -> Iterator[Value]:
     yield from _node_values(observation, agent)
     yield from _group_values(status)
     yield from _check_values(agent)
+    yield from _job_values(status)
     for group in status.groups:
         for cause in OutageCause:
             if cause is not OutageCause.UNKNOWN:
@@ -166,6 +173,17 @@ def _backend_values(backend: BackendStatus, labels: tuple[str, ...]) -> Iterator
         Family.BACKEND_RESPONSE_TIME_SECONDS: None if time_ms is None else time_ms / 1000,
     }
     return (Value(family, value, labels) for family, value in values.items() if value is not None)
+
+
+def _job_values(status: ClusterStatus) -> Iterator[Value]:
+    for job in status.jobs:
+        labels, last = (job.group, job.name), job.last_success
+        is_running = any(run.state is RunState.RUNNING for run in job.runs)
+        yield Value(Family.JOB_RUNNING, is_running, labels)
+        yield Value(Family.JOB_FAILED, job.failure is not None, labels)
+        yield Value(Family.JOB_LAST_SUCCESS_TIMESTAMP_SECONDS, last.ended_at if last else 0, labels)
+        if last is not None:
+            yield Value(Family.JOB_LAST_DURATION_SECONDS, last.ended_at - last.started_at, labels)
 
 
 def _check_values(agent: AgentStatus) -> Iterator[Value]:

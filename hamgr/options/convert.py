@@ -23,7 +23,7 @@ from msgspec import NODEFAULT, Meta, Struct
 from msgspec.structs import FieldInfo, fields
 
 from hamgr.model.spec import FORBIDDEN, MANDATORY
-from hamgr.options import values
+from hamgr.options import schedule, values
 from hamgr.options.constraints import constraints, declared
 from hamgr.options.issues import Issues, KeyPath, closest_match, dotted
 
@@ -260,6 +260,8 @@ _LEAVES: dict[Any, Callable[[object], Any]] = {
     values.Server: values.Server.parse,
     values.Address: values.parse_address,
     values.Interface: values.parse_interface,
+    schedule.Schedule: schedule.parse_schedule,
+    schedule.TimeZone: schedule.parse_time_zone,
 }
 _EMPTY: dict[Any, Any] = {
     str: "",

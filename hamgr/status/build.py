@@ -26,6 +26,7 @@ from hamgr.model.types import (
 from hamgr.ports import WatchdogStatus
 from hamgr.status import peers
 from hamgr.status.inputs import ClusterRecords, StatusInputs
+from hamgr.status.jobs import job_rows
 from hamgr.status.model import (
     ClusterStatus,
     GroupRow,
@@ -66,6 +67,7 @@ def build_status(inputs: StatusInputs) -> ClusterStatus:
         node=agent.node if agent is not None else local.node if local is not None else None,
         nodes=nodes,
         groups=groups,
+        jobs=job_rows(inputs),
         notes=tuple(find_notes(inputs, nodes, groups)),
         counters=agent.counters if agent is not None else {},
         last_failover=min(_failovers(inputs), key=lambda each: each.ago_s, default=None),

@@ -60,6 +60,8 @@ class ProblemCode(StrEnum):
     SERVICE_NOT_INSTALLED = auto()
     NO_BACKEND = auto()
     CHECK_FAILING = auto()
+    JOB_FAILED = auto()
+    JOB_OVERDUE = auto()
     DEADMAN_MISSING = auto()
     WATCHDOG_MISSING = auto()
     KILL_UNAVAILABLE = auto()
@@ -323,6 +325,14 @@ DESCRIPTIONS = {
     ProblemCode.CHECK_FAILING: Description(
         "Each health check passes. One with a weight passes on at least one node.",
         "repair the target of the check, or correct its settings",
+    ),
+    ProblemCode.JOB_FAILED: Description(
+        "No run of a scheduled job has failed since its last success.",
+        "read the job's journal on that node, remove the cause, and run `hamgr job run`",
+    ),
+    ProblemCode.JOB_OVERDUE: Description(
+        "Each scheduled job has succeeded at one of its last two scheduled times.",
+        "see `hamgr job list` for a hung or interrupted run, and run `hamgr job run`",
     ),
     ProblemCode.DEADMAN_MISSING: Description(
         "The deadman guards each node.",

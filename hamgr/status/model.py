@@ -11,6 +11,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from hamgr.control import OutageCause
+from hamgr.model.jobs import JobStatus
 from hamgr.model.probes import ProbeReply as ProbeReply
 from hamgr.model.probes import ProbeStatus
 from hamgr.model.types import (
@@ -277,6 +278,7 @@ class ClusterStatus(Struct, frozen=True, kw_only=True):
     """The number of additional voters that can fail before the majority is lost."""
     nodes: tuple[NodeRow, ...] = ()
     groups: tuple[GroupRow, ...] = ()
+    jobs: tuple[JobStatus, ...] = ()
     requests: tuple[str, ...] = ()
     """Operator requests that the leader has not completed."""
     recent_logs: tuple[JournalEntry, ...] = ()

@@ -12,6 +12,7 @@ from hamgr.model.spec import GroupSpec
 from hamgr.model.types import NodeName
 from hamgr.status.codes import DESCRIPTIONS
 from hamgr.status.inputs import StatusInputs
+from hamgr.status.jobs import job_findings
 from hamgr.status.model import (
     SEVERITIES,
     GroupRow,
@@ -32,7 +33,11 @@ def evaluate(
 ) -> list[Requirement]:
     """Return one entry for each code and subject: the worst first, and those that are met last."""
     found: dict[Key, Requirement] = {}
-    for finding in (*find_problems(inputs, nodes, groups), *probe_findings(inputs, groups)):
+    for finding in (
+        *find_problems(inputs, nodes, groups),
+        *probe_findings(inputs, groups),
+        *job_findings(inputs, groups),
+    ):
         key = finding.code, finding.subject
         found[key] = _combine(found[key], finding) if key in found else finding
     for code, subject in _required(inputs, nodes, groups):

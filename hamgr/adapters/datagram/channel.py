@@ -32,6 +32,7 @@ class Topic(IntEnum):
     REPORT = 2
     OPERATION = 3
     COMPLAINT = 4
+    JOB = 10
 
 
 class _Peer:

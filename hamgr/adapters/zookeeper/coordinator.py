@@ -32,6 +32,7 @@ from hamgr.adapters.zookeeper.records import (
     ATTRIBUTES,
     DRILLS,
     FENCE_TESTS,
+    JOBS,
     RecordCodec,
     RecordRejectedError,
     UnwritableRecordError,
@@ -84,13 +85,13 @@ class ZooKeeper:
         attributes: Owner | None = None,
         fence_tests: Owner | None = None,
         drills: Owner | None = None,
+        jobs: Owner | None = None,
     ) -> None:
         """`hosts` are "host:port" strings. Raises ValueError if `cluster` is not a valid znode
         name.
 
         The member records of `nodes` are posted even if they do not exist. `macs` returns this
-        node's MAC addresses for its session record. `attributes`, `fence_tests` and `drills` manage
-        the shared records of node attributes, fence tests and drill results.
+        node's MAC addresses for its session record. Each `Owner` manages a set of shared records.
         """
         self._member_paths = tuple(member_path(name) for name in nodes)
         self._post = post
@@ -121,6 +122,7 @@ class ZooKeeper:
                 (ATTRIBUTES, attributes),
                 (FENCE_TESTS, fence_tests),
                 (DRILLS, drills),
+                (JOBS, jobs),
             )
             if owner is not None
         }
@@ -198,6 +200,10 @@ class ZooKeeper:
     def drills_changed(self, name: str) -> None:
         """Schedule a write of the drill record `name`, if it needs one."""
         self._touch(DRILLS, name)
+
+    def jobs_changed(self, name: str) -> None:
+        """Schedule a write of the job record `name`, if it needs one."""
+        self._touch(JOBS, name)
 
     def _touch(self, folder: str, name: str) -> None:
         if folder in self._shared:

@@ -32,6 +32,7 @@ from hamgr.model.codec import (
     parse_json,
     record_type,
 )
+from hamgr.model.jobs import JobHistory
 from hamgr.model.records import CONFIG, REQUESTS, ROOT, Root
 from hamgr.model.types import NodeName, Rejection
 
@@ -40,6 +41,8 @@ ATTRIBUTES = "attributes"
 """The parent of the attribute records: one per node, and one for the whole cluster."""
 DRILLS = "drills"
 """The parent of the record with the results of the latest drills."""
+JOBS = "jobs"
+"""The parent of the records with the latest runs: one per job."""
 FENCE_TESTS = "fence-tests"
 """The parent of the fence test records: one per node that has passed a test."""
 
@@ -232,6 +235,8 @@ def _decode(path: str, body: bytes) -> Any:
         return record_of(fields)
     if folder == DRILLS:
         return msgspec.convert(fields, type=StoredResults)
+    if folder == JOBS:
+        return msgspec.convert(fields, type=JobHistory)
     if folder == SESSIONS:
         return msgspec.convert(fields, type=AgentSession)
     raise msgspec.ValidationError("no record belongs at this path")

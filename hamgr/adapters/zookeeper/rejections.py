@@ -20,6 +20,7 @@ from hamgr.adapters.zookeeper.records import (
     ATTRIBUTES,
     DRILLS,
     FENCE_TESTS,
+    JOBS,
     SESSIONS,
     RecordRejectedError,
 )
@@ -39,7 +40,7 @@ AUDIT_S = 300.0
 """The interval at which the records that no agent watches are verified."""
 REPORTED_MAX = 10
 """The most records to report, and to log per REMEMBER_S. An intruder could create thousands."""
-_REMOVABLE = (REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, DRILLS, FENCE_TESTS)
+_REMOVABLE = (REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, DRILLS, FENCE_TESTS, JOBS)
 _FAILURES = (NotSent, NotAnswered, KazooException)
 
 

@@ -15,6 +15,7 @@ from hamgr.adapters.zookeeper.records import (
     ATTRIBUTES,
     DRILLS,
     FENCE_TESTS,
+    JOBS,
     PLACEHOLDER,
     SESSIONS,
     AgentSession,
@@ -36,7 +37,7 @@ from hamgr.ports import FenceTestRecord
 
 BASE = "/hamgr"
 FIXED = (ROOT, LEADER, PLAN, CONFIG)
-FOLDERS = (MEMBERS, REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, FENCE_TESTS, DRILLS)
+FOLDERS = (MEMBERS, REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, FENCE_TESTS, DRILLS, JOBS)
 _DIGITS_MAX = 18
 """The maximum length of a history entry's numeric name. Longer names are ignored."""
 

@@ -50,6 +50,8 @@ class Unit(Struct, frozen=True, kw_only=True):
     """The unit of one service on this node."""
 
     name: str
+    kind: str = "server"
+    """What the unit runs, for messages."""
     profile: Profile
     cgroup: str
     """The directory of its control group, or "" without systemd or cgroup v2."""

@@ -36,7 +36,7 @@ async def start(unit: Unit, argv: Sequence[str], reload_argv: Sequence[str] = ()
     `systemctl restart`, nor a drop-in can therefore start a server that hamgr considers stopped.
     """
     if not unit.cgroup:
-        raise UnitError("; ".join(NO_SYSTEMD))
+        raise UnitError("; ".join(NO_SYSTEMD).replace("server", unit.kind))
     permit = Path(unit.run_dir, f"start-{os.urandom(8).hex()}")
     properties = _properties(unit, permit) | {"ExecStart": _command(argv)}
     if reload_argv:
@@ -83,7 +83,7 @@ async def _connected(unit: Unit, verb: str) -> AsyncIterator[SystemdClient]:
     except (CallFailedError, ConnectionLostError, TimeoutError) as error:
         cause = str(error) or client.bus.error or f"no answer in {JOB_TIMEOUT_S:g} s"
         raise UnitError(
-            f"systemd did not {verb} the server: {cause} (see `journalctl -u {unit.name}`)"
+            f"systemd did not {verb} the {unit.kind}: {cause} (see `journalctl -u {unit.name}`)"
         ) from None
     finally:
         await client.bus.close()
@@ -110,7 +110,7 @@ def _command(argv: Sequence[str]) -> Variant:
 def _properties(unit: Unit, permit: Path) -> dict[str, Variant]:
     profile, limits = unit.profile, unit.profile.limits
     values: dict[str, tuple[str, object]] = {
-        "Description": ("s", "Server managed by hamgr"),
+        "Description": ("s", f"{unit.kind.capitalize()} managed by hamgr"),
         "Asserts": ("a(sbbs)", [("AssertPathExists", False, False, str(permit))]),
         # At shutdown, the server runs until the agent has handed it over.
         "Before": ("as", [AGENT_UNIT]),

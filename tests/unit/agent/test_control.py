@@ -106,6 +106,7 @@ def handlers(**overrides: Any) -> ControlHandlers:
             "apply": fake_apply,
             "rebuild": fake_rebuild,
             "recover": None,
+            "job": None,
             "drill": None,
             "checkpoint": None,
             "attributes": attributes,

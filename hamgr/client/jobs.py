@@ -1,0 +1,67 @@
+"""Start, follow and cancel the runs of a job. A run does not depend on the calling process.
+
+All functions raise AgentRefused if nothing was done, and AgentDown if the outcome is unknown.
+"""
+
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from hamgr.client import agent
+from hamgr.client.agent import AgentDown, AgentRefused, Progress
+from hamgr.control import ErrorCode
+from hamgr.model.jobs import JobReply, JobRequest, Run
+from hamgr.model.types import GroupName
+
+POLL_S = 0.25
+SILENCE_S = 60.0
+"""How long `follow` waits without news, which covers a failover or a restart of the agent."""
+_CALL_S = 10.0
+
+
+def run(
+    run_dir: Path,
+    group: GroupName,
+    name: str,
+    arguments: Sequence[str] = (),
+    progress: Progress = lambda text: None,
+) -> Run:
+    """Run a job, and return the finished run."""
+    return follow(run_dir, group, name, start(run_dir, group, name, arguments), progress)
+
+
+def start(run_dir: Path, group: GroupName, name: str, arguments: Sequence[str] = ()) -> Run:
+    """Queue a run on the group's holder, with further arguments for the job's command."""
+    request = JobRequest(action="start", group=group, name=name, arguments=tuple(arguments))
+    return _call(run_dir, request)
+
+
+def cancel(run_dir: Path, group: GroupName, name: str) -> Run:
+    """Cancel the current and the waiting runs. Return one that `follow` can wait for."""
+    return _call(run_dir, JobRequest(action="cancel", group=group, name=name))
+
+
+def follow(run_dir: Path, group: GroupName, name: str, current: Run, progress: Progress) -> Run:
+    """Report the state and the latest line of output until the run has finished, and return it."""
+    query = JobRequest(action="query", group=group, name=name, run=current.id)
+    shown, heard_at = "", time.monotonic()
+    while not current.is_finished:
+        if (text := current.message or f"{current.state} on {current.node}") != shown:
+            progress(shown := text)
+        time.sleep(POLL_S)
+        try:
+            current, heard_at = _call(run_dir, query), time.monotonic()
+        except (AgentDown, AgentRefused) as error:
+            if time.monotonic() > heard_at + SILENCE_S:
+                raise AgentDown(f"the result is unknown: {error}; see `hamgr job list`") from None
+    return current
+
+
+def _call(run_dir: Path, request: JobRequest) -> Run:
+    answer = agent.run(run_dir, {"do": "job", "request": request}, lambda text: None, _CALL_S)
+    if answer is None:
+        raise AgentDown(f"the holder of group {request.group} did not respond")
+    reply = agent.decode(answer, JobReply)
+    if reply.run is None:
+        raise AgentRefused(reply.refusal, ErrorCode.NOT_ALLOWED)
+    return reply.run

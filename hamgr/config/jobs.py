@@ -1,0 +1,74 @@
+"""The jobs of a configuration: those in the file, and those that its drivers declare."""
+
+import re
+from collections.abc import Iterator
+
+from hamgr.config.schema import Config
+from hamgr.config.specs import service_config
+from hamgr.drivers.settings import JobConfig
+from hamgr.model.types import GroupName
+from hamgr.options.issues import Issues, KeyPath
+from hamgr.options.schedule import next_time
+from hamgr.options.secrets import is_secret
+
+JOBS_MAX = 64
+"""Every status contains the latest runs of all jobs."""
+_USER = re.compile(r"[A-Za-z_][\w.@-]*", re.ASCII)
+
+
+def job_configs(config: Config) -> tuple[JobConfig, ...]:
+    """Return all jobs."""
+    return tuple(
+        job for group in config.group for job in (*_implicit(config, group), *_own(config, group))
+    )
+
+
+def check_jobs(config: Config, issues: Issues) -> None:
+    """Check the jobs. Drivers are asked for theirs only if the rest is valid."""
+    is_valid = not issues.errors
+    for name, group in config.group.items():
+        path: KeyPath = ("group", name)
+        implicit = list(_implicit(config, name)) if is_valid else []
+        for each in implicit:
+            if each.schedule:
+                next_time(each.schedule, each.time_zone, 0)  # Loads a default's files in advance.
+        names = [each.name for each in implicit]
+        for here, job in issues.items((*path, "job"), group.job):
+            if job.name in names:
+                issues.error((*here, "name"), "another job of this group has this name; rename it")
+            names.append(job.name)
+            if not _USER.fullmatch(job.user):
+                issues.error((*here, "user"), 'is not a user name; write one such as "www-data"')
+            for key in ("catch_up", "retry_after"):
+                if getattr(job, key) and not (job.schedule or issues.rejected_below(here)):
+                    issues.error((*here, key), "has no effect without schedule; add a schedule")
+            _check_environment(job.environment, (*here, "environment"), issues)
+        if names and group.mode == "clone":
+            issues.error(
+                (*path, "mode"),
+                f"a clone has no holder that could run the job {names[0]}; put the job into a "
+                f'group of its own with colocate_with = ["{name}"]',
+            )
+    if is_valid and len(job_configs(config)) > JOBS_MAX:
+        issues.error(("group",), f"the cluster has more than {JOBS_MAX} jobs; combine some")
+
+
+def _check_environment(environment: dict[str, str], path: KeyPath, issues: Issues) -> None:
+    for key, value in environment.items():
+        if not (key.isascii() and key.isidentifier()) or "\0" in value:
+            issues.error((*path, key), "is not a valid variable; use letters, digits and _")
+        elif is_secret(key.lower()):
+            issues.warn(
+                (*path, key),
+                "looks like a secret, which all readers of the configuration see; use `secrets`",
+            )
+
+
+def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
+    for service in config.group[group].service:
+        yield from service.driver_class.jobs(service_config(config, group, service))
+
+
+def _own(config: Config, group: GroupName) -> Iterator[JobConfig]:
+    for job in config.group[group].job:
+        yield JobConfig(group=group, **{key: getattr(job, key) for key in job.__struct_fields__})

@@ -1,0 +1,1 @@
+"""Runs the scheduled jobs of each group on its holder (docs/reference/jobs.md)."""

@@ -1,0 +1,54 @@
+"""The histories of the jobs, which the agents share through ZooKeeper."""
+
+from collections.abc import Callable
+
+import msgspec
+
+from hamgr.drivers.settings import JobConfig
+from hamgr.model.jobs import JobHistory
+
+_EMPTY = JobHistory()
+
+
+class JobRecords:
+    """Caches and merges one record per job for adapters.zookeeper.shared_records.
+
+    Every agent keeps what it has read, and so restores the records if ZooKeeper loses them.
+    """
+
+    def __init__(self) -> None:
+        self._histories: dict[str, JobHistory] = {}
+        self.publish: Callable[[str], None] = lambda name: None
+        """Callback that requests a record to be written."""
+
+    def history(self, job: JobConfig) -> JobHistory:
+        """Return what this node knows about a job's runs."""
+        return self._histories.get(_name(job), _EMPTY)
+
+    def add(self, job: JobConfig, news: JobHistory) -> None:
+        """Add to a job's history. ZooKeeper receives the change as soon as it is available."""
+        self._histories[_name(job)] = self.history(job).merge(news)
+        self.publish(_name(job))
+
+    def names(self) -> tuple[str, ...]:
+        """Return the names of the records that must exist."""
+        return tuple(self._histories)
+
+    def read(self, name: str, data: bytes | None) -> None:
+        """Add the contents of a record that was read. None means that it does not exist."""
+        self._histories[name] = self._histories.get(name, _EMPTY).merge(_decoded(data))
+
+    def merged(self, name: str, data: bytes | None) -> bytes | None:
+        """Return the new contents of a record, given its current data, or None for no change."""
+        stored = _decoded(data)
+        wanted = self._histories.get(name, _EMPTY).merge(stored)
+        return None if wanted == stored.merge(stored) else msgspec.json.encode(wanted)
+
+
+def _name(job: JobConfig) -> str:
+    return f"{job.group}:{job.name}"
+
+
+def _decoded(data: bytes | None) -> JobHistory:
+    """Decode a record, which the record codec has already validated."""
+    return msgspec.json.decode(data, type=JobHistory) if data else _EMPTY
