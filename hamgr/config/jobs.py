@@ -57,7 +57,7 @@ def _check_environment(environment: dict[str, str], path: KeyPath, issues: Issue
     for key, value in environment.items():
         if not (key.isascii() and key.isidentifier()) or "\0" in value:
             issues.error((*path, key), "is not a valid variable; use letters, digits and _")
-        elif is_secret(key.lower()):
+        elif is_secret(key, value):
             issues.warn(
                 (*path, key),
                 "looks like a secret, which all readers of the configuration see; use `secrets`",

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import msgspec
 
-from hamgr.config.schema import Config, Fence, Service
+from hamgr.config.schema import Config, Fence, Job, Service
 from hamgr.options.secrets import read_private
 from hamgr.provision import files, zookeeper
 from hamgr.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
@@ -45,9 +45,10 @@ def required_files(config: Config) -> dict[str, int]:
 
 
 def shared_files(config: Config) -> dict[str, int]:
-    """Return the required files and the secrets of fence devices and services, with their modes."""
+    """Return the required files and the secrets of devices, services and jobs, with their modes."""
     services = (service for group in config.group.values() for service in group.service)
-    users: list[Fence | Service] = [*config.fence.values(), *services]
+    users: list[Fence | Service | Job] = [*config.fence.values(), *services]
+    users += (job for group in config.group.values() for job in group.job)
     secrets = [path for user in users for path in user.secrets.values()]
     return {path: PRIVATE for path in secrets if path.startswith("/")} | required_files(config)
 

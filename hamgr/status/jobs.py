@@ -18,7 +18,7 @@ def job_rows(inputs: StatusInputs) -> tuple[JobStatus, ...]:
 
 
 def job_findings(inputs: StatusInputs, groups: Sequence[GroupRow]) -> Iterator[Requirement]:
-    """Yield a finding for each job with a schedule. Whoever requests another job sees its result."""
+    """Yield a finding for each job with a schedule. The others report to their requester."""
     managed = {group.name for group in groups if group.active and not group.in_maintenance}
     for job in (each for each in job_rows(inputs) if each.schedule):
         if run := job.failure:

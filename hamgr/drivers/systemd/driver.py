@@ -142,9 +142,11 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
         if self._cgroup_root is None:
             return []
         paths = (
-            self._units[service.settings.unit].control_group
+            unit.control_group
             for service in self.services.values()
             if service.group == group
+            for own in [self._units[service.settings.unit]]
+            for unit in (own, *own.triggered)
         )
         return [f"{self._cgroup_root}/{path}".lstrip("/") for path in paths if path]
 
@@ -242,6 +244,7 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
         status = await self._refresh(unit)
         if status.load != "loaded":
             return ActionResult(False, ObservedState.ABSENT, f"{unit.name} is {status.load}")
+        await self._running_triggered(unit)
         previous_invocation = unit.invocation
         result = await self._systemd.run_job("StartUnit", unit.name, unit.record_own_job, JOB_MODE)
         status = await self._refresh(unit)
@@ -264,6 +267,13 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
             return ActionResult(False, states.service_state(status.active), reason)
         if processes:
             return ActionResult(False, ObservedState.FAILED, _describe_leftovers(status, processes))
+        for name in await self._running_triggered(unit):
+            await self._systemd.subscribe_jobs(name)
+            mode = await self._prepare_stop()
+            await self._systemd.run_job("StopUnit", name, lambda job: None, mode)
+            await self._systemd.subscribe_jobs(name, on=False)
+        if running := await self._running_triggered(unit):
+            return ActionResult(False, ObservedState.FAILED, f"{running[0]} is still running")
         return ActionResult(True, ObservedState.STOPPED)
 
     async def _monitor(self, effect: RunService, unit: WatchedUnit) -> ActionResult:
@@ -280,6 +290,8 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
             self._installation.add(key, is_found=status.load == "loaded")
         if processes and status.is_idle:
             return ActionResult(True, ObservedState.FAILED, _describe_leftovers(status, processes))
+        if status.is_idle and (running := await self._running_triggered(unit)):
+            return ActionResult(True, ObservedState.FAILED, f"{running[0]} is still running")
         state = states.service_state(status.active)
         return ActionResult(True, state, "" if state is ObservedState.STARTED else status.summary)
 
@@ -318,11 +330,29 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
                 )
                 return status
 
+    async def _running_triggered(self, unit: WatchedUnit) -> list[str]:
+        """Update `unit.triggered`, and return those units that are active or have processes."""
+        if not unit.name.endswith((".timer", ".path")):
+            return []
+        # A timer whose file has been removed no longer names the unit that it has started.
+        names = await self._systemd.get(unit.path, UNIT_INTERFACE, "Triggers")
+        triggered, running = [], []
+        for name in names or [each.name for each in unit.triggered]:
+            if name not in self._units:
+                status = await self._systemd.status(name)
+                triggered.append(WatchedUnit(name))
+                triggered[-1].update(await self._systemd.properties(status))
+                if not status.is_idle or await self._systemd.processes(name):
+                    running.append(name)
+        unit.triggered = triggered
+        return running
+
     async def _watch(self, unit: WatchedUnit) -> None:
         """Subscribe to the signals of a unit, then read its current properties."""
         status = await self._systemd.status(unit.name)
         await self._systemd.subscribe(status)
         unit.path = status.path
+        await self._running_triggered(unit)
         while True:
             signals = unit.signals
             properties = await self._systemd.properties(await self._systemd.status(unit.name))

@@ -40,6 +40,8 @@ class WatchedUnit:
         self.condition_met = True
         """ConditionResult of the last start."""
         self.slice = ""
+        self.triggered: list[WatchedUnit] = []
+        """The units that a timer or a path unit starts. They have no subscription."""
         self._active = ""
         self._sub = ""
         self._restarts = 0

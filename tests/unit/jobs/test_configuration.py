@@ -1,0 +1,55 @@
+"""The table of a job, and the jobs of drivers."""
+
+import pytest
+import tomli_w
+
+from hamgr.config.jobs import job_configs
+from hamgr.config.load import parse, to_tables
+from hamgr.drivers.hook import HookDriver
+from hamgr.drivers.settings import JobConfig
+
+GROUP = """
+cluster = { name = "crm", zookeeper = ["zk"], key_file = "/key" }
+node.n1.addresses = ["10.0.0.11"]
+[group.crm]
+nodes = ["n1"]
+"""
+JOB = '[[group.crm.job]]\nname = "mail"\ncommand = "/bin/true"\n'
+
+
+def test_a_group_may_have_only_a_job():
+    config = parse(GROUP + JOB + 'schedule = "@daily"\ntime_zone = "Asia/Tokyo"').config
+    assert [job.schedule for job in job_configs(config)] == ["@daily"]
+    assert parse(tomli_w.dumps(to_tables(config, defaults=True))).config.group == config.group
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        'schedule = "61 * * * *"',
+        'schedule = "0 0 31 2 *"',
+        'schedule = "daily"',
+        'schedule = "every 0s"',
+        "schedule = 5",
+        'time_zone = "../../etc/passwd"',
+        'time_zone = "Europe"',
+        "catch_up = true",
+        'user = ""',
+        'secrets.password = "hunter2"',
+        'environment."A=B" = "c"',
+    ],
+)
+def test_an_error_names_its_line(line):
+    assert [error.line for error in parse(GROUP + JOB + line).errors] == [9]
+
+
+def test_a_clone_cannot_have_a_job():
+    assert "group.crm.mode" in [e.key for e in parse(f'{GROUP}mode = "clone"\n{JOB}').errors]
+
+
+def test_the_job_of_a_driver_reserves_its_name(monkeypatch):
+    implied = JobConfig(group="crm", name="mail", command=("/bin/true",))
+    monkeypatch.setattr(HookDriver, "jobs", lambda service: [implied])
+    text = GROUP + 'service = [{ name = "a", start = "/bin/true", stop = "/bin/true" }]\n'
+    assert job_configs(parse(text).config) == (implied,)
+    assert parse(text + JOB).errors
