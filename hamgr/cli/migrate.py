@@ -67,6 +67,7 @@ def import_() -> None:
 
     The commands print a commented hamgr.toml, and change nothing in a cluster. Standard error lists
     every directive that was dropped, has changed its meaning or is unneeded, with its location.
+    It also has each group's failover time, and the warnings of `hamgr config check`.
     Passwords are replaced by references to files.
 
     Exit status: 0 the result is valid; 1 the input cannot be read; 2 the result was printed, but
@@ -144,7 +145,7 @@ def _finish(result: Result, secrets_dir: Path | None) -> None:
     click.echo(result.text, nl=False)
     for note in result.notes:
         click.echo(str(note), err=True)
-    counts = Counter(note.kind for note in result.notes)
+    counts = Counter[Kind](note.kind for note in result.notes if note.kind is not Kind.FAILOVER)
     summary = ", ".join(f"{counts[kind]} {kind}" for kind in Kind if counts[kind]) or "no notes"
     state = "is valid" if result.is_valid else "must be edited before use"
     click.echo(f"the result {state} ({summary})", err=True)

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import tomli_w
 
 from hamgr.config.load import parse
+from hamgr.importer.failover import failovers
 from hamgr.importer.notes import Kind, Location, Note, Notes, printable
 from hamgr.model.heartbeat import VOTERS_MAX
 from hamgr.model.types import MILLISECOND, SECOND
@@ -65,6 +66,8 @@ class Table:
     values: dict[str, Any] = field(default_factory=dict)
     comments: dict[str, str] = field(default_factory=dict)
     services: list["Table"] = field(default_factory=list)
+    suggestion: str = ""
+    """A last line that is commented out."""
 
     def set(self, key: str, value: Any, comment: str = "") -> None:
         """Set a key, unless the value is None or an empty string, list or table."""
@@ -131,19 +134,33 @@ class Draft:
     def finish(self, location: Location) -> Result:
         """Format the configuration and validate it. `location` is the main input file."""
         self._limit_voters()
+        self._state_failovers()
         text = self._format(self.options.zookeeper)
         if not self.options.zookeeper and len(self.nodes) == 2:
             remedy = "two nodes cannot run it; add --witness NAME=ADDRESS, or use --zookeeper"
             self.notes.add(location, Kind.MISSING, "ZooKeeper", remedy)
         missing = {note.subject for note in self.notes.sorted() if note.kind is Kind.MISSING}
         # `hamgr init` supplies the servers. The stand-in takes the same line as the comment.
-        parsed = parse(self._format(self.options.zookeeper or ["localhost"]))
-        for error in parsed.as_proposal().errors:
+        parsed = parse(self._format(self.options.zookeeper or ["localhost"])).as_proposal()
+        for issue in parsed.warnings:
+            if self.options.zookeeper or not issue.key.startswith("cluster.zookeeper"):
+                place = Location(OUTPUT, issue.line or 0)
+                self.notes.add(place, Kind.WARNING, issue.key, issue.text)
+        for error in parsed.errors:
             if not (missing and error.key.endswith(".addresses")):
                 self.notes.add(
                     Location(OUTPUT, error.line or 0), Kind.INVALID, error.key, error.text
                 )
         return Result(text, self.notes.sorted(), self._secrets)
+
+    def _state_failovers(self) -> None:
+        for name, text, wait in failovers(self._format(["localhost"])):
+            self.notes.add(Location(OUTPUT), Kind.FAILOVER, f"group {name}", text)
+            if wait:
+                self.groups[name].suggestion = (
+                    f'stop_within = "{TimeSpan(wait)}"  # a failover waits this long; set the '
+                    "longest real stop time"
+                )
 
     def _limit_voters(self) -> None:
         ranked = sorted(self.nodes.values(), key=lambda node: "witness" not in node.values)
@@ -214,6 +231,8 @@ def _lines(header: str, table: Table) -> Iterator[str]:
             yield from (f"{key}.{_key(name)} = {_value(item)}" for name, item in value.items())
         else:
             yield line + suffix
+    if table.suggestion:
+        yield f"# {table.suggestion}"
 
 
 def _key(name: str) -> str:

@@ -41,6 +41,10 @@ class Kind(StrEnum):
     """The result needs a value that the input does not have."""
     INVALID = "invalid"
     """`hamgr config check` rejects this line of the result."""
+    WARNING = "warning"
+    """`hamgr config check` warns about this line of the result."""
+    FAILOVER = "failover"
+    """How long a group of the result is down after a crash of its holder."""
 
 
 class Note(NamedTuple):

@@ -100,6 +100,11 @@ class Scripts:
         else:
             command = self._command(definition, script, script.arguments[1:], user)
             target = {"command": shlex.join(command)}
+            definition.note(
+                Kind.CHANGED,
+                "without the drop-in hamgr.hooks.conf, it cannot inspect other processes, as "
+                "`ss -p` does, or read the files of other users",
+            )
         return target | {
             "interval": duration(max(interval, 0.1)),
             "timeout": duration(definition.take_number("timeout", 0) or max(interval, 0.1)),

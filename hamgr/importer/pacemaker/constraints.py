@@ -4,6 +4,7 @@ Source: Pacemaker Explained 2.1, "Resource Constraints".
 """
 
 from collections.abc import Iterator, Sequence
+from functools import reduce
 from itertools import combinations, pairwise, product
 from typing import NamedTuple
 
@@ -59,10 +60,12 @@ class Constraints:
         for constraint in configuration.take_below("constraints", "rsc_order"):
             self._add_order(constraint)
         self._drop_held_groups()
+        self._links = self._consistent_links()
+        self._merge_chains()
 
     def write_groups(self) -> list[Resource]:
         """Add the groups with their placement keys to the draft, and return them."""
-        specs = self._specs(self._consistent_links())
+        specs = self._specs(self._links)
         has_scores = any(
             any(score > FORBIDDEN for score in spec.prefer.values())
             or not all(item.mandatory for item in (*spec.colocate_with, *spec.anti_colocate_with))
@@ -89,6 +92,45 @@ class Constraints:
             table.set("start_after", [*spec.start_after])
             self._draft.groups[group.name] = table
         return self._groups
+
+    def _merge_chains(self) -> None:
+        """Merge colocated, ordered groups, which would stop in parallel when the lease expires."""
+        while any(self._merge(link) for link in self._links if link.score is None):
+            pass
+        for constraint, _, _, score in self._links:
+            if score is None:
+                constraint.note(
+                    Kind.CHANGED,
+                    "start_after orders only the starts; merge the groups if one must stop before "
+                    "the other, or together with it",
+                )
+
+    def _merge(self, order: _Link) -> bool:
+        """Merge the two groups of an order if that keeps all constraints. Return whether it did."""
+        first, then = order.target, order.dependent
+        inner = [link for link in self._links if {link.dependent, link.target} == {first, then}]
+        total = reduce(add_scores, (link.score or 0 for link in inner))
+        if total < MANDATORY or not first.can_append(then):
+            return False
+        links = [
+            link._replace(
+                dependent=first if link.dependent is then else link.dependent,
+                target=first if link.target is then else link.target,
+            )
+            for link in self._links
+            if link not in inner
+        ]
+        if find_errors(self._specs(links)) or not self._locations.merge(first, then):
+            return False
+        first.append(then)
+        self._links = links
+        self._groups.remove(then)
+        then.element.note(
+            Kind.CHANGED,
+            f"it is colocated with {first.element.id} and starts after it, so they form one group, "
+            "which runs only where both can run",
+        )
+        return True
 
     def _can_run(self, group: Resource) -> bool:
         if nodes := self._locations.settings(group)[0]:
@@ -205,11 +247,6 @@ class Constraints:
                 constraint.note(Kind.DROPPED, "hamgr orders only starts and promotions")
             elif link := self._link(constraint, then, first, None):
                 self._links.append(link)
-                constraint.note(
-                    Kind.CHANGED,
-                    "start_after orders only the starts; merge the groups if one must stop before "
-                    "the other, or together with it",
-                )
 
     def _link(
         self, constraint: Element, dependent: _Reference, target: _Reference, score: int | None

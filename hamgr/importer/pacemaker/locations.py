@@ -14,6 +14,8 @@ from hamgr.model.spec import MANDATORY
 PROMOTED = ("promoted", "master")
 _NEGATIONS = {"lt": ">= ", "lte": "> ", "gt": "<= ", "gte": "< ", "ne": "", "eq": "!= "}
 """For each operation, the prefix of the attribute rule that accepts the opposite."""
+Placement = tuple[list[str], dict[str, int | str]]
+"""The values of `nodes` and `prefer`."""
 
 
 class Locations:
@@ -24,6 +26,7 @@ class Locations:
         self._scores: dict[tuple[Resource, bool], dict[str, int]] = {}
         """The scores by node, for all instances of a group (False) or its primary (True)."""
         self._rules: dict[Resource, dict[str, str]] = {}
+        self._merged: dict[Resource, Placement] = {}
 
     def add(self, constraint: Element, targets: Sequence[Resource]) -> None:
         """Add an <rsc_location> for its resources. Raises InputError."""
@@ -37,8 +40,10 @@ class Locations:
         for rule in constraint.take("rule"):
             self._add_rule(rule, targets, rule.get("role", role))
 
-    def settings(self, resource: Resource) -> tuple[list[str], dict[str, int | str]]:
+    def settings(self, resource: Resource) -> Placement:
         """Return the nodes on which a group may run, and the values of `prefer`."""
+        if resource in self._merged:
+            return self._merged[resource]
         scores = self._scores.get((resource, False), {})
         default = 0 if self._is_symmetric else -MANDATORY
         # Pacemaker never starts a resource on a node whose total is negative.
@@ -57,6 +62,25 @@ class Locations:
             if (score := scores.get(node)) and not resource.is_clone
         }
         return nodes, prefer
+
+    def merge(self, first: Resource, then: Resource) -> bool:
+        """Apply the constraints of `then` to `first` too. Return False if they contradict."""
+        (nodes, prefer), (allowed, more) = self.settings(first), self.settings(then)
+        rules, more_rules = self.attribute_rules(first), self.attribute_rules(then)
+        merged: dict[str, int | str] = {}
+        for node in nodes:
+            own, other = prefer.get(node, 0), more.get(node, 0)
+            if node not in allowed or isinstance(own, str) or isinstance(other, str):
+                merged[node] = "never"
+            elif own + other:
+                merged[node] = min(own + other, MANDATORY - 1)
+        usable = [node for node in nodes if merged.get(node) != "never"]
+        if not usable or any(rules.get(name, rule) != rule for name, rule in more_rules.items()):
+            return False
+        nodes = nodes if first.is_promotable else usable  # Replicas stay on the other nodes.
+        self._merged[first] = nodes, {node: merged[node] for node in nodes if node in merged}
+        self._rules[first] = {**rules, **more_rules}
+        return True
 
     def attribute_rules(self, resource: Resource) -> Mapping[str, str]:
         """Return the values of `node_attributes`."""

@@ -39,6 +39,28 @@ class Resource:
     disabled_member: str = ""
     """The ID of its first disabled primitive, which keeps the later ones from running."""
 
+    def can_append(self, other: "Resource") -> bool:
+        """Return whether one group can start this resource and then `other`."""
+        if self.is_clone or other.is_clone or other.is_promotable:
+            return False
+        # A group adds all of its VIPs at once, so no service can start between two of them.
+        between = [each for each in self.table.services if "after_vips" in each.values]
+        between += (each for each in other.table.services if "after_vips" not in each.values)
+        return not (self.vips and other.vips and between)
+
+    def append(self, other: "Resource") -> None:
+        """Add the services and VIPs of another resource after its own."""
+        for service in other.table.services:
+            taken = [each.values["name"] for each in self.table.services]
+            service.values["name"] = unique_name(service.values["name"], taken)
+            service.set("after_vips", bool(self.vips) or None, "it is ordered after a VIP")
+            self.table.services.append(service)
+        self.table.origin += f", then {other.table.origin}"
+        self.members += other.members
+        self.vips += other.vips
+        self.stickiness += other.stickiness
+        self.priority = max(self.priority, other.priority)
+
 
 class Resources:
     """The resources of a CIB. The constructor raises InputError."""

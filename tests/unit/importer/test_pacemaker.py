@@ -104,12 +104,12 @@ def test_clones_and_their_constraints(run):
             '<rsc_location rsc="app" node="n1" score="-INFINITY"/>',
         )
     )
-    database, application = config.group["db"], config.group["app"]
+    database = config.group["db"]
     assert database.service[0].promotable and database.service[0].settings.notify
-    assert "n3" in database.nodes and database.prefer == {"n3": FORBIDDEN}
-    assert config.group["lb"].mode == "clone" and application.nodes == ("n2", "n3")
-    assert [(c.group, c.score) for c in application.colocate_with] == [("db", 10**6), ("lb", 50)]
-    assert application.start_after == ("db",) and result.is_complete
+    assert len(database.nodes) == 3 and database.prefer == {"n1": FORBIDDEN, "n3": FORBIDDEN}
+    assert config.group["lb"].mode == "clone"
+    assert [(c.group, c.score) for c in database.colocate_with] == [("lb", 50)]
+    assert [each.name for each in database.service] == ["db", "app"] and result.is_complete
 
 
 def test_connectivity_rule_becomes_an_attribute_rule(run):
@@ -297,3 +297,45 @@ def test_groups_that_need_a_disabled_resource_are_dropped(run, constraint, impor
         )
     )
     assert {*config.group} == {*imported}
+
+
+def stacked(first, then, score="INFINITY"):
+    colocation = f'<rsc_colocation rsc="{then}" with-rsc="{first}" score="{score}"/>'
+    return f'{colocation}<rsc_order first="{first}" then="{then}"/>'
+
+
+@pytest.mark.parametrize(
+    ("constraints", "groups"),
+    [
+        (stacked("b", "a") + stacked("c", "b"), ["cba"]),
+        (stacked("a", "b") + stacked("a", "c") + '<rsc_order first="c" then="b"/>', ["acb"]),
+        (stacked("a", "b") + stacked("b", "c", 100), ["ab", "c"]),
+        (stacked("a", "c") + stacked("a", "b", 0) + stacked("b", "c", 0), ["a", "b", "c"]),
+    ],
+)
+def test_colocated_and_ordered_resources_form_one_group(run, constraints, groups):
+    config, result = run(cib("".join(map(primitive, "abc")), constraints))
+    assert ["".join(s.name for s in group.service) for group in config.group.values()] == groups
+    assert result.is_complete
+
+
+def test_merged_group_keeps_the_locations_and_the_position_of_the_vip(run):
+    vip = primitive("ip", agent="ocf:heartbeat:IPaddr2", ip="10.0.0.100", cidr_netmask=24)
+    locations = (
+        '<rsc_location rsc="b" node="n1" score="-INFINITY"/>'
+        '<rsc_location rsc="ip" node="n3" score="5"/>'
+    )
+    constraints = stacked("a", "ip") + stacked("ip", "b") + locations
+    (group,) = run(cib(primitive("a") + vip + primitive("b"), constraints))[0].group.values()
+    assert (group.nodes, group.prefer, len(group.vips)) == (("n2", "n3"), {"n3": 5}, 1)
+    assert [service.after_vips for service in group.service] == [False, True]
+
+
+@pytest.mark.parametrize("is_fenced", [False, True])
+def test_failover_time_and_warnings_are_reported(run, is_fenced):
+    stop = '<operations><op name="stop" interval="0" timeout="90"/></operations>'
+    _, result = run(cib(primitive("a", stop), stonith__enabled=is_fenced), is_valid=not is_fenced)
+    (note,) = (note for note in result.notes if note.kind is Kind.FAILOVER)
+    assert "107 s" in note.text and ('stop_within = "100s"' in result.text) != is_fenced
+    warnings = {note.text for note in result.notes if note.kind is Kind.WARNING}
+    assert warnings and warnings == {issue.text for issue in parse(result.text).warnings}
