@@ -46,6 +46,7 @@ nav:
       - how-to/renew-certificates.md
       - how-to/secrets.md
       - how-to/rotate-key.md
+      - how-to/diagnostics.md
       - how-to/drills.md
       - how-to/disaster-recovery.md
       - how-to/rebuild-zookeeper.md

@@ -11,6 +11,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct, field
 
+from hamgr.model.archive import ArchiveRequest
 from hamgr.model.drill import DrillResult, DrillStep
 from hamgr.model.event_log import PAGE, Entry
 from hamgr.model.jobs import JobRequest, JobStatus
@@ -476,6 +477,13 @@ class JobCommand(_Command, frozen=True, tag="job"):
     request: JobRequest
 
 
+class ArchiveCommand(_Command, frozen=True, tag="archive"):
+    """Fetch data of a peer's part of a diagnostic archive. Reply: {"answer": ArchiveReply}."""
+
+    node: NodeName
+    request: ArchiveRequest
+
+
 class DrillCommand(_Command, frozen=True, tag="drill"):
     """Execute a step of a drill on a node.
 
@@ -595,6 +603,7 @@ ControlCommand = (
     | AttributesCommand
     | FenceTestCommand
     | JobCommand
+    | ArchiveCommand
     | DrillCommand
     | CheckpointCommand
     | DatabaseCommand

@@ -13,6 +13,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from hamgr.model.archive import ArchiveReply, ArchiveRequest
 from hamgr.model.drill import DrillReply, DrillResult, DrillStep
 from hamgr.model.effects import NotifyReplicas, RunDevice, RunService, Write
 from hamgr.model.events import Event
@@ -115,6 +116,13 @@ class Jobs(Protocol):
 
     async def close(self) -> None:
         """End all runs, without waiting for their processes."""
+
+
+class Archives(Protocol):
+    """Fetches the other nodes' parts of a diagnostic archive."""
+
+    async def call(self, node: NodeName, request: ArchiveRequest) -> ArchiveReply:
+        """Return a peer's reply to a request, or an error if it does not answer in time."""
 
 
 class Drills(Protocol):
@@ -728,6 +736,7 @@ class Ports:
     drills: Drills
     procedures: Procedures
     jobs: Jobs
+    archives: Archives
     coordinator: Coordinator
     addresses: Addresses
     deadman: DeadmanPort

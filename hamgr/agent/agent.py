@@ -183,6 +183,7 @@ class Agent:
             ).recover,
             fence_test=self._fence_tester.test,
             job=ports.jobs.call,
+            archive=ports.archives.call,
             drill=ports.drills.call,
             checkpoint=self._operations.save,
             database=ports.services.operate,

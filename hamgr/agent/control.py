@@ -28,6 +28,7 @@ from hamgr.control import (
     ActionCommand,
     AgentStatus,
     ApplyCommand,
+    ArchiveCommand,
     Attribute,
     AttributesCommand,
     CheckpointCommand,
@@ -53,6 +54,7 @@ from hamgr.control import (
     WebStateCommand,
 )
 from hamgr.engine.inspect import Explanation
+from hamgr.model.archive import ArchiveReply, ArchiveRequest
 from hamgr.model.drill import DrillReply, DrillStep
 from hamgr.model.jobs import JobReply, JobRequest
 from hamgr.model.operation import Checkpoint
@@ -91,6 +93,7 @@ _LongCommand = (
     | RecoverCommand
     | FenceTestCommand
     | JobCommand
+    | ArchiveCommand
     | DrillCommand
     | CheckpointCommand
     | DatabaseCommand
@@ -118,6 +121,7 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     rebuild: Callable[[tuple[NodeName, ...], Progress], Awaitable[str]]
     recover: Callable[[RecoverCommand, Progress], Awaitable[str]]
     job: Callable[[JobRequest], Awaitable[JobReply | None]]
+    archive: Callable[[NodeName, ArchiveRequest], Awaitable[ArchiveReply]]
     drill: Callable[[NodeName, DrillStep], Awaitable[DrillReply | None]]
     checkpoint: Callable[[str, Checkpoint], Awaitable[str]]
     fence_test: Callable[[FenceTestCommand, float, Progress], Awaitable[FenceTestResult]]
@@ -275,6 +279,7 @@ class ControlServer:
                 | RecoverCommand()
                 | FenceTestCommand()
                 | JobCommand()
+                | ArchiveCommand()
                 | DrillCommand()
                 | CheckpointCommand()
             ):
@@ -355,6 +360,8 @@ class ControlServer:
                 return handlers.checkpoint(operation, checkpoint)
             case JobCommand():
                 return handlers.job(command.request)
+            case ArchiveCommand():
+                return handlers.archive(command.node, command.request)
             case DrillCommand(node, step):
                 return handlers.drill(node, step)
             case DatabaseCommand(group, service, operation, node):

@@ -1,5 +1,6 @@
 """`hamgr doctor`: check the local node and its environment."""
 
+import os
 import sys
 from collections import Counter
 from collections.abc import Sequence
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 
 from hamgr.cli import screen
 from hamgr.cli.layout import printable, wrap
-from hamgr.cli.options import config_option, json_option, run_dir_option
+from hamgr.cli.options import STATE_DIR, config_option, json_option, run_dir_option
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.status import evaluated_status
 from hamgr.control import AgentStatus
@@ -41,10 +42,25 @@ WORST_FIRST = list(reversed(Severity))
 
 @click.command()
 @click.option("--all", "show_passed", is_flag=True, help="Also list the checks that passed.")
+@click.option(
+    "--archive",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Instead, write the findings, status, configuration and logs of all nodes, without "
+    "secrets, to this new .tar.gz file.",
+)
+@click.option(
+    "--hours",
+    type=click.IntRange(1, 8760),
+    default=24,
+    show_default=True,
+    help="With --archive: the period of the logs.",
+)
 @json_option
 @config_option
 @run_dir_option
-def doctor(show_passed: bool, as_json: bool, config: Path, run_dir: Path) -> None:
+def doctor(
+    show_passed: bool, archive: Path | None, hours: int, as_json: bool, config: Path, run_dir: Path
+) -> None:
     """Check this node and its environment, and suggest remedies.
 
     The command reports the problems of `hamgr status`, and adds its own checks.
@@ -52,8 +68,10 @@ def doctor(show_passed: bool, as_json: bool, config: Path, run_dir: Path) -> Non
     services and fence devices. The command changes nothing and also works without an agent.
 
     Exit status: 0 no action needed; 1 warnings; 2 faults; 3 no faults, but some checks could not
-    run.
+    run. With --archive: 0 written; 1 written, but a node is missing; 3 not written.
     """
+    if archive is not None:
+        sys.exit(_write_archive(archive, hours, as_json, config, run_dir))
     from hamgr.doctor.collect.gather import collect_facts
     from hamgr.doctor.registry import examine, verdict
 
@@ -75,6 +93,31 @@ def doctor(show_passed: bool, as_json: bool, config: Path, run_dir: Path) -> Non
     else:
         screen.echo_styled(render(facts, findings, result, show_passed, screen.width()))
     sys.exit(EXIT[result])
+
+
+def _write_archive(file: Path, hours: int, as_json: bool, config: Path, run_dir: Path) -> int:
+    from hamgr.doctor.archive.assembly import assemble
+    from hamgr.files import write_file
+    from hamgr.model.archive import NodePaths
+
+    failed = EXIT[Severity.UNKNOWN]
+    if os.geteuid():
+        screen.fail("only root can read the secrets that must be masked; run this as root", failed)
+    if os.path.lexists(file) or not file.parent.is_dir():
+        screen.fail(f"{file} exists or has no directory; choose another path", failed)
+    screen.echo("collecting from all nodes, which can take a minute", err=True)
+    try:
+        archive = assemble(NodePaths(str(config), str(run_dir), str(STATE_DIR)), hours)
+        write_file(file, archive.packed(), replace=False)
+    except OSError as error:
+        screen.fail(f"cannot create {file}: {error}", failed)
+    if as_json:
+        screen.echo_json(file=str(file), nodes=sorted(archive.parts), missing=archive.missing)
+    else:
+        screen.echo(f"wrote {file} with {', '.join(sorted(archive.parts))}")
+        for node, reason in archive.missing.items():
+            screen.echo(f"missing: {node}: {reason}; run this command there too")
+    return 1 if archive.missing else 0
 
 
 def render(

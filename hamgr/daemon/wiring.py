@@ -49,6 +49,7 @@ from hamgr.config.schema import Config, Group
 from hamgr.config.specs import drivers_config
 from hamgr.config.wiring import configured_devices, fence_device_digests, zookeeper_access
 from hamgr.control import LINKS
+from hamgr.daemon.archive import ArchiveExchange
 from hamgr.daemon.config_programs import run_test, run_trial
 from hamgr.daemon.expiry import CertificateExpiry
 from hamgr.daemon.protections import ProtectionMonitor
@@ -61,6 +62,7 @@ from hamgr.engine.inspect import cluster_topology, is_service_up, may_be_in_main
 from hamgr.jobs.execution import Launcher
 from hamgr.jobs.records import JobRecords
 from hamgr.jobs.scheduler import JobScheduler
+from hamgr.model.archive import NodePaths
 from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.events import Event, RecordRead
 from hamgr.model.records import ConfigRecord, MemberRecord, Plan, Proposal, member_path
@@ -154,6 +156,11 @@ class Adapters:
         self.jobs = JobScheduler(startup.node, job_records, launcher, self.transport.channel)
         self.jobs.configure(job_configs(config))
         self.drivers.jobs = self.jobs
+        self.archives = ArchiveExchange(
+            self.transport.channel,
+            NodePaths(str(startup.config_file), str(startup.run_dir), str(startup.state_dir)),
+            lambda: self.config.cluster.key_file,
+        )
         self.prober = Prober(
             startup.node,
             probe_plan(config),
@@ -185,6 +192,7 @@ class Adapters:
             drills=self.drills,
             procedures=self._procedures,
             jobs=self.jobs,
+            archives=self.archives,
             coordinator=self.coordinator,
             addresses=self.addresses,
             deadman=self.deadman,

@@ -33,6 +33,7 @@ class Topic(IntEnum):
     OPERATION = 3
     COMPLAINT = 4
     JOB = 10
+    ARCHIVE = 11
 
 
 class _Peer:

@@ -16,7 +16,9 @@ _TAIL_FULL = 4000
 def masked(text: str, secrets: tuple[str, ...]) -> str:
     """Return the text with each secret masked, including its quoted and encoded forms."""
     forms = sorted(
-        {form for secret in secrets if secret for form in _forms(secret)}, key=len, reverse=True
+        {form for secret in secrets if secret for form in encoded_forms(secret)},
+        key=len,
+        reverse=True,
     )
     if forms and len(text.encode()) >= _TAIL_FULL:
         text = text[_safe_start(text, forms) :]
@@ -40,7 +42,8 @@ def _safe_start(text: str, forms: list[str]) -> int:
     return start
 
 
-def _forms(secret: str) -> tuple[str, ...]:
+def encoded_forms(secret: str) -> tuple[str, ...]:
+    """Return a secret as it is, and as programs commonly quote or encode it."""
     return (
         secret,
         shlex.quote(secret),

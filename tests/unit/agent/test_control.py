@@ -107,6 +107,7 @@ def handlers(**overrides: Any) -> ControlHandlers:
             "rebuild": fake_rebuild,
             "recover": None,
             "job": None,
+            "archive": None,
             "drill": None,
             "checkpoint": None,
             "attributes": attributes,
@@ -379,6 +380,8 @@ def test_status_socket_answers_queries_and_refuses_everything_else(tmp_path: Pat
                 {"do": "stop"},
                 {"do": "reload"},
                 {"do": "recorder"},
+                {"do": "job", "request": {"action": "start", "group": "g", "name": "j"}},
+                {"do": "archive", "node": "n1", "request": {"number": 1, "hours": 1}},
                 {"do": "drill", "node": "n1", "step": {"type": "inject", "token": ""}},
                 {"do": "attributes", "node": "n1", "name": "disk", "value": "new"},
             ):
