@@ -30,6 +30,7 @@ nav:
   - How-to guides:
       - how-to/install.md
       - how-to/install-with-pip.md
+      - how-to/ansible.md
       - how-to/operate.md
       - how-to/stop-and-restart.md
       - how-to/dashboard.md

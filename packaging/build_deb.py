@@ -106,6 +106,7 @@ def add_system_files(tree: Tree) -> None:
     tree.write("etc/needrestart/conf.d/hamgr.conf", (DEBIAN / "needrestart.conf").read_text())
     tree.write("usr/share/lintian/overrides/hamgr", (DEBIAN / "lintian-overrides").read_text())
     tree.copy("usr/share/hamgr/monitoring", ROOT / "etc/monitoring")
+    tree.copy("usr/share/hamgr/ansible", ROOT / "packaging/ansible", "*.yml")
     (tree.root / "etc/hamgr").mkdir()
 
 

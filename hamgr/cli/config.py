@@ -11,7 +11,7 @@ from hamgr.cli import apply, revisions, screen
 from hamgr.cli.options import file_argument, json_option, run_dir_option
 from hamgr.client.configuration import ConfigClient
 from hamgr.config.keys import new_key, read_keys
-from hamgr.config.load import ParseResult, digest, read, to_tables
+from hamgr.config.load import ParseResult, digest, parse, read, to_tables
 from hamgr.config.schema import Config
 from hamgr.options.issues import ConfigError, ConfigIssue
 from hamgr.options.secrets import SecretFileError
@@ -115,6 +115,30 @@ def show(file: Path, as_json: bool, applied: bool, revision: int | None, run_dir
         screen.echo_json(file=str(file), digest=digest(parsed.config), config=tables)
     else:
         click.echo(tomli_w.dumps(tables), nl=False)
+
+
+@config.command()
+@click.argument("file", type=click.Path(path_type=Path))
+@click.option("--timing", metavar="PRESET", help="The heartbeat interval, as for `hamgr init`.")
+@click.pass_context
+def complete(context: click.Context, file: Path, timing: str | None) -> None:
+    """Print FILE with the keys that `hamgr init --from-file` adds.
+
+    Configuration management can thus keep one file for both `hamgr init` and `hamgr config apply`.
+
+    Exit status: 0 shown; 1 FILE is invalid.
+    """
+    from hamgr.cli.provision import parse_interval
+    from hamgr.provision import document, files
+
+    interval = parse_interval(context, context.command.params[1], timing)
+    try:
+        text = document.complete(files.read_text(file), str(file), interval, None)
+        if errors := parse(text).errors:
+            screen.fail(ConfigError(str(file), _read_before_init(file).errors or errors), 1)
+    except files.ProvisionError as error:
+        screen.fail(error, 1)
+    click.echo(text, nl=False)
 
 
 @config.command("new-key")
