@@ -85,6 +85,7 @@ SECTIONS: Mapping[str, tuple[str, ...]] = {
         "maintenance",
         "group",
         "database",
+        "job",
         "cluster",
         "operation",
     ),
