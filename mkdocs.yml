@@ -43,7 +43,7 @@ nav:
       - how-to/fencing.md
       - how-to/watchdog.md
       - how-to/secure-zookeeper.md
-      - how-to/replace-node.md
+      - how-to/change-nodes.md
       - how-to/renew-certificates.md
       - how-to/secrets.md
       - how-to/rotate-key.md

@@ -5,11 +5,12 @@ replies with one JSON object per line. Any command can fail with {"error": text,
 ErrorCode}. Programs should test the codes, because the texts may change.
 """
 
+from contextlib import suppress
 from enum import StrEnum
 from hashlib import blake2b
 from typing import Annotated, NamedTuple
 
-from msgspec import Meta, Struct, field
+from msgspec import DecodeError, Meta, Struct, field, json
 
 from hamgr.model.archive import ArchiveRequest
 from hamgr.model.drill import DrillResult, DrillStep
@@ -322,6 +323,30 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     peer_statuses: dict[NodeName, str] | None = None
     """The status of each peer that answered, as the JSON text of an AgentStatus without the data
     that all nodes share. None if the peers were not asked."""
+
+
+class _PeerDatabases(Struct, frozen=True):
+    databases: dict[GroupName, dict[str, Summary]] = {}
+
+
+def database_summaries(
+    status: AgentStatus, member: NodeName
+) -> dict[tuple[GroupName, str], Summary | None]:
+    """Return the state of each database that a node is a member of, by group and service.
+
+    A peer's view is used if the agent has none. The value is None if no node has one.
+    """
+    views = [status.databases]
+    for text in (status.peer_statuses or {}).values():
+        with suppress(DecodeError):
+            views.append(json.decode(text, type=_PeerDatabases).databases)
+    return {
+        (group, name): next(
+            (view[group][name] for view in views if name in view.get(group, {})), None
+        )
+        for group, name in (status.expected.databases if status.expected else ())
+        if (spec := status.spec.group(group)) and member in spec.nodes
+    }
 
 
 class _Command(Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):

@@ -98,7 +98,7 @@ def add_program(tree: Tree, bundled: Path) -> None:
 def add_system_files(tree: Tree) -> None:
     """Add the units and the settings for other programs."""
     for file in (ROOT / "systemd").iterdir():
-        if file.suffix in (".service", ".socket", ".timer"):
+        if file.suffix in (".service", ".socket", ".timer", ".path"):
             name = f"lib/systemd/system/{file.name}"
         else:
             name = SYSTEM_FILES.get(file.name, f"usr/share/hamgr/{file.name}")

@@ -1,12 +1,17 @@
 """ZooKeeper's four-letter commands. Unlike the package `zookeeper`, this does not load kazoo."""
 
+import re
 import socket
 import ssl
 import time
 from datetime import UTC, datetime
+from ipaddress import ip_address
+
+from msgspec import Struct
 
 from hamgr.options.secrets import expiry_notice
 from hamgr.options.values import Server as Address
+from hamgr.options.values import is_ip_address
 
 ANSWER_MAX = 1 << 20
 FORBIDDEN = b"is not executed because it is not in the whitelist"
@@ -28,6 +33,27 @@ def parsed(answer: str) -> dict[str, str]:
                 found[key.strip()] = value.strip()
                 break
     return found
+
+
+class Membership(Struct, frozen=True):
+    """The voting members of an ensemble, as one server knows them."""
+
+    own_id: int = 0
+    hosts: dict[int, str] = {}
+    """The host of each member, by ID. A standalone server has none."""
+    version: int = 0
+    """The transaction that last changed the members; 0 without dynamic reconfiguration."""
+
+
+def membership(answer: bytes) -> Membership | None:
+    """Parse the answer to `conf`. Return None if the server is not serving."""
+    text = answer.decode(errors="replace")
+    own = re.search(r"^serverId=(\d{1,9})$", text, re.M)
+    version = re.search(r"^version=([0-9a-f]{1,16})$", text, re.M)
+    members = re.findall(r"^server\.(\d{1,9})=\[?([^]\s]+)\]?:\d+:\d+:participant", text, re.M)
+    # Java does not abbreviate IPv6 addresses.
+    hosts = {int(n): str(ip_address(host)) if is_ip_address(host) else host for n, host in members}
+    return Membership(int(own[1]), hosts, int(version[1], 16) if version else 0) if own else None
 
 
 def query(

@@ -41,6 +41,7 @@ from hamgr.agent.record_source import RecordSource
 from hamgr.agent.recorder import Recorder
 from hamgr.agent.recovery import Recoverer
 from hamgr.agent.requests import RequestSubmitter
+from hamgr.agent.standby import standby_refusal
 from hamgr.agent.status import AgentInfo, StatusReporter, encode_for_peers, status_line
 from hamgr.agent.tasks import spawn
 from hamgr.agent.timeline import TIMELINE_DELAY_S, TimelineRecorder
@@ -133,7 +134,11 @@ class Agent:
         self._loop.intercept = self._intercept
         self._dispatcher = Dispatcher(ports, self._disk, self.post, ended=self._end)
         self._requests = RequestSubmitter(
-            self._calls, ports.coordinator, ports.services.databases, engine=self.current_engine
+            self._calls,
+            ports.coordinator,
+            ports.services.databases,
+            engine=self.current_engine,
+            check=lambda request: standby_refusal(self._status, self._peer_statuses, request),
         )
         self._operations = OperationSupervisor(
             self.current_engine, ports.coordinator, self._calls, ports.procedures

@@ -1,7 +1,7 @@
 """Submits operator requests to the leader through ZooKeeper and waits for the results."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
@@ -46,8 +46,10 @@ class RequestSubmitter:
         coordinator: Coordinator,
         databases: Callable[[], dict[GroupName, dict[str, Summary]]] = dict,
         engine: Callable[[], Engine | None] = lambda: None,
+        check: Callable[[Request], Awaitable[str]] | None = None,
     ) -> None:
-        self._engine = engine
+        """`check` returns why a request must not be submitted, or ""."""
+        self._engine, self._check = engine, check
         self._calls, self._coordinator, self._databases = calls, coordinator, databases
         self._watchers: list[Callable[[RecordRead], None]] = []
         self._members: dict[str, Record | None] = {}
@@ -71,7 +73,10 @@ class RequestSubmitter:
         `progress` receives a message for each step and each new plan. Raises CommandError if the
         request could not be written to ZooKeeper.
         """
-        if refusal := self._unfinished_upgrade(request) or await self._unusable_data():
+        refusal = self._unfinished_upgrade(request) or await self._unusable_data()
+        if not refusal and self._check:
+            refusal = await self._check(request)
+        if refusal:
             return replace(request, state=RequestState.REFUSED, reason=refusal)
         result: asyncio.Future[Request] = asyncio.get_running_loop().create_future()
 

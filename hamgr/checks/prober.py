@@ -158,7 +158,9 @@ class Prober:
         target, plan = job[0].target, self.plan
         if target.kind is ProbeKind.ZOOKEEPER:
             servers = sum(each.kind is ProbeKind.ZOOKEEPER for each in plan.expected.targets)
-            return await self._sampler.ask(ServerQuery(target, plan.zookeeper_tls, servers > 1))
+            return await self._sampler.ask(
+                ServerQuery(target, plan.zookeeper_tls, servers > 1, plan.checks_membership)
+            )
         if target.kind is not ProbeKind.CHECK:
             return await self._sweep(job)
         if target.host not in plan.checks:

@@ -17,7 +17,7 @@ from hamgr.adapters.net.icmp import Echo
 from hamgr.adapters.net.neighbours import known_macs
 from hamgr.adapters.net.probe import probe_address
 from hamgr.adapters.process.worker_server import Handler, run_blocking
-from hamgr.adapters.zookeeper_commands import FORBIDDEN, parsed, query
+from hamgr.adapters.zookeeper_commands import FORBIDDEN, membership, parsed, query
 from hamgr.checks.settings import (
     BODY_BYTES_MAX,
     SERVER_TIMEOUT_S,
@@ -95,15 +95,21 @@ class ProbeHandler(Handler):
 def _ask_server(request: ServerQuery) -> Answer:
     """Test that a ZooKeeper server is in a quorum."""
     ca_file, cert_file, key_file = request.tls
+    command = "conf" if request.checks_membership else "srvr"
     try:
         tls = client_context(ca_file, cert_file, key_file) if ca_file else None
-        reply, _ = query(tls, Server.parse(request.target.endpoint), "srvr", SERVER_TIMEOUT_S)
+        reply, _ = query(tls, Server.parse(request.target.endpoint), command, SERVER_TIMEOUT_S)
     except SecretFileError as error:
         return Answer(error=str(error), is_skipped=True)
     except OSError as error:
         return Answer(error=error.strerror or str(error) or "it closes the connection")
     if FORBIDDEN in reply:
-        return Answer(error="4lw.commands.whitelist lacks srvr", is_skipped=True)
+        return Answer(error=f"4lw.commands.whitelist lacks {command}", is_skipped=True)
+    if members := membership(reply):
+        has_vote = members.own_id in members.hosts
+        return Answer(
+            error="" if has_vote else "it has no vote, because a node change is unfinished"
+        )
     mode = parsed(reply.decode(errors="replace")).get("Mode")
     if mode in ("leader", "follower", "observer") or (
         mode == "standalone" and not request.has_peers

@@ -131,6 +131,8 @@ class ProbePlan(Struct, frozen=True, kw_only=True):
     checks: dict[str, Check]
     zookeeper_tls: TlsFiles
     move_after_s: float
+    checks_membership: bool = False
+    """`hamgr node` has changed the ensemble, so a server may follow it without a vote."""
 
 
 class Question(Struct, frozen=True):
@@ -158,6 +160,7 @@ class ServerQuery(Struct, frozen=True, tag=True):
     target: Target
     tls: TlsFiles
     has_peers: bool
+    checks_membership: bool = False
 
 
 class Answer(Struct, kw_only=True):

@@ -18,6 +18,7 @@ from hamgr.cli.options import (
     EXIT_UNKNOWN,
     config_option,
     file_argument,
+    force_option,
     json_option,
     run_dir_option,
     timeout_option,
@@ -32,6 +33,7 @@ from hamgr.client.operations import OperationResult
 from hamgr.config.load import ParseResult, digest, read
 from hamgr.config.node_file import update_file
 from hamgr.config.revisions import outdated_reason, split_header
+from hamgr.nodes import risks
 
 NOTE_CHARS_MAX = 200
 EXIT_UNUSABLE = 2
@@ -46,6 +48,7 @@ class ChangeOptions(Struct, frozen=True, kw_only=True):
     timeout: float
     yes: bool
     allow_removal: bool
+    force: bool
     no_test: bool
     no_rollback: bool
     message: str
@@ -60,6 +63,7 @@ overwrite_option = click.option(
 )
 change_options = with_options(
     yes_option,
+    force_option,
     click.option("--allow-removal", is_flag=True, help="Permit the removal of databases and VIPs."),
     click.option(
         "--no-test",
@@ -95,6 +99,7 @@ def diff(
     """
     client = ConfigClient(run_dir, config)
     changes = compared(client, file, read(file), as_json, overwrite)
+    changes = risks.checked(run_dir, changes, force=False)
     if test and changes.result == "differs":
         try:
             rehearse(client, changes)
@@ -146,6 +151,7 @@ def run_change(
 ) -> int:
     """Show, confirm and apply a change, print its result, and return the exit status."""
     started, as_json = time.monotonic(), options.as_json
+    changes = risks.checked(options.run_dir, changes, force=options.force)
     if not as_json:
         screen.echo("\n".join(_lines(changes)))
     outcome = OperationResult(state="done" if changes.result == "same" else "unusable")

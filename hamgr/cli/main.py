@@ -45,6 +45,7 @@ class Subcommand(NamedTuple):
 COMMANDS: Mapping[str, Subcommand] = {
     "init": Subcommand("hamgr.cli.provision:init", "Create a cluster on its first node."),
     "join": Subcommand("hamgr.cli.provision:join", "Make this machine a node of a cluster."),
+    "node": Subcommand("hamgr.cli.node:node", "Add, remove, replace or readdress a node."),
     "import": Subcommand("hamgr.cli.migrate:import_", "Translate Keepalived or Pacemaker files."),
     "agent": Subcommand("hamgr.cli.agent:agent", "Run the agent on this node."),
     "status": Subcommand("hamgr.cli.status:status", "Show nodes, groups, VIPs and problems."),
@@ -89,7 +90,7 @@ SECTIONS: Mapping[str, tuple[str, ...]] = {
         "cluster",
         "operation",
     ),
-    "Configure": ("config", "attribute", "key", "certificate"),
+    "Configure": ("config", "node", "attribute", "key", "certificate"),
     "Set up": ("init", "join", "bundle", "import"),
     "Repair": ("clear", "fence", "recover", "rebuild"),
     "Test": ("simulate", "drill", "lab"),

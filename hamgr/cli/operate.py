@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from hamgr.cli import completion, screen
+from hamgr.cli.options import force_option
 from hamgr.cli.requests import EXIT_HELP, request_options, run_request
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
@@ -51,19 +52,22 @@ def _switchover_risks(group: str, target: str, run_dir: Path) -> Iterator[str]:
 
 @click.command()
 @click.argument("node", shell_complete=completion.nodes)
+@force_option
 @request_options
-def standby(node: str, **options: Any) -> None:
+def standby(node: str, force: bool, **options: Any) -> None:
     """Move all groups off NODE and keep them off until `hamgr resume`.
 
     The node continues to vote. A group stays if it is in maintenance, if no other node can run it,
     or until the target of a database has caught up. The command waits until clones and replicas
     have been drained and stopped.
 
+    The command refuses if a database could not commit without the node's member.
+
     Exit status: 0 done; 1 refused or cancelled; 3 result unknown; 4 NODE is in standby but still
     runs groups, so do not power it off.
     """
     run_request(
-        Request(id=new_request_id(), kind=RequestKind.STANDBY, node=node),
+        Request(id=new_request_id(), kind=RequestKind.STANDBY, node=node, confirmed=force),
         f"All groups on {node} will be moved to other nodes where possible.",
         **options,
     )

@@ -51,6 +51,11 @@ json_option = click.option(
     "--json", "as_json", is_flag=True, help="Print JSON, one object per line."
 )
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+force_option = click.option(
+    "--force",
+    is_flag=True,
+    help="Proceed even if a majority, a required replica or the last good copy is lost.",
+)
 timeout_option = click.option(
     "--timeout",
     type=click.FloatRange(1, 3600),

@@ -58,7 +58,8 @@ def _initial_state(state: InitialState, prediction: Prediction, width: int | Non
     lines = [f"cluster {state.cluster} at {state.at}, as reported by {state.source}"]
     parts = [f"up: {', '.join(state.up) or 'none'}"]
     parts += [f"down: {', '.join(down)}"] if down else []
-    parts += [f"in standby: {', '.join(state.plan.standby)}"] if state.plan.standby else []
+    standby = [name for name in state.plan.standby if name in nodes]
+    parts += [f"in standby: {', '.join(standby)}"] if standby else []
     parts.append(f"ZooKeeper is {'available' if state.zookeeper else 'unavailable'}")
     lines.append(wrap("; ".join(parts), width))
     lines += [

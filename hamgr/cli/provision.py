@@ -15,8 +15,9 @@ import click
 from msgspec.structs import replace
 
 from hamgr.cli import screen
+from hamgr.cli.node import bundle_option, node_changes
 from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, run_dir_option
-from hamgr.client.agent import AgentRefused
+from hamgr.client.agent import RUN_DIR, AgentRefused
 from hamgr.config.load import digest, parse
 from hamgr.config.schema import Config
 from hamgr.model.types import NodeName
@@ -27,7 +28,7 @@ from hamgr.provision import document, files, host, zookeeper
 from hamgr.provision.document import ExistingEnsemble, NodeEntry
 from hamgr.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
 
-BUNDLE = "hamgr.bundle"
+_JOIN_TIMEOUT_S = 120
 DEFAULT_NAME = "main"
 _SYSTEM_ROOT = Path("/")
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -130,14 +131,7 @@ def parse_interval(_: click.Context, __: click.Parameter, text: str | None) -> T
 @click.option(
     "--zookeeper-password-file", "password_file", type=_FILE, help="The password of that user."
 )
-@click.option(
-    "--bundle",
-    "destination",
-    type=click.Path(dir_okay=False, path_type=Path),
-    default=BUNDLE,
-    show_default=True,
-    help="Where to write the join bundle.",
-)
+@bundle_option
 @_as_option
 @_root_option
 @_no_start_option
@@ -216,7 +210,11 @@ def join(file: Path, wanted: str | None, root: Path, no_start: bool) -> None:
     input. The command installs the configuration and the keys, issues this node's certificate and
     starts the units. It can be repeated, and never replaces a key, a configuration or data.
 
-    Exit status: 0 done; 1 refused or failed.
+    With a bundle that `hamgr node` wrote for this node, the command does replace an older
+    configuration and a certificate for other addresses. It then waits until the node and its
+    ZooKeeper server have their votes.
+
+    Exit status: 0 done; 1 refused or failed; 3 not finished, so repeat the command.
     """
     from hamgr.provision import node as setup
 
@@ -227,15 +225,33 @@ def join(file: Path, wanted: str | None, root: Path, no_start: bool) -> None:
         offered = document.validated(bundle.configuration, f"the configuration in {file}")
         local = host.local_node(offered, wanted)
         config = setup.join(changes, local, bundle, offered)
+        admission = (
+            bundle.admission if bundle.admission and bundle.admission.node == local else None
+        )
+        is_live = not no_start and root == _SYSTEM_ROOT
+        if admission and is_live:
+            host.check(config, local)
+            for path, unit in ((files.APPLIED, host.AGENT_UNITS[-1]), (files.MYID, zookeeper.UNIT)):
+                if path in changes.pending:
+                    host.stop(unit)
         _write(changes, config, local, no_start)
         if digest(config) != digest(offered):
             screen.echo(f"kept {changes.locate(files.CONFIG)}, which differs from the bundle")
         _start(changes, config, local, no_start)
-    screen.echo("When all nodes have joined, check the cluster with `hamgr status`.")
+    if admission is None:
+        screen.echo("When all nodes have joined, check the cluster with `hamgr status`.")
+    elif is_live:
+        with node_changes(RUN_DIR, _JOIN_TIMEOUT_S, yes=True) as cluster:
+            cluster.admit(admission)
+        screen.echo(f"{local} has joined. `hamgr status` shows when its services are ready.")
+    else:
+        screen.echo("The node gets its votes when you repeat this command on it without options.")
 
 
 @click.command()
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path), default=BUNDLE)
+@click.argument(
+    "file", type=click.Path(dir_okay=False, path_type=Path), default=bundles.DEFAULT_FILE
+)
 @run_dir_option
 @_root_option
 def bundle(file: Path, run_dir: Path, root: Path) -> None:

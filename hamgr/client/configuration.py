@@ -17,6 +17,7 @@ from hamgr.config.diff import (
     added_services,
     changes_during_maintenance,
     conflicts_with_plan,
+    grantees,
     in_maintenance,
     moved_services,
     unsupported_changes,
@@ -71,7 +72,8 @@ class AppliedConfig(Struct, frozen=True, kw_only=True):
         old = self.parsed.config
         assert old is not None, "the caller has checked the applied configuration"
         in_use = self.in_use or old
-        yield from map(str, unsupported_changes(in_use, new))
+        running = {*self.digests, *grantees(self.plan)}
+        yield from map(str, unsupported_changes(in_use, new, running))
         yield from map(str, moved_services(in_use, new))
         yield from map(str, changes_during_maintenance(in_use, new, in_maintenance(self.plan)))
         yield from conflicts_with_plan(self.plan, new)

@@ -13,6 +13,7 @@ import msgspec
 from hamgr.client import agent
 from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused, Progress
 from hamgr.config.load import load
+from hamgr.config.schema import Config
 from hamgr.control import ErrorCode, FenceTestResult
 from hamgr.model.records import Request
 from hamgr.model.types import GroupName, NodeName, RequestKind
@@ -75,7 +76,14 @@ def submit(
         progress(f"{error}; sending the request through ZooKeeper")
         source = "zookeeper"
         try:
-            result = zookeeper.submit_request(load(config_file), request, progress, timeout_s)
+            config = load(config_file)
+            if _needs_agent(request, config):
+                reason = (
+                    f"only an agent can tell whether the databases need {request.node}; run this "
+                    "command on another node, or use --force"
+                )
+                return OperationResult(state="refused", reason=reason, source="nothing")
+            result = zookeeper.submit_request(config, request, progress, timeout_s)
         except (ConfigError, zookeeper.ZooKeeperUnavailable) as failure:
             return OperationResult(state="unknown", reason=str(failure), source="nothing")
     if result is None:
@@ -90,6 +98,23 @@ def submit(
         source=source,
         remaining_groups=result.remaining_groups,
     )
+
+
+def _needs_agent(request: Request, config: Config) -> bool:
+    """Return whether a request is an unchecked standby of a running member of a database.
+
+    Raises ZooKeeperUnavailable.
+    """
+    from hamgr.client import zookeeper
+
+    if request.kind != RequestKind.STANDBY or request.confirmed:
+        return False
+    groups = (group for group in config.group.values() if request.node in group.nodes)
+    if not any(s.driver_class.offer(s.settings).is_database for g in groups for s in g.service):
+        return False
+    records = zookeeper.read_records(config)
+    is_submitted = any(each.id == request.id for each in records.requests)
+    return request.node in (records.sessions or ()) and not is_submitted
 
 
 def submit_to_agent(

@@ -142,6 +142,11 @@ def sign_again(config: Config) -> None:
     _with_tree(config, Tree.sign_again)
 
 
+def reconfigure(config: Config, members: Sequence[str], version: int) -> None:
+    """Replace the ensemble's members of this `version` with these "server.ID=..." lines."""
+    _with_tree(config, lambda tree: tree.reconfigure(",".join(members), version), records=False)
+
+
 def _with_tree(
     config: Config, operation: Callable[[Tree], Awaitable[T]], *, records: bool = True
 ) -> T:

@@ -90,8 +90,13 @@ def _databases(config: Config) -> dict[str, set[NodeName]]:
     }
 
 
-def unsupported_changes(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
-    """Return an error for each change that agents running with `old` cannot apply."""
+def unsupported_changes(
+    old: Config, new: Config, running: Container[NodeName] | None = None
+) -> tuple[ConfigIssue, ...]:
+    """Return an error for each change that agents running with `old` cannot apply.
+
+    `running` is as in `requires_cluster_restart`.
+    """
     errors = [
         _error(
             ("group", name, "vips"),
@@ -100,11 +105,16 @@ def unsupported_changes(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
         )
         for name, vip, owner in _moved_vips(old, new)
     ]
-    return (*requires_cluster_restart(old, new), *errors, *immutable_key_changes(old, new))
+    return (*requires_cluster_restart(old, new, running), *errors, *immutable_key_changes(old, new))
 
 
-def requires_cluster_restart(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
-    """Return an error for each change that requires stopping all agents."""
+def requires_cluster_restart(
+    old: Config, new: Config, running: Container[NodeName] | None = None
+) -> tuple[ConfigIssue, ...]:
+    """Return an error for each change that requires stopping all agents.
+
+    Only the `running` nodes, by default all, need a ring that does not change.
+    """
     errors = []
     if old.cluster.name != new.cluster.name:
         errors.append(
@@ -123,12 +133,13 @@ def requires_cluster_restart(old: Config, new: Config) -> tuple[ConfigIssue, ...
             )
         )
     staying = [name for name in old.node if name in new.node]
+    staying = [name for name in staying if running is None or name in running]
     if staying and not _has_unchanged_ring(old, new, staying):
         errors.append(
             _error(
                 ("node",),
                 "every ring changes, so the nodes would lose contact during the change; "
-                f"change one ring at a time, or {_RESTART_REMEDY}",
+                f"use `hamgr node readdress`, change one ring at a time, or {_RESTART_REMEDY}",
             )
         )
     return tuple(errors)
@@ -340,6 +351,12 @@ def in_maintenance(plan: Plan | None) -> tuple[GroupName, ...]:
 def voters(config: Config) -> tuple[NodeName, ...]:
     """Return the names of the nodes that are configured as voters."""
     return tuple(name for name, node in config.node.items() if node.voter)
+
+
+def grantees(plan: Plan | None) -> set[NodeName]:
+    """Return the nodes that hold a group, or may take one over."""
+    groups = plan.groups.values() if plan is not None else ()
+    return {grant.node for group in groups for grant in group.grants}
 
 
 def removed_voters(plan: Plan | None, new: Config) -> Iterator[str]:

@@ -48,6 +48,7 @@ def forecast(
         *_nodes(old, new, alive),
         *_voters(plan, new),
         *_times(plan.times, new.timing),
+        *_servers(old, new),
         *_other_settings(old, new),
     ]
     return tuple(sorted(found, key=lambda item: _FIRST.get(item.what, len(_FIRST))))
@@ -373,6 +374,12 @@ def _spans(times: Timing) -> str:
         ("failure_timeout", times.failure_timeout),
     )
     return ", ".join(f"{name} {value / MILLISECOND:g} ms" for name, value in named)
+
+
+def _servers(old: Config, new: Config) -> Iterator[Consequence]:
+    if old.cluster.zookeeper != new.cluster.zookeeper:
+        servers = ", ".join(map(str, new.cluster.zookeeper))
+        yield _effect("setting", f"the agents use the ZooKeeper servers {servers}")
 
 
 def _other_settings(old: Config, new: Config) -> Iterator[Consequence]:

@@ -49,6 +49,7 @@ def probe_plan(config: Config) -> ProbePlan:
         checks=config.check,
         zookeeper_tls=(_path(access.ca_file), _path(access.cert_file), _path(access.key_file)),
         move_after_s=config.probes.move_after / SECOND,
+        checks_membership=bool(config.cluster.zookeeper_ids),
     )
 
 

@@ -60,6 +60,9 @@ from hamgr.options.values import (
 if TYPE_CHECKING:
     from hamgr.drivers.base import DriverClass
 
+SERVER_ID_MAX = 254
+"""ZooKeeper puts the ID into one byte of each session ID."""
+
 
 class Cluster(Struct, frozen=True, kw_only=True):
     """The identity of the cluster and the location of its records."""
@@ -69,15 +72,23 @@ class Cluster(Struct, frozen=True, kw_only=True):
     zookeeper: Annotated[
         tuple[Server, ...],
         Meta(examples=['["10.0.0.11:2181", "10.0.0.12:2181", "10.0.0.13:2181"]']),
-        AT_AGENT_START,
     ]
     """All servers of the ZooKeeper ensemble. The port defaults to 2181. Put an IPv6 address in
     brackets: `"[2001:db8::11]:2181"`."""
+    zookeeper_ids: tuple[int, ...] = ()
+    """The ID of each server that hamgr runs, in the order of `zookeeper`. The default is 1, 2, 3
+    and so on. `hamgr node` maintains both keys."""
     key_file: Annotated[
         str, Meta(examples=['"/etc/hamgr/cluster.key"']), ABSOLUTE_PATH, AT_AGENT_START
     ]
     """Absolute path of the cluster key, which authenticates heartbeats and ZooKeeper
     records. `hamgr init` creates it. Only root may have access to it."""
+
+    @property
+    def servers(self) -> dict[int, Server]:
+        """The ZooKeeper servers by ID."""
+        ids = self.zookeeper_ids or range(1, len(self.zookeeper) + 1)
+        return dict(zip(ids, self.zookeeper, strict=True))
 
 
 class HeartbeatSettings(Struct, frozen=True, kw_only=True):

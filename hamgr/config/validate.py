@@ -15,7 +15,7 @@ import msgspec
 from hamgr.config.jobs import check_jobs
 from hamgr.config.monitoring import check_addresses, check_consul
 from hamgr.config.probes import check_probes
-from hamgr.config.schema import Config, Fence, Group, Service, WatchdogSettings
+from hamgr.config.schema import SERVER_ID_MAX, Config, Fence, Group, Service, WatchdogSettings
 from hamgr.config.specs import group_spec, service_config
 from hamgr.config.validate_checks import check_health_checks
 from hamgr.config.validate_network import check_networks
@@ -804,7 +804,13 @@ def _cluster(config: Config, issues: Issues) -> None:
         seen.append(server)
     if issues.rejected_below(servers):
         return
-    count = len(cluster.zookeeper)
+    count, ids = len(cluster.zookeeper), cluster.zookeeper_ids
+    if ids and not len(ids) == len({n for n in ids if 0 < n <= SERVER_ID_MAX}) == count:
+        issues.error(
+            ("cluster", "zookeeper_ids"),
+            f"needs a different number from 1 to {SERVER_ID_MAX} for each of the {count} servers; "
+            "restore the value that `hamgr node` wrote",
+        )
     if count == 0:
         issues.error(servers, "names no server; name every server of the ensemble")
     elif count == 1:

@@ -111,7 +111,8 @@ def _checks(new: Config, state: NodeState) -> Iterator[tuple[RefusalCode, Iterab
             "`systemctl disable --now hamgr` on it"
         )
         yield RefusalCode.NODE_REMOVED, (message,)
-    yield RefusalCode.UNSUPPORTED_CHANGE, unsupported_changes(old, new)
+    # A peer may have got new addresses, and rejoined, while this node was down.
+    yield RefusalCode.UNSUPPORTED_CHANGE, unsupported_changes(old, new, [node])
     yield RefusalCode.UNSUPPORTED_CHANGE, immutable_key_changes(state.merged, new)
     yield RefusalCode.MAINTENANCE, state.missing_in_maintenance(new)
     maintenance = (*state.maintenance, *in_maintenance(state.plan))

@@ -69,7 +69,7 @@ def load_startup_config(
     saved = load_configuration(saved_in or state_dir)
     local = read(config_file, files=files, placeholders=not files)
     applied = parse(saved.document, placeholders=True) if saved.revision else local
-    config, text, revision = _choose(config_file, local, applied, saved)
+    config, text, revision = _choose(config_file, local, applied, saved, identify_node)
     is_saved_replaced = saved.revision and not revision
     former_texts = (*saved.former, saved.document) if is_saved_replaced else saved.former
     former = [parse(former_text, placeholders=True).config for former_text in former_texts]
@@ -95,7 +95,11 @@ def load_startup_config(
 
 
 def _choose(
-    config_file: Path, local: ParseResult, applied: ParseResult, saved: Configuration
+    config_file: Path,
+    local: ParseResult,
+    applied: ParseResult,
+    saved: Configuration,
+    identify_node: Callable[[Config], NodeName],
 ) -> tuple[Config, str, int]:
     """Return the configuration to start with, its text and its revision."""
     if not saved.revision or (applied.config is None and local.config is not None):
@@ -110,8 +114,15 @@ def _choose(
         raise ConfigError("the applied configuration", applied.errors)
     for error in local.errors:
         logger.error("%s; using the applied configuration", error.located(str(config_file)))
-    if local.config is not None and (
-        changes := requires_cluster_restart(applied.config, local.config)
+    # A file that only has other addresses for a peer may predate `hamgr node readdress`.
+    if (
+        local.config is not None
+        and requires_cluster_restart(applied.config, local.config)
+        and (
+            changes := requires_cluster_restart(
+                applied.config, local.config, [identify_node(local.config)]
+            )
+        )
     ):
         logger.warning(
             "using %s instead of the applied configuration, because it changes settings that "

@@ -300,6 +300,7 @@ class Adapters:
         self.config, self._merged, self._text = config.config, config.merged, config.record.document
         self.prober.plan = config.probes
         self.jobs.configure(config.jobs)
+        self.coordinator.use_servers([str(server) for server in self.config.cluster.zookeeper])
         self.service_certificates.configure(service_certificates(self.config, self._node))
         self.fence_tests.configure(fence_device_digests(self.config))
         self._configure_watchdog()

@@ -347,7 +347,7 @@ class Request(BaseRecord, frozen=True, kw_only=True):
     times: Timing | None = None
     confirmed: bool = False
     """For `maintenance-off`: the operator confirms that the holder is down. For `cancel`: the
-    operation ends at once."""
+    operation ends at once. For `standby`: a database may stop committing."""
     stopped_on: tuple[NodeName, ...] = ()
     """For `maintenance-off`: the operator confirms that the group does not run on these nodes."""
     groups: tuple[GroupName, ...] = ()

@@ -11,8 +11,20 @@ from hamgr.provision import files, zookeeper
 from hamgr.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
 
 FORMAT = 1
+DEFAULT_FILE = "hamgr.bundle"
 _BYTES_MAX = 16 << 20
 _REMEDY = "create one with `hamgr bundle` on a node of the cluster"
+
+
+class Admission(msgspec.Struct, frozen=True):
+    """What `hamgr join` has to finish for the node that `hamgr node` has changed."""
+
+    node: str
+    revision: int
+    """The revision of the bundle's configuration."""
+    votes: bool
+    """The node is to become a voter."""
+    is_witness: bool
 
 
 class Bundle(msgspec.Struct, frozen=True, kw_only=True):
@@ -23,6 +35,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     configuration: str
     files: dict[str, str]
     """The text of each shared file, by absolute path."""
+    admission: Admission | None = None
 
 
 def required_files(config: Config) -> dict[str, int]:
@@ -53,12 +66,16 @@ def shared_files(config: Config) -> dict[str, int]:
     return {path: PRIVATE for path in secrets if path.startswith("/")} | required_files(config)
 
 
-def collect(node: Changes, configuration: str, config: Config) -> Bundle:
+def collect(
+    node: Changes, configuration: str, config: Config, admission: Admission | None = None
+) -> Bundle:
     """Return a bundle with the files of a node. Raises ProvisionError if one is missing."""
     for path in required_files(config):
         node.require(path)
     texts = {path: text for path in shared_files(config) if (text := node.read(path)) is not None}
-    return Bundle(hamgr_bundle=FORMAT, configuration=configuration, files=texts)
+    return Bundle(
+        hamgr_bundle=FORMAT, configuration=configuration, files=texts, admission=admission
+    )
 
 
 def encode(bundle: Bundle) -> str:

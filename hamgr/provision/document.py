@@ -25,7 +25,7 @@ PRESETS = {
     "emulated": TimeSpan(2 * SECOND),
 }
 """The heartbeat interval of each timing preset. All other times follow from it."""
-_SERVERS_MAX = 5
+SERVERS_MAX = 5
 _INTERVALS_PER_SESSION = 16
 _HEADER = """\
 # To change this file on all nodes, run `hamgr config edit` on one of them.
@@ -182,7 +182,7 @@ def _colocated_servers(nodes: Sequence[NodeEntry]) -> list[str]:
             "ZooKeeper cannot survive the failure of one of two nodes; add a third machine with "
             "--witness NAME=ADDRESS, or use an existing ensemble with --zookeeper"
         )
-    members = _majority_members(nodes, _SERVERS_MAX)
+    members = _majority_members(nodes, SERVERS_MAX)
     return [str(Server(node.addresses[0], zookeeper.CLIENT_PORT)) for node in members]
 
 

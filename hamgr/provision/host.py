@@ -24,6 +24,7 @@ from hamgr.provision import zookeeper
 from hamgr.provision.files import CONFIG, ProvisionError
 
 AGENT_UNITS = ("hamgr-deadman.socket", "hamgr.service")
+_WEB_UNIT = "hamgr-web.service"
 _UNIT_DIRECTORY = Path("/etc/systemd/system")
 _RESTART_TIMEOUT_MIN_S = 120.0
 
@@ -50,7 +51,7 @@ def is_virtual_machine() -> bool:
 
 def monitoring_units(config: Config, node: NodeName) -> tuple[str, ...]:
     """Return the unit that keeps the event log and sends alerts, if the node can run it."""
-    unit = "hamgr-web.service"
+    unit = _WEB_UNIT
     directories = (_UNIT_DIRECTORY, Path("/usr/lib/systemd/system"))
     # A masked unit is a link to /dev/null, and `systemctl enable` fails for it.
     file = next((each / unit for each in directories if (each / unit).exists()), None)
@@ -81,7 +82,7 @@ def check(config: Config, node: NodeName) -> None:
                 f"{unit} is not installed, or is masked; see docs/how-to/install.md"
             )
     if number := zookeeper.server_id(config, node):
-        _check_server(config.cluster.zookeeper[number - 1])
+        _check_server(config.cluster.servers[number])
 
 
 def check_addresses(config: Config, node: NodeName) -> None:
@@ -133,6 +134,35 @@ def unit_user_id(unit: str) -> int:
 def start(names: Sequence[str]) -> None:
     """Enable and start units. Those that are running are not restarted."""
     _systemctl("enable", *names)
+    _flush()
+    _systemctl("start", *names)
+
+
+def stop(unit: str) -> None:
+    """Stop a unit until it is started again, or the machine boots."""
+    _systemctl("stop", unit)
+
+
+def disable_units() -> None:
+    """Stop all units of hamgr, and keep them from starting at boot."""
+    deadman, agent = AGENT_UNITS
+    # The agent needs ZooKeeper to record the handover, and the deadman until its end.
+    stop(agent)
+    if _systemctl("show", "--value", "--property=ActiveState", agent) == "failed":
+        raise ProvisionError(
+            "the agent did not stop cleanly, so services or VIPs may remain; see `journalctl -u "
+            "hamgr`, stop them, run `systemctl reset-failed hamgr`, and repeat this command"
+        )
+    installed = [
+        unit
+        for unit in (agent, deadman, _WEB_UNIT, zookeeper.UNIT)
+        if _systemctl("show", "--value", "--property=LoadState", unit) == "loaded"
+    ]
+    _systemctl("disable", "--now", *installed)
+    _flush()
+
+
+def _flush() -> None:
     # systemctl does not sync its links, and the operator may just have copied units or secrets.
     for directory in (Path(CONFIG).parent, _UNIT_DIRECTORY):
         try:
@@ -141,7 +171,6 @@ def start(names: Sequence[str]) -> None:
             raise ProvisionError(
                 f"cannot flush {directory} to disk: {error}; correct that, then repeat this command"
             ) from None
-    _systemctl("start", *names)
 
 
 def reload_agent() -> None:
@@ -158,7 +187,7 @@ def check_restart_is_safe(config: Config, number: int) -> None:
     servers = config.cluster.zookeeper
     down = [server for server in servers if not _serves(config, server)]
     remaining = len(servers) - len(down) - 1
-    if down and servers[number - 1] not in down and remaining <= len(servers) // 2:
+    if down and config.cluster.servers[number] not in down and remaining <= len(servers) // 2:
         raise ProvisionError(
             f"restarting this node's ZooKeeper server would stop the ensemble, because "
             f"{', '.join(map(str, down))} is not serving; repair that server first"
@@ -175,7 +204,7 @@ def restart_server(config: Config, number: int) -> bool:
     _systemctl("restart", zookeeper.UNIT)
     timeout_s = max(_RESTART_TIMEOUT_MIN_S, 10 * config.zookeeper.session_timeout / SECOND)
     deadline = time.monotonic() + timeout_s
-    while not _serves(config, servers[number - 1]):
+    while not _serves(config, config.cluster.servers[number]):
         if not had_quorum or time.monotonic() > deadline:
             return False
         time.sleep(0.5)

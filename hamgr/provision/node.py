@@ -11,7 +11,10 @@ import secrets
 import tomllib
 from datetime import timedelta
 
+import msgspec
+
 from hamgr.adapters import certificates
+from hamgr.adapters.store import Configuration, load_configuration
 from hamgr.config.keys import KEY_BYTES_MIN, parse_keys
 from hamgr.config.load import digest, parse
 from hamgr.config.schema import Config
@@ -33,6 +36,18 @@ def installed(node: Changes) -> tuple[str, Config]:
             f"{node.locate(files.CONFIG)} does not exist; run `hamgr init` or `hamgr join` first"
         )
     return text, validated(text, str(node.locate(files.CONFIG)))
+
+
+def in_use(node: Changes) -> Config:
+    """Return the configuration that the node's agent has last applied, or else that of its file."""
+    return parse(_saved(node).document, placeholders=True).config or installed(node)[1]
+
+
+def _saved(node: Changes) -> Configuration:
+    try:
+        return load_configuration(node.locate(files.APPLIED).parent)
+    except OSError as error:
+        raise ProvisionError(str(error)) from None
 
 
 def create_cluster(
@@ -59,7 +74,10 @@ def create_cluster(
 
 
 def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Config:
-    """Add the files of a joining node. Return its configuration, which an existing file decides."""
+    """Add the files of a joining node. Return its configuration.
+
+    An existing file decides that configuration, unless `hamgr node` wrote the bundle for this node.
+    """
     if missing := required_files(config).keys() - bundle.files.keys():
         raise ProvisionError(
             f"the bundle lacks {', '.join(sorted(missing))}; create a new one with `hamgr bundle`"
@@ -93,9 +111,39 @@ def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Confi
     for path, mode in shared_files(config).items():
         if path in bundle.files:
             node.create(path, bundle.files[path], mode)
+    if bundle.admission is not None and bundle.admission.node == name:
+        kept = _catch_up(node, bundle.admission.revision, bundle.configuration, config)
+        _update_identity(node, name, kept)
     _add_local_files(node, name, kept)
     node.create(files.CONFIG, bundle.configuration, PUBLIC)
     return kept
+
+
+def _catch_up(node: Changes, revision: int, text: str, config: Config) -> Config:
+    """Install a revision unless the node has applied it or a later one. Return the newer one."""
+    saved, own = _saved(node), node.read(files.CONFIG)
+    if saved.revision >= revision:
+        return in_use(node)
+    if own is not None and own != text:
+        node.replace(f"{files.CONFIG}.old", own, PRIVATE)
+        node.replace(files.CONFIG, text, PUBLIC)
+    if saved.revision:
+        # The agent cannot reach the cluster with its former addresses to fetch the revision.
+        newer = Configuration(revision, text, (*saved.former, saved.document))
+        node.replace(files.APPLIED, msgspec.json.encode(newer).decode() + "\n", PRIVATE)
+    return config
+
+
+def _update_identity(node: Changes, name: NodeName, config: Config) -> None:
+    """Replace a certificate for other addresses, and the ID of a former ZooKeeper server."""
+    if number := zookeeper.server_id(config, name):
+        node.replace(files.MYID, f"{number}\n", PUBLIC)
+    if zookeeper.is_managed(config) and (identity := node.read(files.NODE_IDENTITY)):
+        issuer = certificates.KeyPair(
+            node.require(files.CA_KEY), node.require(files.CA_CERTIFICATE)
+        )
+        if not certificates.is_issued_for(identity, issuer, _addresses(config, name)):
+            renew(node, name, config, certificates.NODE_LIFETIME)
 
 
 def renew(node: Changes, name: NodeName, config: Config, lifetime: timedelta) -> None:
@@ -160,8 +208,8 @@ def _add_server(node: Changes, config: Config, number: int) -> None:
     node.create(files.MYID, f"{number}\n", PUBLIC)
     if (former := node.require(files.MYID).strip()) != str(number):
         raise ProvisionError(
-            f"this machine is ZooKeeper server {former}, but cluster.zookeeper lists it in "
-            f"position {number}; restore the order of that list"
+            f"this machine is ZooKeeper server {former}, but the configuration gives it the ID "
+            f"{number}; restore the order of cluster.zookeeper, or use the bundle of `hamgr node`"
         )
     try:
         password = parse_password(access.password_file, node.require(access.password_file).encode())

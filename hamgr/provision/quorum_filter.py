@@ -15,7 +15,8 @@ from pathlib import Path
 from hamgr.adapters.net.nftables import filter_chain, replace_table
 from hamgr.adapters.store import load_configuration
 from hamgr.config.load import parse
-from hamgr.options.values import Address
+from hamgr.config.schema import Config
+from hamgr.options.values import Address, is_ip_address
 from hamgr.provision import files, host, zookeeper
 from hamgr.provision.files import ProvisionError
 
@@ -36,8 +37,13 @@ def script(zoo_cfg: str, documents: Iterable[str], user: int) -> str:
     `documents`. Raises ValueError if `zoo_cfg` does not name the servers by IP address.
     """
     own, *peers = map(ip_address, zookeeper.server_hosts(zoo_cfg))
+    configs = [each for text in set(documents) if (each := parse(text, placeholders=True).config)]
+    hosts = {server.host for config in configs for server in config.cluster.zookeeper}
+    if any(config.cluster.zookeeper_ids for config in configs):
+        # zoo.cfg does not follow the changes of other nodes.
+        peers = [ip_address(each) for each in hosts if is_ip_address(each)]
     servers = {own, *peers}
-    admitted = {*servers, *_cluster_addresses(documents)}
+    admitted = {*servers, *_cluster_addresses(configs)}
     family = "ip" if own.version == 4 else "ip6"
 
     def listed(addresses: Collection[Address]) -> str:
@@ -62,12 +68,11 @@ def script(zoo_cfg: str, documents: Iterable[str], user: int) -> str:
     return replace_table(TABLE, chains)
 
 
-def _cluster_addresses(documents: Iterable[str]) -> Iterator[Address]:
-    for text in set(documents):
-        if config := parse(text, placeholders=True).config:
-            yield from (address for node in config.node.values() for address in node.addresses)
-            # A group's routes can make its VIP the source address of the holder.
-            yield from (vip.address.ip for group in config.group.values() for vip in group.vips)
+def _cluster_addresses(configs: Iterable[Config]) -> Iterator[Address]:
+    for config in configs:
+        yield from (address for node in config.node.values() for address in node.addresses)
+        # A group's routes can make its VIP the source address of the holder.
+        yield from (vip.address.ip for group in config.group.values() for vip in group.vips)
 
 
 def _source_addresses(peers: Iterable[Address]) -> Iterator[Address]:

@@ -4,7 +4,7 @@ The settings are described in the ZooKeeper Administrator's Guide, version 3.8.
 """
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hamgr.config.schema import Config
@@ -44,14 +44,9 @@ def is_managed(config: Config) -> bool:
 
 
 def server_id(config: Config, node: NodeName) -> int | None:
-    """Return the number of the managed server on a node, or None if it hosts none.
-
-    The number is the server's position in `cluster.zookeeper`, from 1.
-    """
+    """Return the number of the managed server on a node, or None if it hosts none."""
     addresses = {str(address) for address in config.node[node].addresses}
-    numbers = (
-        n for n, server in enumerate(config.cluster.zookeeper, 1) if server.host in addresses
-    )
+    numbers = (n for n, server in config.cluster.servers.items() if server.host in addresses)
     return next(numbers, None) if is_managed(config) else None
 
 
@@ -115,23 +110,24 @@ def _properties(lines: Sequence[str]) -> dict[str, str]:
     return {key.strip(): value.strip() for key, _, value in (line.partition("=") for line in lines)}
 
 
-def address_settings(servers: Sequence[Server], number: int) -> list[str]:
+def server_line(number: int, host: str) -> str:
+    """Return the line that makes a server a member of the ensemble."""
+    return f"server.{number}={Server(host, QUORUM_PORT)}:{ELECTION_PORT}"
+
+
+def address_settings(servers: Mapping[int, Server], number: int) -> list[str]:
     """Return the lines of zoo.cfg with the addresses of server `number` and of its peers."""
-    own = servers[number - 1]
+    own = servers[number]
     return [
         f"secureClientPortAddress={own.host}",
         f"secureClientPort={own.port}",
-        *(
-            f"server.{n}={Server(server.host, QUORUM_PORT)}:{ELECTION_PORT}"
-            for n, server in enumerate(servers, 1)
-            if len(servers) > 1
-        ),
+        *(server_line(n, server.host) for n, server in servers.items()),
     ]
 
 
 def zoo_cfg(config: Config, number: int, existing: str | None) -> str:
     """Return the zoo.cfg of server `number`. In an existing file, only the addresses change."""
-    addresses = address_settings(config.cluster.zookeeper, number)
+    addresses = address_settings(config.cluster.servers, number)
     lines = _general_settings(config) if existing is None else existing.splitlines()
     present = [line for line in lines if line.startswith(("server.", "secureClientPort"))]
     if existing is not None and sorted(present) == sorted(addresses):

@@ -79,6 +79,8 @@ class Summary(Struct, frozen=True, kw_only=True):
     traffic: Traffic = Traffic()
     has_positions: bool = True
     """If false, the data cannot be compared, and `newest` is only a member that can be forced."""
+    is_strict: bool = False
+    """The primary commits only together with a replica."""
 
     def with_traffic(self, traffic: Traffic) -> "Summary":
         """Return the summary with the state of the port, and with incompatible members marked."""
@@ -158,7 +160,7 @@ def summarize(
         for each in reports.values()
     )
     if primary is not None or is_early or not ready or not all(obstacles.values()):
-        return Summary(members=members)
+        return Summary(members=members, is_strict=policy.mode is Mode.STRICT)
     # A holder that has lost data is stopped after each refused promotion, but keeps its position.
     known = [r for r in reports.values() if r in ready or (r.has_lost_data and r.final)]
     newest = max(known, key=lambda each: (_end(each), not each.unused, each.timeline, each.offset))

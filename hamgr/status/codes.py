@@ -125,7 +125,7 @@ DESCRIPTIONS = {
     ProblemCode.ZOOKEEPER_SERVER_STOPPED: Description(
         "Each ZooKeeper server answers and is in the quorum.",
         "start the server (`systemctl start hamgr-zookeeper`), and check that it reaches the "
-        "other servers on ports 2888 and 3888",
+        "other servers on ports 2888 and 3888; repeat an interrupted `hamgr node` or `hamgr join`",
     ),
     ProblemCode.ZOOKEEPER_DATA_LOST: Description(
         "ZooKeeper has the newest records that any agent has seen.",

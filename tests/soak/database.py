@@ -135,6 +135,15 @@ class Database(Cluster, ABC):
 
         wait_for(has_schema, "the writers' table")
 
+    def add_machine(self, number: int) -> Node:
+        """Boot a machine that has the packages, and belongs to no cluster."""
+        node = self.site.add(number, {STATE_VOLUME: _STATE_MB, self.data_volume: _DATA_MB})
+        node.file(STATE_VOLUME).chmod(0o700)
+        install_package(node)
+        self.prepare(node)
+        node.flush()
+        return node
+
     def write(self, address: str = VIP, per_second: float = 10) -> Writer:
         """Start a client that inserts rows from outside the cluster."""
         return self.start_writer(lambda record: self.writer_command(address, record, per_second))

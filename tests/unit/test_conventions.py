@@ -14,7 +14,13 @@ SIMULATION = PACKAGE / "simulation"
 RULES = frozenset(range(1, 37))
 
 STARTED_BY_NAME = frozenset(
-    {"hamgr.__main__", "hamgr.deadman", "hamgr.lab.breaker", "hamgr.provision.quorum_filter"}
+    {
+        "hamgr.__main__",
+        "hamgr.deadman",
+        "hamgr.lab.breaker",
+        "hamgr.provision.initial_members",
+        "hamgr.provision.quorum_filter",
+    }
 )
 """Modules that are run as programs and never imported."""
 

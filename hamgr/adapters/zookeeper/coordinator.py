@@ -152,6 +152,10 @@ class ZooKeeper:
         """Set the names of the configured nodes."""
         self._member_paths = tuple(member_path(name) for name in nodes)
 
+    def use_servers(self, hosts: Sequence[str]) -> None:
+        """Use these "host:port" strings for the next connection. The current one stays open."""
+        self._servers.configure(hosts)
+
     def use_keys(self, keys: Sequence[bytes]) -> None:
         """Sign with the first of `keys`, accept all of them, and verify all records again."""
         self._tree.codec.use_keys(keys)

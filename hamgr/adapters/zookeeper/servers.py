@@ -40,13 +40,7 @@ class ServerList:
 
     def __init__(self, hosts: Sequence[str]) -> None:
         """`hosts` are "host:port" strings."""
-        self.hosts = tuple(hosts)
-        self._servers: list[tuple[str, int]] = collect_hosts(list(hosts))[0]
-        random.shuffle(self._servers)
-        self._ips: dict[str, tuple[str, ...]] = {
-            host: (host,) for host, _ in self._servers if is_ip_address(host)
-        }
-        self._names = {host for host, _ in self._servers} - self._ips.keys()
+        self._ips: dict[str, tuple[str, ...]] = {}
         self._lock = threading.Lock()
         self._closed = threading.Event()
         self._lookups: dict[str, float] = {}
@@ -55,6 +49,16 @@ class ServerList:
         self._last_used: dict[Address, float] = {}
         self.ping_s: float | None = None
         """How long the server in use took to answer the latest ping."""
+        self.configure(hosts)
+
+    def configure(self, hosts: Sequence[str]) -> None:
+        """Replace the servers. Names that remain keep their addresses."""
+        servers: list[tuple[str, int]] = collect_hosts(list(hosts))[0]
+        random.shuffle(servers)
+        with self._lock:
+            self.hosts, self._servers = tuple(hosts), servers
+            self._ips |= {host: (host,) for host, _ in servers if is_ip_address(host)}
+            self._names = {host for host, _ in servers if not is_ip_address(host)}
 
     def addresses(self) -> list[Address]:
         """Return the known addresses. The one that was used last comes last."""
@@ -116,6 +120,10 @@ class ServerList:
                 return
             if self._closed.wait(LOOKUP_RETRY_S):
                 return
+            with self._lock:
+                if name not in self._names:
+                    del self._errors[name], self._lookups[name]
+                    return
 
 
 Dialed = tuple[Address, Future[socket.socket]]

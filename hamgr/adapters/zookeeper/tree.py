@@ -146,6 +146,10 @@ class Tree:
                     found.append(path)
         return found
 
+    async def reconfigure(self, members: str, version: int) -> None:
+        """Replace the ensemble's members, provided that their list still has this version."""
+        await self._session().submit(methodcaller("reconfig_async", None, None, members, version))
+
     async def history(self, limit: int) -> list[TimedHistoryEntry]:
         """Return the last `limit` history entries that are not rejected, oldest first."""
         names = [

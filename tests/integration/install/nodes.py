@@ -86,7 +86,6 @@ class Node:
 
     def __init__(self, site: "Site", number: int) -> None:
         self.name = f"n{number}"
-        self.address = f"10.0.0.{10 + number}"
         self.site, self.number = site, number
         self._directory = site.directory / self.name
         self.root = self._directory / "root"
@@ -106,6 +105,12 @@ class Node:
 
     def __hash__(self) -> int:
         return hash(self.root)
+
+    @property
+    def address(self) -> str:
+        """The address on eth0."""
+        changed = self._directory / "address"
+        return changed.read_text() if changed.exists() else f"10.0.0.{10 + self.number}"
 
     def create_disks(self, image: Path, volumes: Mapping[str, int]) -> None:
         """Create the root disk as an overlay on `image`, and the `volumes` of `Site.create`."""
@@ -438,6 +443,26 @@ class Site:
         """Run `action` for the given nodes, or for all, in parallel."""
         with ThreadPoolExecutor() as pool:
             return list(pool.map(action, nodes or self.nodes))
+
+    def add(self, number: int, volumes: Mapping[str, int]) -> Node:
+        """Boot one more fresh node, from the image of the others."""
+        image, node = (self.directory / self.nodes[0].name / "image").readlink(), Node(self, number)
+        node.create_disks(image, volumes)
+        self._configure_nodes()
+        node.power_on()
+        node.wait_booted()
+        return node
+
+    def discard(self, node: Node) -> None:
+        """Remove a node with its disks."""
+        node.remove()
+        shutil.rmtree(self.directory / node.name)
+
+    def readdress(self, node: Node, address: str) -> None:
+        """Give a running node another address, which it also has after a power cut."""
+        node.run(f"ip address del {node.address}/24 dev eth0; ip address add {address}/24 dev eth0")
+        (self.directory / node.name / "address").write_text(address)
+        self._configure_nodes()
 
     def publish(self, package: Path) -> None:
         """Add a package file to the repository."""

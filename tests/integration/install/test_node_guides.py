@@ -20,7 +20,7 @@ from tests.support.zookeeper import ensemble
 
 pytestmark = pytest.mark.timeout(900)
 
-INSTALL, RENEW, REPLACE = "install.md", "renew-certificates.md", "replace-node.md"
+INSTALL, RENEW, REPLACE = "install.md", "renew-certificates.md", "change-nodes.md"
 CREATE, JOIN = "2. Create the cluster", "3. Join the other nodes"
 ABOUT_OWN_FILES = {
     "configuration",
@@ -159,12 +159,15 @@ def test_the_first_node_is_replaced_while_the_group_runs(site: Site) -> None:
     old, survivor = site["n1"], site["n2"]
     if placement(old)[0] != "n1":
         switch_over(site, "n1")
-    follow(site, guide.section(REPLACE, "1. Retire the old machine"))
+    follow(site, guide.section(REPLACE, "Replace a node")[:1])
     wait_for(lambda: vip_owners(site) in (["n2"], ["n3"]), "the handover")
     before = placement(survivor)
     old.run("apt-get purge -y hamgr; rm -rf /etc/hamgr /var/lib/{,private/}hamgr* hamgr.bundle")
     old.reboot()
-    follow(site, [command for command in guide.commands(REPLACE) if command.step > 1])
+    old.run("apt-get install -y hamgr")
+    follow(site, guide.section(REPLACE, "Replace a node while ZooKeeper has no quorum"))
+    survivor.run("hamgr resume n1")
+    Cluster(site).wait_healthy()
     wait_for_servers(old)
     assert placement(survivor) == before and complaints(old) == []
     # The ensemble now depends on the new server.

@@ -16,7 +16,9 @@ def test_filter_loads_despite_an_invalid_configuration_and_an_unknown_source(
 ) -> None:
     monkeypatch.setattr(quorum_filter, "_source_addresses", lambda peers: [p + 9 for p in peers])
     servers = [Server(f"{prefix}{number + 1}", zookeeper.CLIENT_PORT) for number in range(count)]
-    script = quorum_filter.script("\n".join(zookeeper.address_settings(servers, 1)), [GOOD, "["], 0)
+    script = quorum_filter.script(
+        "\n".join(zookeeper.address_settings(dict(enumerate(servers, 1)), 1)), [GOOD, "["], 0
+    )
     load = ("unshare", "--net", "sh", "-ec", "nft --file -; nft list ruleset")
     rules = subprocess.check_output(load, input=script, text=True)
     assert all(server.host in rules for server in servers)

@@ -171,7 +171,7 @@ def test_services_are_compared_by_name_and_by_order() -> None:
         ),
         (
             FILE.replace('zookeeper = ["10.0.0.11"]', 'zookeeper = ["10.0.0.12"]'),
-            ["cluster.zookeeper.*restart"],
+            ["ZooKeeper.*10.0.0.12"],
         ),
         (
             FILE + '[zookeeper]\nca_file = "/ca.pem"\ncert_file = "/n.pem"\nkey_file = "/n.key"\n'

@@ -15,8 +15,11 @@ from hamgr.adapters import certificates
 from hamgr.cli import screen
 from hamgr.cli.main import main
 from hamgr.config.load import load, read
+from hamgr.nodes.document import NodeEditor
 from hamgr.options.secrets import client_context, expiry_dates
-from hamgr.provision import document, files, zookeeper
+from hamgr.provision import bundle, document, files, initial_members, zookeeper
+from hamgr.provision.bundle import Admission
+from hamgr.provision.files import Changes
 
 NODES = ["--node", "n1=10.0.0.11", "--node", "n2=10.0.0.12", "--node", "n3=10.0.0.13"]
 CLUSTER = ["--name", "crm", *NODES, "--vip", "10.0.0.100/24"]
@@ -370,3 +373,43 @@ def test_files_of_another_user_are_refused(monkeypatch: pytest.MonkeyPatch) -> N
         os.chown(at("n1", files.CA_KEY), 65534, -1)
     run("n1", "init", *CLUSTER, status=1)
     run("n1", "join", "hamgr.bundle", status=1)
+
+
+def readdressed(revision: int, address: str) -> None:
+    """Let n1 apply a new address of n3, and write the bundle `address` as `hamgr node` does."""
+    text = at("n1", files.CONFIG).read_text()
+    editor = NodeEditor(text, document.validated(text, None), revision - 1)
+    editor.set_addresses("n3", [address])
+    editor.set_server("n3", address)
+    save_applied("n1", revision, editor.text)
+    config, admission = (
+        document.validated(editor.text, None),
+        Admission("n3", revision, False, False),
+    )
+    bundle.save(bundle.collect(Changes(Path("n1")), editor.text, config, admission), Path(address))
+
+
+def save_applied(node: str, revision: int, text: str) -> None:
+    at(node, files.APPLIED).parent.mkdir(parents=True, exist_ok=True)
+    at(node, files.APPLIED).write_text(json.dumps({"revision": revision, "document": text}))
+
+
+def test_join_follows_a_new_address_but_not_an_outdated_bundle() -> None:
+    three_nodes()
+    save_applied("n3", 1, at("n3", files.CONFIG).read_text())
+    readdressed(2, "10.0.0.23")
+    readdressed(3, "10.0.0.33")
+    run("n3", "join", "10.0.0.33")
+    number = int(at("n3", files.MYID).read_text())
+    assert number > 3 and zoo_cfg("n3")[f"server.{number}"].startswith("10.0.0.33:")
+    before = snapshot()
+    run("n3", "join", "10.0.0.23")
+    assert snapshot() == before
+
+
+def test_server_without_data_starts_with_the_applied_members() -> None:
+    three_nodes()
+    readdressed(2, "10.0.0.23")
+    initial_members.update(Changes(Path("n1")))
+    hosts = zookeeper.server_hosts(at("n1", files.ZOO_CFG).read_text())
+    assert {*hosts} == {"10.0.0.11", "10.0.0.12", "10.0.0.23"}

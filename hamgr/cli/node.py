@@ -1,0 +1,187 @@
+"""`hamgr node`: add, remove, replace and readdress nodes."""
+
+import shlex
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from ipaddress import ip_address
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from hamgr.cli import completion, screen
+from hamgr.cli.options import (
+    EXIT_REFUSED,
+    EXIT_UNKNOWN,
+    force_option,
+    run_dir_option,
+    timeout_option,
+    with_options,
+    yes_option,
+)
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.configuration import ChangeRefused, StateUnknown
+from hamgr.provision import bundle as bundles
+from hamgr.provision.files import ProvisionError
+
+if TYPE_CHECKING:
+    from hamgr.nodes.changes import NodeChanges
+
+_EXIT_HELP = "Exit status: 0 done; 1 refused or cancelled; 3 not finished, so repeat the command."
+
+
+def _parse_addresses(_: click.Context, __: click.Parameter, texts: Sequence[str]) -> list[str]:
+    try:
+        return [str(ip_address(part.strip())) for text in texts for part in text.split(",")]
+    except ValueError as error:
+        raise click.BadParameter(f"{error}; write one address for each ring") from None
+
+
+_options = with_options(yes_option, timeout_option, run_dir_option)
+_node_argument = click.argument("name", metavar="NODE", shell_complete=completion.nodes)
+_addresses_argument = click.argument(
+    "addresses", metavar="ADDRESS...", nargs=-1, required=True, callback=_parse_addresses
+)
+bundle_option = click.option(
+    "--bundle",
+    "destination",
+    type=click.Path(dir_okay=False, path_type=Path),
+    default=bundles.DEFAULT_FILE,
+    show_default=True,
+    help="Where to write the join bundle.",
+)
+
+
+@click.group(epilog=_EXIT_HELP)
+def node() -> None:
+    """Add, remove, replace and readdress nodes while the cluster runs.
+
+    The commands change the configuration, the voters, and the ZooKeeper servers of `hamgr init`. If
+    one is interrupted, run it again.
+    """
+
+
+@node.command(short_help="Add a node, and write its bundle.", epilog=_EXIT_HELP)
+@click.argument("name", metavar="NODE")
+@_addresses_argument
+@click.option(
+    "--group",
+    "groups",
+    multiple=True,
+    metavar="GROUP",
+    shell_complete=completion.groups,
+    help="A group that the node may run. May be repeated. Default: those that run on every node.",
+)
+@click.option("--witness", is_flag=True, help="The node only votes.")
+@click.option("--no-vote", is_flag=True, help="The node neither votes nor runs ZooKeeper.")
+@bundle_option
+@_options
+def add(
+    name: str,
+    addresses: list[str],
+    groups: Sequence[str],
+    witness: bool,
+    no_vote: bool,
+    destination: Path,
+    **options: Any,
+) -> None:
+    """Add NODE, with one ADDRESS for each ring, and write its bundle for `hamgr join`.
+
+    The node votes unless there are seven voters, and runs a ZooKeeper server unless there are five.
+    Neither counts before the node has joined. An existing node gets the roles that it lacks.
+    """
+    if witness and (groups or no_vote):
+        raise click.UsageError("--witness excludes --group and --no-vote")
+    with node_changes(**options) as changes:
+        bundles.check_destination(destination)
+        bundle = changes.add(name, addresses, groups, votes=not no_vote, is_witness=witness)
+        _save(bundle, destination, name)
+
+
+@node.command(short_help="Take this node out of the cluster.", epilog=_EXIT_HELP)
+@click.option("--check", is_flag=True, help="Only test whether the cluster can do without it.")
+@force_option
+@_options
+def leave(check: bool, **options: Any) -> None:
+    """Hand over this node's groups, then stop and disable its units.
+
+    Run this before `remove`, `replace` or `readdress`, unless the machine is dead. The node remains
+    in the configuration, and keeps its data.
+    """
+    with node_changes(**options) as changes:
+        if check:
+            screen.echo(f"the cluster can do without {changes.check_leave()}")
+            return
+        changes.leave()
+    screen.echo("Next, run `hamgr node remove`, `replace` or `readdress` on another node.")
+
+
+@node.command(short_help="Remove a node that has left or is dead.", epilog=_EXIT_HELP)
+@_node_argument
+@force_option
+@_options
+def remove(name: str, **options: Any) -> None:
+    """Remove NODE, which has left or is dead, with its ZooKeeper server and database members."""
+    with node_changes(**options) as changes:
+        changes.remove(name)
+    screen.echo(f"{name} is removed. Erase its disks, which contain the cluster's secrets.")
+
+
+@node.command(short_help="Replace a node with an empty machine.", epilog=_EXIT_HELP)
+@_node_argument
+@click.argument("addresses", metavar="[ADDRESS]...", nargs=-1, callback=_parse_addresses)
+@bundle_option
+@force_option
+@_options
+def replace(name: str, addresses: list[str], destination: Path, **options: Any) -> None:
+    """Write the bundle with which an empty machine replaces NODE, which has left or is dead.
+
+    Give one ADDRESS for each ring if the new machine does not take over the old addresses.
+    """
+    with node_changes(**options) as changes:
+        bundles.check_destination(destination)
+        _save(changes.replace(name, addresses, keeps_data=False), destination, name)
+
+
+@node.command(short_help="Change the addresses of a node.", epilog=_EXIT_HELP)
+@_node_argument
+@_addresses_argument
+@bundle_option
+@_options
+def readdress(name: str, addresses: list[str], destination: Path, **options: Any) -> None:
+    """Give NODE, which has left, one new ADDRESS for each ring, and write its bundle.
+
+    The node keeps its data. The command does not configure the machine's network.
+    """
+    with node_changes(**options) as changes:
+        bundles.check_destination(destination)
+        _save(changes.replace(name, addresses, keeps_data=True), destination, name)
+
+
+@contextmanager
+def node_changes(
+    run_dir: Path, timeout: float, yes: bool, force: bool = False
+) -> Iterator["NodeChanges"]:
+    """Yield the operations on nodes. If one fails, print the reason and exit."""
+    from hamgr.nodes.changes import NodeChanges
+
+    def confirm(effects: str) -> None:
+        for line in effects.splitlines():
+            screen.echo(line)
+        if not yes:
+            screen.confirm("")
+
+    try:
+        yield NodeChanges(run_dir, timeout, lambda step: screen.echo(f"  {step}"), confirm, force)
+    except (ChangeRefused, ProvisionError, screen.Cancelled) as error:
+        screen.fail(f"refused: {error}", EXIT_REFUSED)
+    except (StateUnknown, AgentDown, AgentRefused) as error:
+        screen.fail(f"not finished: {error}; repeat this command to continue", EXIT_UNKNOWN)
+
+
+def _save(bundle: bundles.Bundle, destination: Path, name: str) -> None:
+    bundles.save(bundle, destination)
+    screen.echo(
+        f"Next, run `ssh {name} hamgr join - <{shlex.quote(str(destination))}`. The bundle gives "
+        "root access to all nodes, so delete it afterwards."
+    )

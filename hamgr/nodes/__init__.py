@@ -1,0 +1,1 @@
+"""Adds, removes, replaces and readdresses the nodes of a running cluster."""
