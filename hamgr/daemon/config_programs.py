@@ -1,15 +1,11 @@
 """Runs the parts of a configuration change that are too heavy for the agent's process."""
 
-import asyncio
-import math
-import os
 import shutil
-import sys
 from pathlib import Path
 
 from msgspec import json
 
-from hamgr.adapters.process.client import CommandResult, CommandRunner
+from hamgr.adapters.process.modules import run_module
 from hamgr.daemon import config_test
 from hamgr.model.types import NodeName
 from hamgr.ports import CONFIG_TEST_TIMEOUT_S
@@ -25,7 +21,9 @@ async def run_test(run_dir: Path, node: NodeName, old: str, new: str) -> list[st
     directory.mkdir(mode=0o700, exist_ok=True)
     try:
         (directory / config_test.REQUEST).write_bytes(json.encode([node, old, new]))
-        result = await _run(config_test.__name__, directory, CONFIG_TEST_TIMEOUT_S)
+        result = await run_module(
+            config_test.__name__, str(directory), timeout_s=CONFIG_TEST_TIMEOUT_S
+        )
         if not result.ok:
             return [f"the test did not finish: {result.reason}"]
         return json.decode((directory / config_test.RESULT).read_bytes(), type=list[str])
@@ -35,22 +33,4 @@ async def run_test(run_dir: Path, node: NodeName, old: str, new: str) -> list[st
 
 async def run_trial(run_dir: Path) -> str:
     """Confirm or roll back the revision on trial, and return the outcome for the log."""
-    return (await _run("hamgr.client.trial", run_dir, math.inf)).reason
-
-
-async def _run(module: str, argument: Path, timeout_s: float) -> CommandResult:
-    runner, results = CommandRunner(), asyncio.Queue[CommandResult]()
-    try:
-        await runner.open()
-        runner.start(
-            [sys.executable, "-P", "-m", module, str(argument)],
-            {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
-            timeout_s,
-            results.put_nowait,
-            kill_children=True,
-        )
-        return await results.get()
-    except OSError as error:
-        return CommandResult(None, str(error))
-    finally:
-        await runner.close()
+    return (await run_module("hamgr.client.trial", str(run_dir))).reason

@@ -1,0 +1,37 @@
+"""Runs a module of hamgr as a program, for work that is too heavy for the agent's process."""
+
+import asyncio
+import contextlib
+import math
+import os
+import sys
+
+from hamgr.adapters.process.client import CommandResult, CommandRunner
+
+EXIT_S = 2.0
+
+
+async def run_module(module: str, *arguments: str, timeout_s: float = math.inf) -> CommandResult:
+    """Run a module at normal priority, and return how it has exited. Cancellation kills it."""
+    runner, results = CommandRunner(), asyncio.Queue[CommandResult]()
+    try:
+        await runner.open()
+        command = runner.start(
+            [sys.executable, "-P", "-m", module, *arguments],
+            {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
+            timeout_s,
+            results.put_nowait,
+            kill_children=True,
+        )
+        try:
+            return await results.get()
+        except asyncio.CancelledError:
+            # The runner would log a command that is still running when it closes.
+            runner.cancel(command)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(results.get(), EXIT_S)
+            raise
+    except OSError as error:
+        return CommandResult(None, str(error))
+    finally:
+        await runner.close()
