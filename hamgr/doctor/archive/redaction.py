@@ -28,13 +28,15 @@ _WORD = re.compile(r"[^\s\"'/:@?&=,;]{8,}")
 _PLAIN_WORD = re.compile(r"[a-z_.-]+|[\d.]+")
 _FREE_TEXT = re.compile(r"environment|.*directives|.*command|body")
 _FOREIGN_TABLES = ("parameters", "options", "attributes")
+_URL_PATH = re.compile(r"(\w://[^/\s]*/)(\S+)")
+"""Webhooks and the cron URLs of web applications have their keys in the path."""
 _PATTERNS = (
     re.compile(r"(-----BEGIN [A-Z ]*PRIVATE KEY-----).*?(?=-----END|\Z)", re.DOTALL),
-    re.compile(r"(\w://)[^/\s@\"]+(?=@)"),
-    re.compile(r"(\w://[^\s?\"]*\?)[^\s\"\\]+"),
+    re.compile(r"(\w://)[^/\s\"]+(?=@)"),
+    re.compile(r"(/[^\s?\"/]*\?)[^\s\"\\]+"),
     re.compile(r"(?i)(\b(?:bearer|authorization: *\w+) +)[^\s\"\\]+"),
     re.compile(
-        r"(?i)((?:passw(?:or)?d|pwd|secret|token|(?:api|access)_?key)=)"
+        r"(?i)((?:pass(?:w(?:or)?d|phrase)?|pwd|secrets?|token|(?:api|access)_?key)=)"
         r"(?:'[^'\n]*'|\\?\"[^\"\n]*\"|[^\s\"\\]+)"
     ),
     re.compile(r"(?i)((?:password|identified by) +')[^'\n]*"),
@@ -99,7 +101,9 @@ class Redaction:
             any(map(_FREE_TEXT.fullmatch, (key, table)))
             or (table in _FOREIGN_TABLES and " " in text)
         ):
-            return value
+            url = _URL_PATH.search(text)
+            self._learn_words(url[2] if url else "")
+            return _URL_PATH.sub(rf"\1{MASK}", text) if url else value
         self._learn_words(text)
         return MASK
 

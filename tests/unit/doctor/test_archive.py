@@ -26,6 +26,11 @@ from hamgr.doctor.archive.redaction import Redaction
         'options.passwd = "hunter"',
         'secrets.password = "hunter"',
         'http = "https://me:hunter@host/?k=hunter"',
+        'http = "https://host/cron/hunter"',
+        'health_check.path = "/health?key=hunter"',
+        'parameters.url = "amqp://me:a@hunter@host"',
+        'pg_hba = ["host all all all radius radiussecrets=hunter"]',
+        'parameters.options = "user=me,pass=hunter"',
     ],
 )
 def test_a_configuration_loses_its_secrets(line):
