@@ -41,6 +41,7 @@ OPERATOR_ACTIONS = (
     "maintenance_off",
     "clear",
     "drain",
+    "stop_group",
     "voters",
     "times",
     "configure",
@@ -205,7 +206,7 @@ class AvailabilityChecker:
         ):
             return False
         planned = plan.groups.get(name)
-        managed = planned is None or planned.maintenance is Maintenance.OFF
+        managed = planned is None or (planned.maintenance is Maintenance.OFF and not planned.stop)
         candidates = [
             node
             for node in spec.nodes

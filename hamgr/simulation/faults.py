@@ -17,6 +17,7 @@ from hamgr.simulation.operators import (
     drain,
     remove_node,
     request_fault,
+    stop_group,
     upgrade,
 )
 from hamgr.simulation.scenario import Fault
@@ -472,6 +473,7 @@ KINDS: dict[str, Inject] = {
     "maintenance_off": request_fault("maintenance-off"),
     "clear": request_fault("clear"),
     "drain": drain,
+    "stop_group": stop_group,
     "voters": change_voters,
     "times": change_timing,
     "fence": request_fault("fence"),

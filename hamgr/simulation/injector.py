@@ -130,6 +130,7 @@ class FaultInjector(FaultContext):
         for group in self.world.spec.groups:
             self.world.scheduler.after(ELECTION_OVER, self._end_maintenance, group.name)
             self.world.scheduler.after(ELECTION_OVER, self._confirm_reboots, group.name)
+            self.world.scheduler.after(ELECTION_OVER, self._end_stop_order, group.name)
             if may_block(group):
                 self.world.scheduler.after(ELECTION_OVER, self._clear, group.name)
 
@@ -153,6 +154,13 @@ class FaultInjector(FaultContext):
             if agent and agent.engine is not None and agent.engine.lease_manager.is_online():
                 self.submit(Request(id="", kind=RequestKind.CONFIRM_DOWN, node=node))
         self.world.scheduler.after(CONFIRM_INTERVAL, self._confirm_reboots, group)
+
+    def _end_stop_order(self, group: GroupName) -> None:
+        """A new leader may have answered the `start` request before the `stop` request."""
+        plan = self.world.plan()
+        if plan is not None and group in plan.groups and plan.groups[group].stop:
+            self.submit(Request(id="", kind=RequestKind.START, group=group))
+        self.world.scheduler.after(CONFIRM_INTERVAL, self._end_stop_order, group)
 
     def _clear(self, group: GroupName) -> None:
         if not self.submit(Request(id="", kind=RequestKind.CLEAR, group=group)):

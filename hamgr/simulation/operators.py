@@ -57,6 +57,20 @@ def drain(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName)
     return undo
 
 
+def stop_group(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
+    """Order a group to stop (rule 34), and return a function that ends the order."""
+    world = context.world
+    groups = [group.name for group in world.spec.groups]
+    name = groups[int(fault.amount) % len(groups)] if groups else ""
+    context.submit(Request(id="", kind=RequestKind.STOP, group=name))
+
+    def undo() -> None:
+        if not context.submit(Request(id="", kind=RequestKind.START, group=name)):
+            world.scheduler.after(SECOND, undo)
+
+    return undo
+
+
 def change_voters(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
     """Request that the target node stop being a voter or, if it is none, replace the first voter
     (protocol rule 23).

@@ -261,6 +261,12 @@ class SafetyChecker:
             if former.maintenance is Maintenance.ON and group.maintenance is not Maintenance.ON:
                 self.check_manual_instances(name, f"the maintenance of {name} ends")
             for grant in group.grants:
+                if (
+                    grant.epoch > former.max_epoch
+                    and group.stop
+                    and former.maintenance is Maintenance.OFF
+                ):
+                    self._violate("stop order", f"the stopped {name} is granted to {grant.node}")
                 if grant.epoch > former.max_epoch and (
                     grant.node in plan.standby or grant.node in witnesses
                 ):

@@ -8,7 +8,7 @@ on every node of their group.
 from collections.abc import Callable, Iterator
 
 from hamgr.model.effects import RunService
-from hamgr.model.records import UNPLANNED, Grant, Plan
+from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Plan
 from hamgr.model.spec import GroupSpec, ServiceSpec
 from hamgr.model.types import (
     SECOND,
@@ -80,13 +80,28 @@ class ServiceChecker:
             and (
                 not any((group.name, name) in host.services.failed for name in names[:at])
                 and not self._may_stop_clones(host)
+                and not _known_plan(host, group).stop
                 and host.agent is not None
                 and not self._is_excluded(group, host.name, host.agent.engine.view.plan)
             )
         ):
             self._violate("needless action", f"{host.name} stops healthy service {effect.service}")
+        if effect.action == "stop" and not effect.epoch and group.services[at].promotable:
+            self._check_replica_stop(host, effect, group)
         if effect.action == "start" and group.services[at].has_status and self._runs(host, effect):
             self._violate("needless action", f"{host.name} starts running service {effect.service}")
+
+    def _check_replica_stop(self, host: Host, effect: RunService, group: GroupSpec) -> None:
+        """Check that a stop order leaves the replicas running for the primary (rule 34.3)."""
+        known = _known_plan(host, group)
+        if (
+            known.stop
+            and known.holder is not None
+            and known.holder.node != host.name
+            and self._works(host, effect)
+            and not self._may_stop_clones(host)
+        ):
+            self._violate("stop order", f"{host.name} stops its replica before the primary")
 
     def _check_order(self, host: Host, effect: RunService, group: GroupSpec, at: int) -> None:
         completed = host.services.last_action
@@ -229,3 +244,8 @@ def _last_start_action(service: ServiceSpec) -> str:
 
 def _exclusive_actions(service: ServiceSpec) -> tuple[str, ...]:
     return ("promote",) if service.promotable else UPWARD
+
+
+def _known_plan(host: Host, group: GroupSpec) -> GroupPlan:
+    """Return a group's entry in the last plan that a node has read."""
+    return host.agent.engine.view.planned.get(group.name, UNPLANNED) if host.agent else UNPLANNED

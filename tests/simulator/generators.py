@@ -13,7 +13,7 @@ from tests.simulator.incidents import INCIDENTS, Incident, faults_of
 
 TARGETS = ("holder", "successor", "leader", "voter", "random")
 NEEDS_PEER = ("cut", "cut_both")
-UNTARGETED = ("zk_down", "zk_leaderless", "zk_slow", "ring_down")
+UNTARGETED = ("zk_down", "zk_leaderless", "zk_slow", "ring_down", "stop_group")
 GROUP_KIND_WEIGHTS = (
     ("address", 8),
     ("service", 6),
@@ -39,6 +39,7 @@ TAKES_PROBABILITY = (
     "services_false_success",
 )
 TAKES_INDEX = (
+    "stop_group",
     "duplicate",
     "partition",
     "ring_down",
@@ -53,6 +54,9 @@ HAS_SEVERE_VARIANT = ("isolate", "drop_inbound", "drop_outbound", "crash")
 
 WIDE = 0.02
 """The probability of a cluster with more than seven nodes, some of which do not vote."""
+
+STOPPED = 0.15
+"""The probability that an operator stops a group at about the time of another fault."""
 
 QUICK = 0.04
 """The probability of a 20 ms heartbeat interval, which produces five times as many events."""
@@ -171,6 +175,10 @@ def scenario_for(
     if generator == "incidents":
         return incident_scenario(INCIDENTS[incident], incident, base, rng)
     faults = _swarm(base, rng) if generator == "swarm" else _bursts(base, rng)
+    orders = random.Random(f"{seed}/stop")
+    if orders.random() < STOPPED:
+        at = max(base.settle, orders.choice(faults).at + orders.randint(-400, 400) * MILLISECOND)
+        faults.append(_fault(base, orders, "stop_group", at, _random_duration(orders)))
     return _with(base, name=generator, faults=tuple(sorted(faults, key=lambda fault: fault.at)))
 
 

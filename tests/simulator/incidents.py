@@ -405,6 +405,26 @@ INCIDENTS: dict[str, Incident] = {
             Step(5000, "resume", SUCCESSOR),
         )
     ),
+    "stop-orders": Incident(
+        (
+            BIND_ROLES,
+            Step(5, "stop_group", for_ms=1500),
+            Step(3500, "stop_group", for_ms=1500, amount=1),
+            Step(3505, "stop_group", for_ms=1500),
+            Step(3510, "crash", "holder", for_ms=2000),
+        ),
+        groups=("replicas", "clone"),
+    ),
+    # The group may start again before the holder has learned of the order.
+    "holder-misses-stop-order": Incident(
+        (
+            BIND_ROLES,
+            Step(5, "zk_cut", HOLDER, for_ms=4000),
+            Step(1500, "stop_group", for_ms=600),
+            Step(1550, "switchover", VOTER),
+            Step(2600, "isolate", HOLDER, for_ms=600),
+        )
+    ),
     "holder-loses-carrier": Incident(
         (
             BIND_ROLES,

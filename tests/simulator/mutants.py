@@ -106,6 +106,11 @@ SAFETY = (
     Mutant(mutants_stop.silent_node_confirms_stop, ("manual-start-on-isolated-node",)),
     Mutant(mutants_stop.stray_instance_ignored, ("stray-instance-does-not-stop",)),
     Mutant(mutants_stop.stray_instance_not_recorded, ("stray-instance-is-cut-off",)),
+    Mutant(mutants_stop.stop_order_drops_grants, ("holder-misses-stop-order",)),
+    Mutant(mutants_stop.stopped_group_fails_over, ("stop-orders",), detected_by=("stop order",)),
+    Mutant(
+        mutants_stop.replicas_stop_before_primary, ("stop-orders",), detected_by=("stop order",)
+    ),
     Mutant(mutants_plan.failed_stop_ignored, ("stop-fails-in-a-handover",)),
     Mutant(mutants_plan.stop_within_not_awaited, ("holder-stalls-with-service",)),
     Mutant(mutants_plan.fence_not_awaited, ("holder-stalls-until-fenced",)),

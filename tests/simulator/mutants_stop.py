@@ -1,8 +1,12 @@
-"""Mutants of the rules that confirm a stop. mutants.py lists and runs them."""
+"""Mutants of the rules that order or confirm a stop. mutants.py lists and runs them."""
 
 from contextlib import ExitStack
+from typing import Any
+
+from msgspec.structs import replace
 
 from hamgr.engine import controller
+from hamgr.engine.dependencies import must_stop_nonexclusive
 from hamgr.engine.fencing import Fencing
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.leader import planner, requests
@@ -55,3 +59,38 @@ def stray_instance_ignored(stack: ExitStack) -> None:
 def stray_instance_not_recorded(stack: ExitStack) -> None:
     """A stray instance is forgotten when its node becomes unreachable (rule 31.6)."""
     patch_attribute(stack, planner, "_record_strays", lambda draft, spec, group: group)
+
+
+def stop_order_drops_grants(stack: ExitStack) -> None:
+    """A stop order ends the grants without waiting for their release (rule 34.2)."""
+
+    def drop(draft: Any, spec: Any, group: Any, cause: Any) -> None:
+        if group.grants:
+            draft.set_group(spec.name, replace(group, holder=None, successor=None), cause)
+
+    patch_attribute(stack, planner, "_stop_for_order", drop)
+
+
+def stopped_group_fails_over(stack: ExitStack) -> None:
+    """A group with a stop order gets a new holder once it has none (rule 34.2)."""
+    original = planner._stop_for_order
+
+    def assign(draft: Any, spec: Any, group: Any, cause: Any) -> None:
+        if group.grants:
+            original(draft, spec, group, cause)
+        else:
+            grant = planner._new_grant(draft, draft.view.node, group)
+            draft.set_group(spec.name, replace(group, holder=grant, max_epoch=grant.epoch), cause)
+
+    patch_attribute(stack, planner, "_stop_for_order", assign)
+
+
+def replicas_stop_before_primary(stack: ExitStack) -> None:
+    """Replicas obey a stop order while the group still has a holder (rule 34.3)."""
+
+    def must_stop(group: Any, groups: Any, view: Any, now: int, *, shutting_down: bool) -> bool:
+        if group.name in view.planned and view.planned[group.name].stop:
+            return True
+        return must_stop_nonexclusive(group, groups, view, now, shutting_down=shutting_down)
+
+    patch_attribute(stack, controller, "must_stop_nonexclusive", must_stop)
