@@ -329,6 +329,11 @@ class _PeerDatabases(Struct, frozen=True):
     databases: dict[GroupName, dict[str, Summary]] = {}
 
 
+def nodes_in_standby(status: AgentStatus) -> tuple[NodeName, ...]:
+    """Return the nodes that an agent knows to be in standby."""
+    return status.snapshot.plan.standby if status.snapshot and status.snapshot.plan else ()
+
+
 def database_summaries(
     status: AgentStatus, member: NodeName
 ) -> dict[tuple[GroupName, str], Summary | None]:

@@ -513,6 +513,7 @@ class NodeConfig:
     """Maximum age of a successful fence test; 0 if there is no limit."""
     web_token_file: str = ""
     """The file with the token that permits actions through `hamgr web`; empty if there is none."""
+    web_allows_operations: bool = False
 
 
 CONFIG_TEST_TIMEOUT_S = 60.0

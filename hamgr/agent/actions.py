@@ -4,12 +4,18 @@ import asyncio
 import hmac
 from collections.abc import Awaitable, Callable
 
+from msgspec.structs import replace
+
 from hamgr.agent.disk import DiskWorker
 from hamgr.control import ActionCommand, CommandError, ErrorCode
+from hamgr.engine.engine import Engine
+from hamgr.engine.inspect import running_operation
 from hamgr.model.operation import Operation
+from hamgr.model.reasons import Code
 from hamgr.model.records import Request
-from hamgr.model.types import NodeName, RequestKind
+from hamgr.model.types import NodeName, RequestKind, RequestState
 from hamgr.options.secrets import PASSWORD_LENGTH_MIN, SecretFileError, read_secret
+from hamgr.ports import NodeConfig
 
 PERMITTED = (
     RequestKind.SWITCHOVER,
@@ -17,7 +23,6 @@ PERMITTED = (
     RequestKind.RESUME,
     RequestKind.MAINTENANCE_ON,
     RequestKind.MAINTENANCE_OFF,
-    RequestKind.CANCEL,
 )
 PERMITTED_PROCEDURES = (
     "group stop",
@@ -37,11 +42,13 @@ class ActionSubmitter:
     def __init__(
         self,
         node: NodeName,
-        token_file: Callable[[], str],
+        config: Callable[[], NodeConfig],
+        engine: Callable[[], Engine | None],
         reader: DiskWorker,
         submit: Callable[[Request, Progress, float], Awaitable[Request | None]],
     ) -> None:
-        self._node, self._token_file, self._reader, self._submit = node, token_file, reader, submit
+        self._node, self._config, self._engine = node, config, engine
+        self._reader, self._submit = reader, submit
 
     async def submit(
         self, command: ActionCommand, progress: Progress, within_s: float
@@ -49,26 +56,44 @@ class ActionSubmitter:
         """Return the completed request, or None after `within_s` seconds. Raises CommandError."""
         if not hmac.compare_digest(command.token.encode(), (await self._token()).encode()):
             raise CommandError(ErrorCode.PERMISSION_DENIED, "the token is wrong")
-        operation = None
-        if command.kind is RequestKind.OPERATION and command.procedure in PERMITTED_PROCEDURES:
-            operation = Operation(
-                name=command.procedure, arguments=command.arguments, timeout_s=command.timeout_s
-            )
-        elif command.kind not in PERMITTED:
-            raise CommandError(ErrorCode.NOT_ALLOWED, f"the token does not permit {command.kind}")
         request = Request(
             id=command.id,
             kind=command.kind,
             group=command.group,
             node=command.node,
-            operation=operation,
-            parent=command.cancels,
             by=f"web:{command.client}@{self._node}",
         )
+        if command.kind is RequestKind.OPERATION:
+            self._authorize(command.procedure)
+            operation = Operation(
+                name=command.procedure, arguments=command.arguments, timeout_s=command.timeout_s
+            )
+            request = replace(request, operation=operation)
+        elif command.kind is RequestKind.CANCEL:
+            engine = self._engine()
+            target = running_operation(engine) if engine else None
+            if target is None or target.operation is None or target.id != command.cancels:
+                reason = str(Code.OPERATION_ENDED(operation=command.cancels))
+                return replace(request, state=RequestState.REFUSED, reason=reason)
+            self._authorize(target.operation.name)
+            request = replace(request, parent=target.id)
+        elif command.kind not in PERMITTED:
+            raise CommandError(ErrorCode.NOT_ALLOWED, f"the token does not permit {command.kind}")
         return await self._submit(request, progress, within_s)
 
+    def _authorize(self, procedure: str) -> None:
+        """Raise CommandError unless the token may begin and cancel a procedure."""
+        if not self._config().web_allows_operations:
+            raise CommandError(
+                ErrorCode.NOT_ALLOWED, "operations are off; set allow_operations = true in [web]"
+            )
+        if procedure not in PERMITTED_PROCEDURES:
+            raise CommandError(
+                ErrorCode.NOT_ALLOWED, "the token does not permit this operation; use the command"
+            )
+
     async def _token(self) -> str:
-        path = self._token_file()
+        path = self._config().web_token_file
         if not path:
             raise CommandError(ErrorCode.NOT_ALLOWED, "actions are off; set token_file in [web]")
 

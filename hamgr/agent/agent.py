@@ -41,7 +41,7 @@ from hamgr.agent.record_source import RecordSource
 from hamgr.agent.recorder import Recorder
 from hamgr.agent.recovery import Recoverer
 from hamgr.agent.requests import RequestSubmitter
-from hamgr.agent.standby import standby_refusal
+from hamgr.agent.standby import checked_standby
 from hamgr.agent.status import AgentInfo, StatusReporter, encode_for_peers, status_line
 from hamgr.agent.tasks import spawn
 from hamgr.agent.timeline import TIMELINE_DELAY_S, TimelineRecorder
@@ -138,7 +138,7 @@ class Agent:
             ports.coordinator,
             ports.services.databases,
             engine=self.current_engine,
-            check=lambda request: standby_refusal(self._status, self._peer_statuses, request),
+            check=lambda request: checked_standby(self._status, self._peer_statuses, request),
         )
         self._operations = OperationSupervisor(
             self.current_engine, ports.coordinator, self._calls, ports.procedures
@@ -158,7 +158,8 @@ class Agent:
         )
         actions = ActionSubmitter(
             info.node,
-            lambda: self._config.current.web_token_file,
+            lambda: self._config.current,
+            self.current_engine,
             self._reader,
             self._requests.submit,
         )

@@ -179,6 +179,9 @@ class ConfigManager:
                     ErrorCode.CONFIG_REFUSED, f"this node cannot use the configuration: {error}"
                 ) from error
             await self._probe(config, progress)
+        begins_change = record.proposal is not None if is_amendment else not _is_rollback(record)
+        if begins_change and (operation := config_state(engine).operation):
+            raise CommandError(ErrorCode.NOT_ALLOWED, str(operation))  # Rule 35.5
         # Another write may have arrived during the checks.
         is_current = self.applied == applied and record.serial in (0, applied.serial + 1)
         outcome = await self._write(record) if is_current else Outcome.CONFLICT
@@ -311,8 +314,7 @@ class ConfigManager:
 
     def _needs_test(self, record: ConfigRecord) -> bool:
         current = self.current.record
-        is_rollback = record.trial is not None and record.trial.is_rollback
-        if record.is_untested or (is_rollback and record.revision == current.revision + 1):
+        if record.is_untested or (_is_rollback(record) and record.revision == current.revision + 1):
             return False
         return self._passed != (current.document, record.document)
 
@@ -419,6 +421,10 @@ class ConfigManager:
         if isinstance(result, ConfigRefusedError):
             raise result
         return result
+
+
+def _is_rollback(record: ConfigRecord) -> bool:
+    return record.trial is not None and record.trial.is_rollback
 
 
 def _content(record: ConfigRecord) -> tuple[int, str]:

@@ -46,9 +46,9 @@ class RequestSubmitter:
         coordinator: Coordinator,
         databases: Callable[[], dict[GroupName, dict[str, Summary]]] = dict,
         engine: Callable[[], Engine | None] = lambda: None,
-        check: Callable[[Request], Awaitable[str]] | None = None,
+        check: Callable[[Request], Awaitable[Request]] | None = None,
     ) -> None:
-        """`check` returns why a request must not be submitted, or ""."""
+        """`check` returns the request to submit, or a refused one."""
         self._engine, self._check = engine, check
         self._calls, self._coordinator, self._databases = calls, coordinator, databases
         self._watchers: list[Callable[[RecordRead], None]] = []
@@ -73,11 +73,10 @@ class RequestSubmitter:
         `progress` receives a message for each step and each new plan. Raises CommandError if the
         request could not be written to ZooKeeper.
         """
-        refusal = self._unfinished_upgrade(request) or await self._unusable_data()
-        if not refusal and self._check:
-            refusal = await self._check(request)
-        if refusal:
+        if refusal := self._unfinished_upgrade(request) or await self._unusable_data():
             return replace(request, state=RequestState.REFUSED, reason=refusal)
+        if self._check and (request := await self._check(request)).state == RequestState.REFUSED:
+            return request
         result: asyncio.Future[Request] = asyncio.get_running_loop().create_future()
 
         def watcher(event: RecordRead) -> None:

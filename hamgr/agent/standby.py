@@ -4,38 +4,41 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from hamgr.control import AgentStatus, database_summaries
+from hamgr.control import AgentStatus, database_summaries, nodes_in_standby
 from hamgr.model.records import Request
 from hamgr.model.types import NodeName, RequestKind, RequestState
-from hamgr.replication.departure import standby_risk
+from hamgr.replication.departure import members_needed, standby_risk, working_members
 
 
-async def standby_refusal(
+async def checked_standby(
     own_status: Callable[[], AgentStatus],
     peer_statuses: Callable[[], Awaitable[dict[NodeName, str]]],
     request: Request,
-) -> str:
-    """Return why a request must not be submitted, or "". The leader does not know the members."""
+) -> Request:
+    """Return a request as refused, or with the nodes on which its check relies (rule 11.9).
+
+    The leader cannot make the check, because it does not know the members.
+    """
     if request.kind != RequestKind.STANDBY or request.confirmed:
-        return ""
+        return request
     status = own_status()
     if None in database_summaries(status, request.node).values():
         peers = await peer_statuses()
         status = replace(own_status(), peer_statuses=peers)
-    standby: set[NodeName] = set()
-    if (snapshot := status.snapshot) is not None:
-        standby.update(snapshot.plan.standby if snapshot.plan else ())
-        standby.update(
-            each.node
-            for each in snapshot.requests
-            if each.kind == RequestKind.STANDBY and each.state == RequestState.OPEN
-        )
+    standby = nodes_in_standby(status)
     if request.node in standby:
-        return ""
+        return request
+    members: set[NodeName] = set()
     for (group, service), summary in database_summaries(status, request.node).items():
         name = f"{group}/{service}"
         if summary is None:
-            return f"no node reports the members of {name}; try again, or use --force"
+            return _refused(request, f"no node reports the members of {name}; try again")
         if risk := standby_risk(name, summary, request.node, standby):
-            return f"{risk}, or use --force"
-    return ""
+            return _refused(request, risk)
+        if members_needed(summary):
+            members |= working_members(summary)
+    return replace(request, relies_on=tuple(sorted(members - {request.node, *standby})))
+
+
+def _refused(request: Request, risk: str) -> Request:
+    return replace(request, state=RequestState.REFUSED, reason=f"{risk}, or use --force")

@@ -20,6 +20,7 @@ from hamgr.config.diff import (
     grantees,
     in_maintenance,
     moved_services,
+    unconfirmed_stops,
     unsupported_changes,
 )
 from hamgr.config.load import ParseResult, load, parse
@@ -77,6 +78,12 @@ class AppliedConfig(Struct, frozen=True, kw_only=True):
         yield from map(str, moved_services(in_use, new))
         yield from map(str, changes_during_maintenance(in_use, new, in_maintenance(self.plan)))
         yield from conflicts_with_plan(self.plan, new)
+        for node, group in unconfirmed_stops(self.plan).items():
+            if node in old.node and node not in new.node:
+                yield (
+                    f"node.{node}: {group} may still run there, and a removed node cannot be "
+                    f"fenced; if it is off, run `hamgr fence --confirm {node}` first"
+                )
         # An added service may be a removed one under a new name, and would then run twice.
         if self.stopping_orphans and (added := added_services(old, new)):
             yield (

@@ -359,6 +359,15 @@ def grantees(plan: Plan | None) -> set[NodeName]:
     return {grant.node for group in groups for grant in group.grants}
 
 
+def unconfirmed_stops(plan: Plan) -> dict[NodeName, GroupName]:
+    """Return the nodes on which a group may still run without a grant, and one such group."""
+    return {
+        node: name
+        for name, group in plan.groups.items()
+        for node in (*group.strays, *(grant.node for grant in group.unclean))
+    }
+
+
 def removed_voters(plan: Plan | None, new: Config) -> Iterator[str]:
     """Yield a message for each voter in the plan that `new` no longer contains."""
     for name in dict.fromkeys(plan.voters.voting if plan is not None else ()):

@@ -221,6 +221,10 @@ def _driver_capabilities(service: Service, path: KeyPath, issues: Issues) -> Non
         )
 
 
+_CLEANUP_TIME = TimeSpan(15 * SECOND)
+"""Covers WatchdogSec and TimeoutAbortSec of hamgr.service, and the start of its cleanup."""
+
+
 def check_stop_within(config: Config, issues: Issues) -> None:
     """Reject a `stop_within` that a driver cannot meet, and point out a derived one (rule 14.1)."""
     for name, group in config.group.items():
@@ -233,6 +237,15 @@ def check_stop_within(config: Config, issues: Issues) -> None:
                 f"is less than the {TimeSpan(needed)} in which a former primary can still accept "
                 'writes; remove the key, raise it, or set fencing = "required"',
             )
+        is_short = 0 < wait < _CLEANUP_TIME and group.fencing != "required"
+        for each in group.service if is_short else ():
+            if each.settings is not None and each.driver_class.survives_kill(each.settings):
+                issues.refuse(
+                    path,
+                    f"{name}/{each.name} can start processes until systemd has ended a frozen "
+                    f"agent, so they could run on two nodes; set stop_within to {_CLEANUP_TIME} or "
+                    'more, or set fencing = "required"',
+                )
         is_declared = all(service.declared_stop_time is not None for service in group.service)
         if wait and group.fencing != "required" and not (is_declared or issues.is_set(path)):
             issues.warn(

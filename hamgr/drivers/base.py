@@ -227,6 +227,14 @@ class Driver(ABC, Generic[SettingsT]):
         return None
 
     @classmethod
+    def survives_kill(cls, settings: SettingsT) -> bool:
+        """Return whether the service can start processes after the deadman has killed them.
+
+        Only its `stop` action then ends it, which a frozen agent delays (rule 14.7).
+        """
+        return False
+
+    @classmethod
     def offer(cls, settings: SettingsT) -> Offer:
         """Return what a service provides to clients, so that hamgr can verify it."""
         return Offer()

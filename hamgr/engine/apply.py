@@ -30,6 +30,8 @@ class ConfigState(Struct, frozen=True, kw_only=True):
     plan: Plan | None = None
     zookeeper_problem: Reason | None = None
     """Why the ZooKeeper data cannot be used; None if it can."""
+    operation: Reason | None = None
+    """Names the operation in progress, if there is one."""
     is_leader: bool = False
     is_config_checked: bool = True
     """The engine has been told which configuration is in effect since it was created."""

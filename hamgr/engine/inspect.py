@@ -45,6 +45,7 @@ from hamgr.model.records import (
     Record,
     Recovery,
     Request,
+    operation_in_progress,
 )
 from hamgr.model.snapshot import GroupView, PeerView, ServiceView, Snapshot
 from hamgr.model.spec import ClusterSpec
@@ -591,6 +592,7 @@ def config_state(engine: Engine) -> ConfigState:
         spec=view.spec,
         plan=view.plan,
         zookeeper_problem=view.zk_problem(),
+        operation=operation_in_progress([request for request, _ in view.requests.values()]),
         is_leader=engine.leadership.is_leader,
         is_config_checked=engine.controller.is_config_checked,
         refused_digest=view.refused,

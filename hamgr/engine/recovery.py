@@ -96,7 +96,7 @@ def initial_records(
             groups[spec.name] = rec.GroupPlan(
                 max_epoch=max(revision, max(before.max_epoch, epoch) + rec.EPOCHS_SKIPPED),
                 holder=holder if epoch else None,
-                stop=before.stop if before.stop and not before.stop.during else None,
+                stop=before.lasting_stop,
                 maintenance=Maintenance.ON if is_frozen else Maintenance.OFF,
             )
     plan = rec.Plan(

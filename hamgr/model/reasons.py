@@ -498,6 +498,10 @@ class Code(Enum):
     STOP_ORDER_ENDED = "may start again"
     GROUP_IS_STOPPED = "an operator has stopped {group}; run `{command}`"
     VERSION_DIFFERS = "{node} runs another version of hamgr; finish the upgrade first"
+    CONCURRENT_STANDBY = (
+        "{node} has just been put in standby, and a database may need one of the two nodes; repeat "
+        "the command"
+    )
     DRAINING = "draining and stopping"
     STILL_NEEDED = "no other node runs it, or a group on this node needs it"
     OPERATION_IN_PROGRESS = (

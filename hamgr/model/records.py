@@ -5,6 +5,7 @@ Paths are relative to the cluster's root: "" (the root record), "leader", "plan"
 renaming a field requires a new `FORMAT`.
 """
 
+from collections.abc import Iterable
 from functools import cached_property
 from typing import Any
 
@@ -172,6 +173,11 @@ class GroupPlan(Struct, frozen=True, kw_only=True, dict=True):
     """The nodes that failed to stop an instance without a grant, and their lease IDs (31.6)."""
     reason: str = ""
     extra: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def lasting_stop(self) -> StopOrder | None:
+        """The stop order that remains if the operations are lost with ZooKeeper's data (34.5)."""
+        return self.stop if self.stop and not self.stop.during else None
 
     @cached_property
     def grants(self) -> tuple[Grant, ...]:
@@ -350,6 +356,8 @@ class Request(BaseRecord, frozen=True, kw_only=True):
     operation ends at once. For `standby`: a database may stop committing."""
     stopped_on: tuple[NodeName, ...] = ()
     """For `maintenance-off`: the operator confirms that the group does not run on these nodes."""
+    relies_on: tuple[NodeName, ...] = ()
+    """For `standby`: the leader refuses it if one of these nodes is in standby (rule 11.9)."""
     groups: tuple[GroupName, ...] = ()
     """For `stop` and `start`: the affected groups, if they are not just `group`."""
     temporary: bool = False
@@ -388,6 +396,14 @@ class Request(BaseRecord, frozen=True, kw_only=True):
             state=RequestState.DONE if is_done else RequestState.REFUSED,
             reason=checkpoint.detail,
         )
+
+
+def operation_in_progress(requests: Iterable[Request]) -> Reason | None:
+    """Return the refusal for whatever must not overlap an operation, or None if none runs."""
+    for each in requests:
+        if each.operation is not None and each.operation_state is OperationState.RUNNING:
+            return Code.OPERATION_IN_PROGRESS(title=each.operation.title, operator=each.by)
+    return None
 
 
 class History(BaseRecord, frozen=True, kw_only=True):

@@ -15,11 +15,12 @@ from hamgr.client.agent import AgentDown, AgentRefused, Progress
 from hamgr.client.apply import ApplyOptions, ConfigDiff, apply_diff, compare
 from hamgr.client.configuration import AppliedConfig, ChangeRefused, ConfigClient, StateUnknown
 from hamgr.client.operations import OperationResult, current_operator, new_request_id, submit
-from hamgr.config.diff import grantees, in_maintenance, voters
+from hamgr.config.diff import grantees, in_maintenance, unconfirmed_stops, voters
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
+from hamgr.control import nodes_in_standby
 from hamgr.model.heartbeat import VOTERS_MAX
-from hamgr.model.records import Request
+from hamgr.model.records import Request, operation_in_progress
 from hamgr.model.types import SECOND, GroupName, NodeName, RequestKind
 from hamgr.nodes import ensemble, risks
 from hamgr.nodes.document import NodeEditor
@@ -135,10 +136,11 @@ class NodeChanges:
         if host.is_active(host.AGENT_UNITS[-1]) and not self.force:
             status = agent.status(self.run_dir, peers=True)
             name, found = status.node, [*risks.of_stopping_agent(status)]
+            standby = nodes_in_standby(status)
         else:
-            name, found = host.local_node(config, None), []
+            name, found, standby = host.local_node(config, None), [], ()
         if host.is_active(zookeeper.UNIT) and not self.force:
-            found += risks.of_stopping_server(config, name)
+            found += risks.of_stopping_server(config, name, standby)
         self._refuse(found)
         return name
 
@@ -160,7 +162,7 @@ class NodeChanges:
         try:
             if result.state != "done" or result.remaining_groups:
                 self._refuse([f"{name} has not handed over: {result.reason}; correct that first"])
-            self.check_leave()  # Another node may have failed during the handover.
+            self.check_leave()  # Another node may have failed or begun to leave meanwhile.
         except ChangeRefused:
             if plan is not None and name not in plan.standby:
                 self._request(RequestKind.RESUME, name)
@@ -193,7 +195,11 @@ class NodeChanges:
             applied, config, editor = self._read(self.timeout_s)
             if name not in config.node:
                 raise ChangeRefused(f'no node is named "{name}"; see `hamgr status`')
-            if name not in applied.digests and name not in grantees(applied.plan):
+            if name not in {
+                *applied.digests,
+                *grantees(applied.plan),
+                *unconfirmed_stops(applied.plan),
+            }:
                 return applied, config, editor
             waited_s = time.monotonic() - began
             if name in applied.digests and waited_s > 2 * config.timing.failure_timeout / SECOND:
@@ -220,6 +226,7 @@ class NodeChanges:
         known = {each.text for each in applied.parsed.warnings}
         warnings = [f"warning: {each.text}" for each in diff.warnings if each.text not in known]
         self.confirm("\n  ".join([effect, *(each.text for each in diff.consequences), *warnings]))
+        self._compare(applied, editor)  # The operator may have taken long to confirm.
         if ends_standby in applied.plan.standby:
             _require_done(self._request(RequestKind.RESUME, ends_standby))
         for number in old.cluster.servers.keys() - new.cluster.servers.keys():
@@ -237,6 +244,9 @@ class NodeChanges:
             raise ChangeRefused("the configuration has just changed; repeat this command")
         if diff.applied.record.trial is not None:
             raise ChangeRefused("another change is still on trial; repeat this command after it")
+        snapshot = agent.status(self.run_dir).snapshot
+        if snapshot and (operation := operation_in_progress(snapshot.requests)):
+            raise ChangeRefused(str(operation))
         if diff.errors:
             remedy = "correct the arguments, or change these settings with `hamgr config` first"
             raise ChangeRefused("\n".join([*diff.errors, remedy]))

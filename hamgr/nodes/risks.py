@@ -1,5 +1,8 @@
 """Finds what the cluster would lose without a node: a majority, its commits, or its data.
 
+A node in standby counts as about to stop. `hamgr node leave` repeats its checks after its own
+standby, so the later of two simultaneous commands sees the earlier one (rule 11.9).
+
 Each message ends with a remedy. The generators raise AgentDown, AgentRefused and ChangeRefused.
 """
 
@@ -14,7 +17,7 @@ from hamgr.client.apply import ConfigDiff
 from hamgr.client.configuration import AppliedConfig, ChangeRefused
 from hamgr.config.diff import voters
 from hamgr.config.schema import Config
-from hamgr.control import AgentStatus, database_summaries
+from hamgr.control import AgentStatus, database_summaries, nodes_in_standby
 from hamgr.model.types import NodeName, majority
 from hamgr.nodes import ensemble
 from hamgr.provision import zookeeper
@@ -27,26 +30,38 @@ def of_stopping_agent(status: AgentStatus) -> Iterator[str]:
     """Yield the risks of stopping the agent that has reported `status`, and its services."""
     node, plan = status.node, status.snapshot.plan if status.snapshot else None
     names = plan.voters.names if plan else tuple(n.name for n in status.spec.nodes if n.voter)
-    peers = {peer.node for peer in reachable_peers(status)}
-    if node in names and len(peers.intersection(names)) == majority(names) - 1:
-        yield (
-            f"the voters {', '.join(names)} would have no majority without {node}; bring another "
-            "voter back first"
-        )
+    running = {node, *(peer.node for peer in reachable_peers(status))}.intersection(names)
+    if absent := _loses_majority(node, running, len(names), nodes_in_standby(status)):
+        yield f"the voters {', '.join(names)} would have no majority without {absent}"
     for key, summary in database_summaries(status, node).items():
         if summary is None or node in working_members(summary):
             yield from _of_database("/".join(key), summary, [node], status)
 
 
-def of_stopping_server(config: Config, node: NodeName) -> Iterator[str]:
+def of_stopping_server(
+    config: Config, node: NodeName, standby: Collection[NodeName]
+) -> Iterator[str]:
     """Yield the risk of stopping a node's ZooKeeper server."""
-    if number := zookeeper.server_id(config, node):
+    if zookeeper.server_id(config, node):
         found = ensemble.read(config)
-        if number in found.serving and 2 * (len(found.serving) - 1) <= len(found.newest.hosts):
-            yield (
-                f"ZooKeeper would have no quorum without the server on {node}; bring another "
-                "server back first"
-            )
+        names = {zookeeper.server_id(config, name): name for name in config.node}
+        serving = {names.get(number, f"server {number}") for number in found.serving}
+        if absent := _loses_majority(node, serving, len(found.newest.hosts), standby):
+            yield f"ZooKeeper would have no quorum without {absent}"
+
+
+def _loses_majority(
+    node: NodeName, running: set[NodeName], total: int, standby: Collection[NodeName]
+) -> str:
+    """Return the nodes and the remedy if stopping `node` can end a majority of `total`, or ""."""
+    if node not in running or 2 * len(running) <= total:
+        return ""
+    if 2 * (len(running) - 1) <= total:
+        return f"{node}; bring another node back first"
+    if 2 * len(running - {node, *standby}) <= total:
+        others = ", ".join(sorted(running.intersection(standby) - {node}))
+        return f"{node} and the standby {others}; finish the work there and run `hamgr resume`"
+    return ""
 
 
 def of_discarding_data(run_dir: Path, node: NodeName) -> Iterator[str]:
@@ -115,7 +130,6 @@ def _of_database(
     if summary is None or status is None:
         yield f"the state of {name} is unknown; run this on a node whose agent reports it"
         return
-    plan = status.snapshot.plan if status.snapshot else None
-    standby = plan.standby if plan else ()
+    standby = nodes_in_standby(status)
     if risk := copy_risk(name, summary, leaving) or commit_risk(name, summary, leaving, standby):
         yield risk

@@ -7,7 +7,7 @@ from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.database import SETTLE_S, Database, DatabaseError, describe
 from hamgr.model.types import GroupName, NodeName
 from hamgr.operations.execution import Execution, OperationError
-from hamgr.operations.procedure import Procedure, started_group
+from hamgr.operations.procedure import Procedure, require_no_trial, started_group
 from hamgr.replication.model import State
 from hamgr.replication.summary import OPERATION, PENDING_RESTART, MemberSummary
 from hamgr.status.inputs import StatusInputs
@@ -27,6 +27,7 @@ class RestartDatabase(Procedure, frozen=True):
         """Refuse a rolling restart unless every member works."""
         group, service = self._find(inputs)
         started_group(inputs, group)
+        require_no_trial(inputs)
         if self.node and self.pending:
             raise OperationError("a restart of one node cannot be limited to pending restarts")
         if self.node and self.node not in self._members(inputs):

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from functools import partial
 
+from hamgr.model.probes import ProbeKind
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName, NodeName, RequestKind
 from hamgr.operations.clone_restart import CloneRestart
@@ -12,14 +13,18 @@ from hamgr.operations.procedure import (
     cluster_of,
     is_down,
     managed_group,
+    require_no_trial,
     standby_nodes,
     started_group,
 )
 from hamgr.status.build import ACKING_STATES, build_status
 from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import ClusterStatus, ProblemCode
 
 SETTLE_S = 20.0
 """How long a start waits for successors, replicas and probes once the groups serve."""
+_CAUSED_BY_OTHER_GROUPS = (ProblemCode.NO_BACKEND, ProblemCode.END_TO_END_FAILING)
+"""The outages that last for as long as an operator keeps a backend or a database stopped."""
 
 
 class StopGroup(Procedure, frozen=True):
@@ -78,6 +83,7 @@ class RestartGroup(Procedure, frozen=True):
     def check(self, inputs: StatusInputs) -> str:
         """Refuse a group that could not start again."""
         spec = started_group(inputs, self.group)
+        require_no_trial(inputs)
         if spec.clone:
             nodes = CloneRestart(self.group, self.node).check(inputs)
             return f"{self.group} will be restarted on {', then '.join(nodes)}."
@@ -264,7 +270,8 @@ def _check_start(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
 
 def _check_can_return(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
     """Refuse a restart in the conditions that let a group continue, but not start."""
-    active = {row.name: row.active or () for row in build_status(inputs).groups}
+    status = build_status(inputs)
+    active = {row.name: row.active or () for row in status.groups}
     for name in names:
         spec, causes = managed_group(inputs, name), list[str]()
         causes += [f"{each} is not running" for each in spec.start_after if not active.get(each)]
@@ -282,11 +289,20 @@ def _check_can_return(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
         if any(service.promotable for service in spec.services):
             absent = (n for n in spec.nodes if is_down(inputs, n) or n in standby_nodes(inputs))
             causes += [f"its member on {node} is not available" for node in absent]
+        if not _zookeeper_has_reserve(inputs, status):
+            causes.append("a start needs ZooKeeper, which would not survive the loss of a server")
         if causes and active[name]:
             raise OperationError(
                 f"{name} might not start again, because {causes[0]}; correct that, or use `hamgr "
                 "group stop` and `hamgr group start`"
             )
+
+
+def _zookeeper_has_reserve(inputs: StatusInputs, status: ClusterStatus) -> bool:
+    """Return whether the quorum outlasts one failure, as far as the servers are probed."""
+    servers = sum(target.kind is ProbeKind.ZOOKEEPER for target in inputs.expected.targets)
+    serving = sum(each.code is ProblemCode.ZOOKEEPER_SERVER_STOPPED for each in status.met)
+    return not servers or len(status.nodes) == 1 or 2 * (serving - 1) > servers
 
 
 def _stop_obstacle(inputs: StatusInputs, names: Sequence[GroupName], must_confirm: bool) -> str:
@@ -320,8 +336,8 @@ def _start_obstacle(inputs: StatusInputs, names: Sequence[GroupName]) -> str:
         if not row.active:
             _check_start(inputs, [row.name])
         own = [each for each in status.problems if each.subject.partition("/")[0] == row.name]
-        # A balancer cannot serve while an operator keeps its backends stopped.
-        if not row.active or (not stopped and any(each.is_outage for each in own)):
+        excused = _CAUSED_BY_OTHER_GROUPS if stopped else ()
+        if not row.active or any(each.is_outage and each.code not in excused for each in own):
             return own[0].text if own else f"{row.name} is not running"
     return ""
 

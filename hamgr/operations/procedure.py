@@ -61,6 +61,18 @@ def started_group(inputs: StatusInputs, name: GroupName) -> GroupSpec:
     return spec
 
 
+def require_no_trial(inputs: StatusInputs) -> None:
+    """Raise OperationError if a trial would blame its revision for a restart (rule 35.5)."""
+    for status in inputs.agents.values():
+        change, snapshot = status.process.config_change, status.snapshot
+        is_current = snapshot and snapshot.zookeeper and not status.process.config_refused
+        if change is not None and change.is_on_trial and is_current:
+            raise OperationError(
+                "a configuration change is still on trial; wait until `hamgr config history` shows "
+                "its result"
+            )
+
+
 def standby_nodes(inputs: StatusInputs) -> tuple[NodeName, ...]:
     """Return the nodes that are in standby."""
     plan = inputs.records.plan if inputs.records is not None else None

@@ -17,6 +17,13 @@ def working_members(summary: Summary) -> set[NodeName]:
     }
 
 
+def members_needed(summary: Summary) -> int:
+    """Return how many working members a commit needs, or 0 if the primary suffices."""
+    if summary.self_electing:
+        return majority(tuple(each.node for each in summary.members))
+    return 2 if summary.is_strict else 0
+
+
 def commit_risk(
     name: str, summary: Summary, leaving: Collection[NodeName], standby: Collection[NodeName] = ()
 ) -> str:
@@ -24,8 +31,7 @@ def commit_risk(
 
     The nodes in `standby` are about to stop, even if they still work.
     """
-    working, members = working_members(summary), tuple(each.node for each in summary.members)
-    needed = majority(members) if summary.self_electing else 2 if summary.is_strict else 0
+    working, needed = working_members(summary), members_needed(summary)
     if working.isdisjoint(leaving) or len(working.difference(leaving, standby)) >= needed:
         return ""
     rule = "needs a majority of its members" if summary.self_electing else "is in strict mode"

@@ -38,6 +38,7 @@ WATCH_TIMEOUT_S = 10.0
 JOB_MODE = "replace"
 """A new job replaces conflicting ones (org.freedesktop.systemd1(5), StartUnit)."""
 UNIT_INTERFACE = "org.freedesktop.systemd1.Unit"
+_TRIGGERING = (".timer", ".path", ".socket")
 _CHANGING_ACTIONS = ("start", "stop")
 _UNIT_NAME = re.compile(r"[\w.@:\\-]+\.(service|socket|timer|target|path|mount)")
 
@@ -87,6 +88,11 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
     def identity(cls, settings: SystemdSettings) -> Hashable | None:
         """Identify a service by its unit."""
         return settings.unit
+
+    @classmethod
+    def survives_kill(cls, settings: SystemdSettings) -> bool:
+        """A unit that triggers another one has no process of its own."""
+        return settings.unit.endswith(_TRIGGERING)
 
     @classmethod
     def missing_prerequisites(cls, services: Sequence[SystemdService]) -> Iterator[Diagnosis]:
@@ -332,7 +338,7 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
 
     async def _running_triggered(self, unit: WatchedUnit) -> list[str]:
         """Update `unit.triggered`, and return those units that are active or have processes."""
-        if not unit.name.endswith((".timer", ".path")):
+        if not unit.name.endswith(_TRIGGERING):
             return []
         # A timer whose file has been removed no longer names the unit that it has started.
         names = await self._systemd.get(unit.path, UNIT_INTERFACE, "Triggers")

@@ -41,7 +41,7 @@ class WatchedUnit:
         """ConditionResult of the last start."""
         self.slice = ""
         self.triggered: list[WatchedUnit] = []
-        """The units that a timer or a path unit starts. They have no subscription."""
+        """The units that a timer, path or socket unit starts. They have no subscription."""
         self._active = ""
         self._sub = ""
         self._restarts = 0

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from hamgr.engine.leader.draft import Draft
 from hamgr.model.operation import OperationState
 from hamgr.model.reasons import Code, Reason
-from hamgr.model.records import Request
+from hamgr.model.records import Request, operation_in_progress
 from hamgr.model.types import RequestState
 
 
@@ -16,13 +16,11 @@ def admit(draft: Draft, request: Request) -> None:
         draft.answer(request, RequestState.REFUSED, Code.UNSUPPORTED_REQUEST(kind=request.kind))
     if request.operation_state is not OperationState.PENDING:
         return
-    for name, (stored, _) in draft.view.requests.items():
-        other = draft.requests.get(name, stored)
-        if other.operation is not None and other.operation_state is OperationState.RUNNING:
-            reason = Code.OPERATION_IN_PROGRESS(title=other.operation.title, operator=other.by)
-            _set_state(draft, request, OperationState.REFUSED, reason)
-            return
-    _set_state(draft, request, OperationState.RUNNING, None)
+    known = [draft.requests.get(name, stored) for name, (stored, _) in draft.view.requests.items()]
+    refusal = operation_in_progress(known)
+    _set_state(
+        draft, request, OperationState.REFUSED if refusal else OperationState.RUNNING, refusal
+    )
 
 
 def cancel(draft: Draft, request: Request) -> None:

@@ -429,7 +429,9 @@ def _rebuilt_plan(plan: rec.Plan, by: str, known_revision: int) -> rec.Plan:
     skipped = known_revision - plan.revision + rec.EPOCHS_SKIPPED
     floor = known_revision if known_revision > plan.revision else 0
     groups: dict[str, rec.GroupPlan] = {
-        name: replace(group, max_epoch=max(group.max_epoch, floor) + skipped)
+        name: replace(
+            group, max_epoch=max(group.max_epoch, floor) + skipped, stop=group.lasting_stop
+        )
         for name, group in plan.groups.items()
     }
     return replace(

@@ -792,6 +792,9 @@ def _standby(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     if draft.view.spec.node(request.node) is None:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=request.node))
     if request.node not in draft.plan.standby:
+        if lost := [node for node in request.relies_on if node in draft.plan.standby]:
+            refusal = Code.CONCURRENT_STANDBY(node=lost[0])
+            return draft.answer(request, RequestState.REFUSED, refusal)
         draft.set_standby(request.node, True)
         draft.note(Code.STANDBY_SET(node=request.node, cause=_requester(request)))
         changes.waits[request.id] = Code.AWAIT_DRAIN(node=request.node)

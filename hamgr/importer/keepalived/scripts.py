@@ -102,8 +102,8 @@ class Scripts:
             target = {"command": shlex.join(command)}
             definition.note(
                 Kind.CHANGED,
-                "without the drop-in hamgr.hooks.conf, it cannot inspect other processes, as "
-                "`ss -p` does, or read the files of other users",
+                "without the drop-in hamgr.hooks.conf, it cannot read the files of other users; "
+                "`ss -p` also needs the line CAP_SYS_PTRACE enabled there",
             )
         return target | {
             "interval": duration(max(interval, 0.1)),

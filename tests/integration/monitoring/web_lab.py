@@ -122,5 +122,6 @@ def web_lab(directory: Path, tables: str = GROUPS, **options: Any) -> Iterator[W
     token_file.touch(mode=0o600)
     token_file.write_text(token)
     web = f'[web]\nprobe_listen = "0.0.0.0:{PROBE_PORT}"\ntoken_file = "{token_file}"\n'
+    web += "allow_operations = true\n"
     with field_lab("web", custom_groups=f"{tables}\n{web}", **options) as lab:
         yield WebLab(lab, token)

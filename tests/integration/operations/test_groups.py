@@ -32,6 +32,7 @@ unit = "server.service"
 
 [web]
 token_file = "/etc/web.token"
+allow_operations = true
 """
 STARTS, HOLD = "/var/log/server-starts", "/run/hold"
 UNIT = f"""

@@ -1,6 +1,7 @@
 """The agent's supervision of an operation's worker, and what the web token may begin."""
 
 import asyncio
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -81,18 +82,29 @@ def test_former_leader_kills_its_worker_and_stores_nothing(cluster):
     assert cluster.tree[PATH][0].operation_state == "running"
 
 
-def test_token_does_not_permit_every_procedure():
-    token = "t" * 32
-    reader = SimpleNamespace(call=lambda *_: asyncio.sleep(0, token))
-    actions = ActionSubmitter("n1", lambda: "file", reader, lambda r, *_: asyncio.sleep(0, r))
-
-    def submit(name):
-        command = ActionCommand(token=token, id="r", kind=RequestKind.OPERATION, procedure=name)
-        return asyncio.run(actions.submit(command, print, 1))
-
-    assert submit("cluster stop").operation == REQUEST.operation
-    with pytest.raises(CommandError):
-        submit("drill cleanup")
+@pytest.mark.parametrize("kind", [RequestKind.OPERATION, RequestKind.CANCEL])
+@pytest.mark.parametrize(
+    ("name", "is_enabled", "is_permitted"),
+    [("cluster stop", True, True), ("cluster stop", False, False), ("drill cleanup", True, False)],
+)
+def test_token_does_not_permit_every_procedure(kind, name, is_enabled, is_permitted):
+    cluster, token = settled(Cluster(SPEC)), "t" * 32
+    cluster.submit(Request(id="r", kind="operation", operation=Operation(name=name)))
+    cluster.advance(SECOND // 10)
+    actions = ActionSubmitter(
+        "n1",
+        lambda: SimpleNamespace(web_token_file="file", web_allows_operations=is_enabled),
+        lambda: cluster.engines["n1"],
+        SimpleNamespace(call=lambda *_: asyncio.sleep(0, token)),
+        lambda request, *_: asyncio.sleep(0, request),
+    )
+    command = ActionCommand(token=token, id="w", kind=kind, procedure=name, cancels="r")
+    with nullcontext() if is_permitted else pytest.raises(CommandError):
+        request = asyncio.run(actions.submit(command, print, 1))
+        assert request.state == "open"
+        assert (
+            request.parent == "r" if kind is RequestKind.CANCEL else request.operation.name == name
+        )
 
 
 def test_request_is_refused_at_once_if_zookeeper_has_lost_its_data(cluster, monkeypatch):

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -342,3 +343,22 @@ def test_rollback_never_overwrites_a_confirmation_or_a_later_revision(stored: Co
             await harness.manager.apply(replace(config(5, "older"), serial=8), print)
 
     assert not run(scenario).written
+
+
+@pytest.mark.parametrize(
+    ("record", "is_written"),
+    [
+        (config(5), False),
+        (replace(CURRENT, serial=1, proposal=Proposal(id="p", by="", packed="")), False),
+        (replace(CURRENT, serial=1), True),
+        (replace(config(5), trial=Trial(nodes={}, is_rollback=True)), True),
+    ],
+)
+def test_operation_lets_a_change_end_but_not_begin(record: ConfigRecord, is_written: bool) -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.set_state(operation=Reason("OPERATION"))
+        harness.read(CURRENT)
+        with suppress(CommandError):
+            await harness.manager.apply(record, print)
+
+    assert bool(run(scenario).written) == is_written

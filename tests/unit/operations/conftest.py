@@ -30,6 +30,8 @@ class Operated(Cluster):
     """The number of checkpoints."""
     on_save: Callable[[], object] = staticmethod(lambda: None)
     """Runs before a checkpoint is stored. A true result kills the worker instead."""
+    amend_status: Callable[[AgentStatus], AgentStatus] = staticmethod(lambda status: status)
+    """Adds what an agent knows beyond its engine."""
 
     def leader(self) -> str:
         for _ in range(100):
@@ -68,7 +70,10 @@ class Operated(Cluster):
         def own(node: str) -> AgentStatus:
             process = ProcessStatus(pid=1, version="", started_ago_s=1, phase="running")
             view = snapshot(self.engines[node], self.now)
-            return AgentStatus(process=process, node=node, spec=self.spec, rings={}, snapshot=view)
+            status = AgentStatus(
+                process=process, node=node, spec=self.spec, rings={}, snapshot=view
+            )
+            return self.amend_status(status)
 
         local = self.leader()
         others = {n: msgspec.json.encode(own(n)).decode() for n in self.engines if n != local}

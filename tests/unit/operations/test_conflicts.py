@@ -1,0 +1,152 @@
+"""Commands that are safe alone, but not together with another command or a fault."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.adapters.zookeeper_commands import Membership
+from hamgr.agent.standby import checked_standby
+from hamgr.client.configuration import AppliedConfig
+from hamgr.config.load import parse
+from hamgr.control import ChangeStatus
+from hamgr.engine.inspect import config_state
+from hamgr.model.probes import Expectations, ProbeKind, ProbeStatus, Target
+from hamgr.model.records import ConfigRecord, Request
+from hamgr.model.types import SECOND, RequestKind
+from hamgr.nodes import ensemble, risks
+from hamgr.operations import groups
+from hamgr.operations.groups import RestartGroup, StartGroup, StopCluster, StopGroup
+from hamgr.replication.model import State
+from hamgr.replication.summary import MemberSummary, Summary
+from hamgr.status.build import build_status
+from hamgr.status.model import ProblemCode, failed
+from tests.unit.client.test_trial_rules import TEXT
+from tests.unit.operations.test_procedures import done
+
+
+@pytest.mark.parametrize(("is_strict", "admitted"), [(True, 1), (False, 2)])
+def test_simultaneous_standbys_keep_a_required_replica(start, is_strict, admitted):
+    cluster = start(services="sql:replica")
+    states = {"n1": State.PRIMARY, "n2": State.STREAMING, "n3": State.STREAMING}
+    members = tuple(MemberSummary(node=n, state=s, in_sync_set=True) for n, s in states.items())
+    status = replace(
+        cluster.status(None),
+        expected=Expectations(databases=(("crm", "sql"),)),
+        databases={"crm": {"sql": Summary(members=members, is_strict=is_strict)}},
+    )
+    for node in ("n2", "n3"):
+        request = Request(id=node, kind="standby", node=node)
+        cluster.submit(asyncio.run(checked_standby(lambda: status, None, request)))
+    cluster.advance(SECOND)
+    assert len(cluster.tree["plan"][0].standby) == admitted
+    assert [cluster.request(node).state for node in ("n2", "n3")].count("done") == admitted
+
+
+@pytest.mark.parametrize(("nodes", "is_refused"), [("3", True), ("5", False)])
+def test_second_leaving_voter_sees_the_first(start, nodes, is_refused):
+    cluster = start(nodes=nodes)
+    own = cluster.leader()
+    cluster.ask("standby", node=own)
+    assert not [*risks.of_stopping_agent(cluster.status(None))]
+    cluster.ask("standby", node="n3")
+    assert any(risks.of_stopping_agent(cluster.status(None))) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("serving", "standby", "is_refused"),
+    [
+        ((1, 2, 3), ["n1"], False),
+        ((1, 2, 3), ["n2"], True),
+        ((1, 2), [], True),
+        ((2, 3), [], False),
+    ],
+)
+def test_second_leaving_server_sees_the_first(monkeypatch, serving, standby, is_refused):
+    members = Membership(hosts=dict.fromkeys((1, 2, 3), ""))
+    monkeypatch.setattr(
+        ensemble, "read", lambda _: ensemble.Ensemble(dict.fromkeys(serving, members))
+    )
+    monkeypatch.setattr(risks.zookeeper, "server_id", lambda _, node: int(node[1]))
+    assert any(risks.of_stopping_server(parse(TEXT).config, "n1", standby)) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("servers", "serving", "state"),
+    [(3, 3, "done"), (3, 2, "refused"), (1, 1, "refused"), (5, 4, "done")],
+)
+def test_restart_in_place_needs_a_spare_zookeeper_server(start, servers, serving, state):
+    cluster = start(services="s:unit")
+    targets = tuple(Target(kind=ProbeKind.ZOOKEEPER, host=f"z{n}", port=1) for n in range(servers))
+    probes = tuple(ProbeStatus(name=each.name, passed_ago_s=0) for each in targets[:serving])
+    expected = Expectations(targets=targets)
+    cluster.amend_status = lambda status: replace(status, expected=expected, probes=probes)
+    assert cluster.operate(RestartGroup("crm")).state == state
+
+
+@pytest.mark.parametrize("temporary", [True, False])
+def test_rebuild_ends_the_stop_of_a_lost_restart(start, temporary):
+    cluster = start(services="s:unit")
+    name = cluster.ask("operation", operation=RestartGroup("crm").as_operation(20))
+    cluster.ask("stop", group="crm", parent=name, temporary=temporary)
+    cluster.advance(SECOND)
+    assert not cluster.running() and config_state(cluster.engines["n2"]).operation
+    for path in list(cluster.tree):
+        del cluster.tree[path]
+        cluster.publish(path)
+    cluster.advance(SECOND)
+    cluster.rebuild("n1", ())
+    cluster.advance(6 * SECOND)
+    assert bool(cluster.running()) == temporary
+    assert not config_state(cluster.engines["n2"]).operation
+
+
+def test_trial_excludes_a_restart_but_not_a_shutdown(start):
+    cluster, change = start(services="s:unit"), ChangeStatus(is_on_trial=True)
+    cluster.amend_status = lambda s: replace(s, process=replace(s.process, config_change=change))
+    assert cluster.operate(RestartGroup("crm")).state == "refused"
+    done(cluster, StopCluster())
+
+
+@pytest.mark.parametrize(
+    ("code", "state"), [(ProblemCode.NOT_COMMITTING, "failed"), (ProblemCode.NO_BACKEND, "done")]
+)
+def test_another_stopped_group_does_not_excuse_every_outage(start, monkeypatch, code, state):
+    cluster = start(groups="a,b")
+    done(cluster, StopGroup("b"))
+    problems = (failed(code, "a/s", "no service"),)
+    monkeypatch.setattr(groups, "SETTLE_S", 0)
+    monkeypatch.setattr(
+        groups, "build_status", lambda i: replace(build_status(i), problems=problems)
+    )
+    assert cluster.operate(StartGroup("a")).state == state
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_node_that_awaits_fencing_cannot_be_removed(start, is_stopped):
+    cluster = start(services="s:unit", fencing="required")
+    without = TEXT.replace('node.n1.addresses = ["10.0.0.1"]', "").replace('"n1", ', "")
+
+    def refusals():
+        applied = AppliedConfig(
+            source="agent",
+            source_detail="",
+            record=ConfigRecord(revision=1, document=TEXT),
+            parsed=parse(TEXT),
+            in_use=None,
+            rejection="",
+            plan=cluster.tree["plan"][0],
+            digests={},
+        )
+        return [*applied.forbidden_changes(parse(without).config)]
+
+    cluster.devices.faults.add(("ipmi-n1", ""))
+    cluster.crash("n1")
+    cluster.advance(3 * SECOND)
+    if is_stopped:
+        cluster.ask("stop", group="crm")
+        cluster.advance(SECOND)
+    assert refusals()
+    cluster.ask(RequestKind.CONFIRM_DOWN, node="n1")
+    cluster.advance(3 * SECOND)
+    assert not refusals()
