@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from hamgr.lab.lab import Lab
+
 if TYPE_CHECKING:
-    from hamgr.lab.lab import Lab
     from tests.integration.lab.harness import Harness
 
 pytest.register_assert_rewrite("tests.integration.lab.harness")
@@ -17,7 +18,7 @@ SUITE_TIMEOUTS_S = {"field": 280, "monitoring": 600, "operations": 900, "securit
 
 
 @pytest.fixture
-def harness(lab: "Lab") -> "Iterator[Harness]":
+def harness(lab: Lab) -> "Iterator[Harness]":
     """The module's lab, ready for the next fault; everything is healed afterwards."""
     from tests.integration.lab.harness import healing_harness
 
@@ -44,9 +45,19 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Report a skipped integration test as failed, so that a missing component is noticed."""
+def pytest_runtest_makereport(
+    item: pytest.Item,
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Report a skipped integration test as failed, so that a missing component is noticed.
+
+    A failure in a shared lab gets the end of each agent's log, which is removed with the lab.
+    """
     report = yield
+    lab = getattr(item, "funcargs", {}).get("lab")
+    if report.failed and isinstance(lab, Lab):
+        report.sections += [
+            (f"agent on {name}", node.tail("agent")) for name, node in lab.nodes.items()
+        ]
     if report.skipped and not hasattr(report, "wasxfail"):
         report.outcome = "failed"
         report.longrepr = f"integration tests must not be skipped: {report.longrepr}"

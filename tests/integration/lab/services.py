@@ -14,10 +14,14 @@ from typing import Any, NamedTuple
 from hamgr.lab.hooked import HookRun
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
-from hamgr.model.types import NEVER, Instant
+from hamgr.model.types import MILLISECOND, NEVER, Instant
 from tests.integration.lab.harness import Harness
 
 LONG_WAIT_S = 30.0
+INTERVAL = 300 * MILLISECOND
+"""A heartbeat interval for tests of the order of actions. With the default, which is meant for bare
+metal, a virtual machine that pauses for 0.2 s can lose a lease or replace a successor.
+"""
 APP_SERVICES = ("disk", "data", "queue", "cache", "work")
 REPLICAS = ("data", "queue")
 """The promotable services, which run on every node."""

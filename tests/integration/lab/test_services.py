@@ -19,7 +19,7 @@ from hamgr.lab.hook import FAIL, HANG
 from hamgr.lab.lab import Lab
 from hamgr.lab.probe import Acknowledged, ProbeResult
 from hamgr.lab.spec import CLIENT, VIP
-from hamgr.model.types import NEVER, Instant
+from hamgr.model.types import NEVER, SECOND, Instant
 from tests.integration.lab.harness import (
     Harness,
     healing_harness,
@@ -34,6 +34,7 @@ from tests.integration.lab.services import (
     DOWN_REASONS,
     FAILS,
     HANGS,
+    INTERVAL,
     LONG_WAIT_S,
     REPLICAS,
     STAYS,
@@ -65,7 +66,11 @@ CACHE_RESTART = ["stop work", "stop cache", "start cache", "start work"]
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with running_lab("five", custom_groups=APP + BALANCER, systemd=True, units=UNITS) as lab:
+    # No failure may expire while a test examines it. The harness clears the failures instead.
+    groups = APP.replace('restart_window = "10s"', 'restart_window = "10m"') + BALANCER
+    with running_lab(
+        "five", custom_groups=groups, systemd=True, units=UNITS, interval=INTERVAL
+    ) as lab:
         yield lab
 
 
@@ -82,10 +87,10 @@ def harness(lab: Lab, crashed: set[str]) -> Iterator[Harness]:
     Afterwards, assert that the load balancer still runs on every node and was not restarted.
     """
     with healing_harness(lab) as found:
-        run_operation(found, found.client.served_by, "clear", "app")
         before = balancer_instances(lab)
         yield found
         clear_service_faults(lab)
+        run_operation(found, other_node(found, *crashed), "clear", "app")
     after = balancer_instances(lab)
     assert all(all(running) for running in (*before.values(), *after.values())), (before, after)
     assert {node for node in before if before[node] != after[node]} == crashed
@@ -209,8 +214,9 @@ def test_only_successor_starts_services_after_crash(harness: Harness, crashed: s
     harness.lab.crash(holder)
     crashed.add(holder)
     assert wait_exclusion_reason(harness, holder, successor) in DOWN_REASONS
-    assert hook_runs(harness.lab, "disk", "start", since) == [], "stop_within has not passed yet"
     assert harness.wait_moved_from(holder) == successor
+    [start] = hook_runs(harness.lab, "disk", "start", since)
+    assert start.begin - since > 5 * SECOND, "the successor must wait for stop_within"
     assert actions_on(harness.lab, successor, since) == UP
     assert actions_on(harness.lab, other_node(harness, holder, successor), since) == []
     harness.lab.heal()
