@@ -242,7 +242,6 @@ def test_disconnected_replica_is_not_promoted_while_zookeeper_is_down(
     assert cluster.roles.plan()[0] == third
 
 
-@pytest.mark.sample
 def test_replica_partitioned_from_the_primary_is_not_promoted(cluster: Cluster) -> None:
     """The replica must still see the primary as online, or it would score itself as promotable."""
     lab = cluster.lab

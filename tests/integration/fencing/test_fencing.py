@@ -143,7 +143,6 @@ def test_node_that_fails_to_stop_a_group_is_fenced_and_rejoins(cluster: FencedCl
     assert_exclusive(cluster, since)
 
 
-@pytest.mark.sample
 def test_power_cycle_test_is_timed_and_shown_on_every_node(cluster: FencedCluster) -> None:
     holder, since = cluster.holder("app"), time.monotonic_ns()
     requester = other(holder)
@@ -160,7 +159,6 @@ def test_power_cycle_test_is_timed_and_shown_on_every_node(cluster: FencedCluste
         wait_for_output(cluster.lab, node, " ago, cycle", "status", "--verbose")
 
 
-@pytest.mark.sample
 def test_on_failure_fence_fences_the_node(cluster: FencedCluster) -> None:
     holder, since = cluster.holder("web"), time.monotonic_ns()
     (node_dir(cluster.lab, holder) / "web-webs").unlink()
@@ -174,7 +172,6 @@ def test_on_failure_fence_fences_the_node(cluster: FencedCluster) -> None:
     assert_exclusive(cluster, since)
 
 
-@pytest.mark.sample
 def test_manual_confirmation_releases_a_group_if_no_device_responds(cluster: FencedCluster) -> None:
     holder, lab = cluster.holder("app"), cluster.lab
     requester = other(holder)
@@ -229,7 +226,6 @@ def test_group_does_not_start_until_the_power_off_is_verified(
     assert_exclusive(cluster, since)
 
 
-@pytest.mark.sample
 def test_second_level_fences_if_the_bmc_hangs(cluster: FencedCluster) -> None:
     holder = cluster.holder("app")
     cluster.power.set_mode(HANGS, f"ipmi-{holder}")

@@ -42,7 +42,6 @@ def successor(lan: ClientLan, group: str) -> str:
     return str(grant["node"]) if grant else ""
 
 
-@pytest.mark.sample
 def test_nodes_that_cannot_add_a_vip_are_ineligible_until_they_can(lan):
     configure(lan, "six", f'vips = [{{ address = "{VIP6}/64", interface = "lan0" }}]')
     wait_served(lan, "six", "n1", VIP6)

@@ -143,7 +143,6 @@ def action_duration(lab: Lab, node: str, action: str, since: Instant) -> Duratio
     return int(end - begin)
 
 
-@pytest.mark.sample
 def test_switchover_takes_only_demote_and_promote_time(pair: Pair) -> None:
     lab, app, since = pair.lab, pair.groups["app"], time.monotonic_ns()
     lab.hook("n2", "promote", HANG, "pg")

@@ -86,7 +86,6 @@ def test_lab_reads_recorder_entries_that_have_left_the_agents_memory(harness: Ha
     assert node.recorder(since)[0]["at"] > restarted
 
 
-@pytest.mark.sample
 def test_no_garbage_collection_during_takeover(harness: Harness) -> None:
     for _ in range(2):
         for trigger in (crash, switch_over):
@@ -183,7 +182,6 @@ def test_kernel_removes_vips_when_agent_and_deadman_are_frozen(harness: Harness)
     assert record.outage().ms < MAX_FAILOVER_MS
 
 
-@pytest.mark.sample
 def test_killed_deadman_is_replaced_without_failover(
     harness: Harness,
 ) -> None:
@@ -217,7 +215,6 @@ def long_lease() -> Iterator[Harness]:
         yield harness
 
 
-@pytest.mark.sample
 def test_suspicion_by_one_voter_causes_no_failover(long_lease: Harness) -> None:
     holder, successor = long_lease.client.served_by, long_lease.plan["successor"]["node"]
     long_lease.lab.block(holder, successor, one_way=True)
@@ -294,7 +291,6 @@ def test_switchover_moves_to_target_or_successor(harness: Harness) -> None:
     assert record.outage().ms < MAX_JITTER_MS
 
 
-@pytest.mark.sample
 def test_standby_drains_node_until_resume(harness: Harness) -> None:
     holder, successor, since = (
         harness.client.served_by,

@@ -227,7 +227,6 @@ def test_only_successor_starts_services_after_crash(harness: Harness, crashed: s
     assert harness.shared() == 0
 
 
-@pytest.mark.sample
 def test_failed_service_restarts_with_later_services_until_limit_moves_group(
     harness: Harness,
 ) -> None:
@@ -271,7 +270,6 @@ def test_failed_service_restarts_with_later_services_until_limit_moves_group(
     wait_active_on(harness, target)
 
 
-@pytest.mark.sample
 def test_failed_start_is_retried_then_group_moves(
     harness: Harness,
 ) -> None:
@@ -341,7 +339,6 @@ def test_failed_stop_blocks_start_on_other_nodes(harness: Harness) -> None:
     wait_active_on(harness, target)
 
 
-@pytest.mark.sample
 def test_hanging_demote_is_killed_and_service_is_stopped(
     harness: Harness,
 ) -> None:
@@ -408,7 +405,6 @@ def test_killed_unit_restarts_once_then_group_moves(
     )
 
 
-@pytest.mark.sample
 def test_unit_that_fails_to_start_is_retried_then_group_moves(
     harness: Harness,
 ) -> None:
@@ -440,7 +436,6 @@ def test_unit_that_fails_to_start_is_retried_then_group_moves(
     )
 
 
-@pytest.mark.sample
 def test_hanging_unit_stop_blocks_start_on_other_nodes(
     harness: Harness,
 ) -> None:
@@ -491,7 +486,6 @@ def lost_writes(lab: Lab, record: ProbeResult) -> list[Acknowledged]:
     ]
 
 
-@pytest.mark.sample
 def test_switchover_under_load_loses_no_acknowledged_write(harness: Harness) -> None:
     holder, target, since = (
         harness.client.served_by,

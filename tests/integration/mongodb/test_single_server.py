@@ -72,7 +72,6 @@ def test_adopts_standalone_data_and_refuses_another_replica_set(machine: Machine
         server.wait()
 
 
-@pytest.mark.sample
 @pytest.mark.timeout(900)
 def test_server_gets_the_vendors_limit_of_open_files_or_the_configured_one(machine: Machine):
     def limit():
@@ -139,7 +138,6 @@ def test_adopted_member_is_not_examined_after_a_crash(machine: Machine):
     assert "keyFile" in log and "examine.sock" not in log
 
 
-@pytest.mark.sample
 @pytest.mark.timeout(900)
 def test_examination_creates_no_collection(machine: Machine):
     async def scenario():
