@@ -21,6 +21,7 @@ from tests.integration.lab.control_requests import (
 )
 from tests.integration.lab.harness import WAIT_S, Harness, running_lab, settled_harness
 from tests.integration.lab.services import (
+    INTERVAL,
     PROMOTE,
     group_toml,
     hook_runs,
@@ -77,7 +78,9 @@ class Pair(NamedTuple):
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Pair]:
     with (
-        running_lab("active", custom_groups=GROUPS, nodes=6, non_members=3) as lab,
+        running_lab(
+            "active", custom_groups=GROUPS, nodes=6, non_members=3, interval=INTERVAL
+        ) as lab,
         settled_harness(lab) as app,
         lab.probe("10.77.1.101") as client,
     ):

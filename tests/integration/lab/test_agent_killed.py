@@ -28,6 +28,7 @@ from tests.integration.lab.leftovers import process_strings
 from tests.integration.lab.services import (
     APP,
     HANGS,
+    INTERVAL,
     LONG_WAIT_S,
     REPLICAS,
     UNITS,
@@ -70,7 +71,9 @@ def gated(text: str) -> str:
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Harness]:
     with (
-        running_lab("killed", custom_groups=gated(APP), systemd=True, units=UNITS) as lab,
+        running_lab(
+            "killed", custom_groups=gated(APP), systemd=True, units=UNITS, interval=INTERVAL
+        ) as lab,
         settled_harness(lab) as harness,
     ):
         yield harness

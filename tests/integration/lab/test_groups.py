@@ -21,7 +21,6 @@ from tests.integration.lab.harness import (
     running_lab,
 )
 
-
 FIRST, SECOND = LabSpec(groups=2).group_names
 
 
