@@ -7,6 +7,7 @@ worker therefore checks the backends itself, counts connections in /proc, and re
 import grp
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -34,6 +35,7 @@ from hamgr.model.types import MILLISECOND
 
 STREAM_MODULE = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
 RELOAD_TIMEOUT_S = 10.0
+ANSWER_TIMEOUT_S = 10.0
 REWEIGHT_INTERVAL_S = 5.0
 """The shortest time between a reload and another one that changes only weights."""
 LOG_BYTES_MAX = 1 << 20
@@ -65,6 +67,8 @@ class Nginx(Proxy[NginxSettings]):
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
         self._log = _AccessLog(self.directory / "access.log")
+        self._socket = self.directory / "ping"
+        """A listener that the workers answer without a backend."""
         self._applied: Pool = ()
         self._reloaded_at = 0.0
 
@@ -125,6 +129,7 @@ class Nginx(Proxy[NginxSettings]):
             "    server {",
             *(f"        {line}" for line in self._server_lines()),
             "    }",
+            f"    server {{ listen unix:{self._socket}; access_log off; return 204; }}",
             "}",
         ]
         return "\n".join(lines) + "\n"
@@ -180,6 +185,7 @@ class Nginx(Proxy[NginxSettings]):
 
     def launch(self) -> None:
         """Start NGINX."""
+        self._socket.unlink(missing_ok=True)  # A killed NGINX leaves it behind.
         self.run_job(jobs.start(self.unit, self.command("-e", "stderr", "-c", self.config_file)))
         if not wait_until(lambda: bool(self._workers()), RELOAD_TIMEOUT_S):
             raise ProviderError("nginx has started no worker process; see the system log")
@@ -206,8 +212,23 @@ class Nginx(Proxy[NginxSettings]):
         return [each.pid for each in found if each.title.startswith(_OLD_WORKER_TITLE)]
 
     def failure(self) -> str:
-        """Return "" unless the NGINX that hamgr runs has ended."""
-        return "nginx is not running" if self.settings.listen and not self.main_process() else ""
+        """Return "" unless the NGINX that hamgr runs has ended or hangs."""
+        if not self.settings.listen:
+            return ""
+        if not self.main_process():
+            return "nginx is not running"
+        try:
+            with socket.socket(socket.AF_UNIX) as connection:
+                connection.settimeout(ANSWER_TIMEOUT_S)
+                connection.connect(str(self._socket))
+                connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+                connection.recv(1024)
+        except TimeoutError:
+            return f"nginx has not answered for {ANSWER_TIMEOUT_S:g} s"
+        except OSError:
+            # NGINX resets connections at its limit, and that of version 0.2 has no such socket.
+            pass
+        return ""
 
     def apply(self, pool: Pool) -> dict[str, Traffic]:
         """Reload NGINX if the upstream has changed. NGINX cannot close a server's connections."""

@@ -75,6 +75,7 @@ class Reconciler:
         """The time and the request counter at the end of the last window, and its rate."""
         self._problem = ""
         self.report = STOPPED
+        self._has_failed = False
         self.interval_s = self.provider.interval_s
         """The time after which `step` should be called again."""
         self.use(update)
@@ -93,6 +94,7 @@ class Reconciler:
         provider = self.provider
         if action in ("monitor", "probe"):
             failure = provider.failure() if self.is_started else "the balancer is stopped"
+            self._has_failed = bool(failure)
             if failure and action == "monitor":
                 raise ProviderError(failure)
             if not self.is_started:
@@ -103,13 +105,16 @@ class Reconciler:
             provider.use(self._update.setup)
             self.report = STOPPED
             if action == "stop":
-                provider.stop(min(provider.settings.drain_time / SECOND, timeout_s / 2))
+                # A hung proxy finishes no connection, so waiting would only prolong the outage.
+                drain_s = 0 if self._has_failed else provider.settings.drain_time / SECOND
+                provider.stop(min(drain_s, timeout_s / 2))
                 self._file.unlink(missing_ok=True)
                 return ObservedState.STOPPED
             for directory in (provider.directory.parent, provider.directory):
                 directory.mkdir(exist_ok=True)
                 directory.chmod(0o711)
             self._pool, self._failing, self._unchecked = (), set(), set()
+            self._has_failed = False
             self._file.write_text("[]")
             pool = self._desired(self._observation())
             self._used = _active_endpoints(pool)

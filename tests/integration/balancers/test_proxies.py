@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from hamgr.drivers.balancer.settings import parse_endpoint
-from hamgr.drivers.units.processes import main_process
+from hamgr.drivers.units.processes import main_process, members, send_signal
 from hamgr.model.types import ObservedState
 from tests.integration.balancers.client import request
 from tests.integration.balancers.support import (
@@ -309,6 +309,16 @@ def test_killed_proxy_fails_its_monitor_and_can_be_restarted(balancer, listen, p
     assert balancer.act("stop").ok and request(listen).error
     assert balancer.act("probe").found is ObservedState.STOPPED
     assert balancer.act("start").ok and not request(listen).error
+
+
+@pytest.mark.parametrize("protocol", ["http", "tcp"])
+def test_hung_proxy_fails_its_monitor_and_can_be_restarted(balancer, listen, port, protocol):
+    balancer.start(keys(listen, port, f'protocol = "{protocol}"'))
+    assert balancer.act("monitor").ok
+    send_signal(members(balancer.unit.cgroup), signal.SIGSTOP)
+    assert not balancer.act("monitor").ok
+    assert balancer.act("stop").ok and balancer.act("start").ok
+    assert balancer.act("monitor").ok and not request(listen).error
 
 
 def test_interrupted_reload_of_nginx_is_repeated(listen, port):
