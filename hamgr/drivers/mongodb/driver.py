@@ -1,12 +1,14 @@
 """The driver class, which connects the MongoDB modules to the agent and the CLI."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 
+from hamgr.drivers.mongodb import parameters
 from hamgr.drivers.mongodb.settings import MANAGED_OPTIONS, MongodbSettings
 from hamgr.drivers.self_electing import settings as shared
 from hamgr.drivers.self_electing.driver import SelfElectingDriver
-from hamgr.drivers.settings import Offer, ServiceConfig
+from hamgr.drivers.settings import Diagnosis, Offer, ServiceConfig
 from hamgr.drivers.units.definition import UNLIMITED, Profile
 from hamgr.model.types import SECOND
 from hamgr.options.issues import Issues
@@ -37,6 +39,14 @@ class MongodbDriver(SelfElectingDriver[MongodbSettings]):
             limits=limits | settings.limits,
             working_directory=settings.data_directory,
         )
+
+    @classmethod
+    def test_settings(
+        cls, service: ServiceConfig[MongodbSettings], old: MongodbSettings | None, directory: Path
+    ) -> Iterator[Diagnosis]:
+        """Have the server's program check changed options."""
+        for error in parameters.find_errors(service.settings, old):
+            yield Diagnosis(service.key, *error)
 
     @classmethod
     def validate(cls, services: Sequence[ServiceConfig[MongodbSettings]], issues: Issues) -> None:

@@ -23,7 +23,7 @@ from msgspec import convert
 from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.uri_parser import parse_host
 
-from hamgr.drivers.mongodb import oplog
+from hamgr.drivers.mongodb import oplog, parameters
 from hamgr.drivers.mongodb.settings import MongodbSettings
 from hamgr.drivers.mongodb.tls import ACCEPTING, VERIFYING, MemberTls
 from hamgr.drivers.replicated.identity import authority_secrets
@@ -332,11 +332,7 @@ class MongodbServer(Server):
         if not is_initialized:
             self._record_origin(_EMPTY)
         settings, self._system = self.settings, ""
-        arguments = [
-            f"--{name}" if value is True else f"--{name}={value}"
-            for name, value in settings.parameters.items()
-            if value is not False
-        ]
+        arguments = parameters.arguments(settings)
         arguments += [f"--dbpath={self.data}", f"--port={settings.port}"]
         if is_initialized and not self._origin:
             await self.launch(

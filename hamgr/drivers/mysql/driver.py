@@ -1,12 +1,14 @@
 """The driver class, which connects the MySQL modules to the agent and the CLI."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 
+from hamgr.drivers.mysql import parameters
 from hamgr.drivers.mysql.settings import MANAGED_OPTIONS, MysqlSettings
 from hamgr.drivers.self_electing import settings as shared
 from hamgr.drivers.self_electing.driver import SelfElectingDriver
-from hamgr.drivers.settings import Offer, ServiceConfig
+from hamgr.drivers.settings import Diagnosis, Offer, ServiceConfig
 from hamgr.drivers.units.definition import Profile
 from hamgr.options.issues import Issues
 
@@ -36,6 +38,14 @@ class MysqlDriver(SelfElectingDriver[MysqlSettings]):
             working_directory=settings.data_directory,
             runtime_directory=os.path.dirname(settings.socket),
         )
+
+    @classmethod
+    def test_settings(
+        cls, service: ServiceConfig[MysqlSettings], old: MysqlSettings | None, directory: Path
+    ) -> Iterator[Diagnosis]:
+        """Have the server's program check changed options."""
+        for error in parameters.find_errors(service.settings, old):
+            yield Diagnosis(service.key, *error)
 
     @classmethod
     def validate(cls, services: Sequence[ServiceConfig[MysqlSettings]], issues: Issues) -> None:

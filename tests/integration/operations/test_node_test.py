@@ -1,4 +1,4 @@
-"""A node's test of a revision, with the real PostgreSQL, HAProxy and NGINX. No cluster runs."""
+"""A node's test of a revision, with the real databases and proxies. No cluster runs."""
 
 import asyncio
 import shutil
@@ -8,12 +8,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
 from hamgr.daemon.config_programs import run_test
 from hamgr.daemon.config_test import _run_as
 from hamgr.drivers import registry
+from tests.support.databases.mongodb import Mongodb
+from tests.support.databases.mysql import Mysql
+from tests.support.databases.product import Product
 
 BASE = """
 cluster = { name = "crm", zookeeper = ["10.0.0.1"], key_file = "/key" }
@@ -34,14 +38,16 @@ def directory() -> Iterator[Path]:
         yield Path(name)
 
 
-def errors(keys: str, directory: Path) -> str:
+def errors(keys: str, directory: Path, **former: object) -> str:
+    """Test a new service, or one that had the `former` settings."""
     parsed = parse(BASE + keys)
     assert parsed.config is not None, parsed.errors
     [service] = service_configs(parsed.config)
     driver = registry.load(service.driver)
+    old = replace(service.settings, **former) if former else None
 
     def test() -> Iterator[str]:
-        return map(str, driver.test_settings(service, None, directory / "0"))
+        return map(str, driver.test_settings(service, old, directory / "0"))
 
     return "".join(_run_as(driver.test_user(service.settings), test))
 
@@ -65,6 +71,46 @@ def errors(keys: str, directory: Path) -> str:
 def test_postgresql(directory: Path, keys: str, cause: str) -> None:
     service = f'driver = "postgresql"\npromotable = true\ndata_directory = "{directory}/data"\n'
     found = errors(service + keys, directory)
+    assert cause in found and bool(found) == bool(cause), found
+    assert not any(directory.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("product", "parameters", "cause"),
+    [
+        (
+            Mysql,
+            'innodb_buffer_pool_size = "256M", group_replication_consistency = "BEFORE", '
+            'default_time_zone = "+01:00", clone_max_concurrency = 2, log_bin = "{0}/bin", '
+            'log_error = "{0}/log", innodb_use_native_aio = false',
+            "",
+        ),
+        (Mysql, "max_conections = 5", "max_conections"),
+        (Mysql, 'group_replication_consistency = "SOON"', "SOON"),
+        (Mysql, 'innodb-buffer-pool-size = "7T"', "7T"),
+        (Mysql, 'default_time_zone = "Europe/Berlin"', "Berlin"),
+        (Mysql, "lower_case_table_names = 1", "lower_case_table_names"),
+        (Mysql, 'log_bin = "/absent/bin"', "/absent"),
+        (
+            Mongodb,
+            'oplogSize = 64, auth = true, tlsDisabledProtocols = "TLS1_0", logpath = "{0}/log"',
+            "",
+        ),
+        (Mongodb, "nonsense = true", "nonsense"),
+        (Mongodb, 'setParameter = "nonsense=1"', "nonsense"),
+        (Mongodb, "wiredTigerCacheSizeGB = 0.1", "cacheSizeGB"),
+        (Mongodb, "directoryperdb = true", "directoryperdb"),
+    ],
+)
+def test_self_electing(
+    directory: Path, product: type[Product], parameters: str, cause: str
+) -> None:
+    service = (
+        f'driver = "{product.driver}"\nprogram = "{product().program}"\nuser = "postgres"\n'
+        f'promotable = true\nsecrets.password = "/password"\ndata_directory = "{directory}"\n'
+        f"parameters = {{ {parameters.format(directory)} }}"
+    )
+    found = errors(service, directory, parameters={})
     assert cause in found and bool(found) == bool(cause), found
     assert not any(directory.iterdir())
 
