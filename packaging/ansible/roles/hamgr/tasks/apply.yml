@@ -23,7 +23,7 @@
           | list | length == 0
         fail_msg: >-
           hamgr_config adds, removes or readdresses a node or a ZooKeeper server. Make that change
-          with hamgr first, and then copy the nodes and cluster.zookeeper into hamgr_config.
+          with `hamgr node` first, and then copy the changed lines into hamgr_config.
         quiet: true
       vars:
         hamgr_node_keys: '(cluster\.zookeeper|node\.([^.]+|"[^"]+")(\.addresses)?)$'
