@@ -18,7 +18,7 @@ from tests.integration.install.nodes import Node, wait_for
 from tests.integration.operations.cluster import OperatedCluster
 from tests.integration.postgresql.writer import Writer
 
-pytestmark = pytest.mark.usefixtures("writer")
+pytestmark = [pytest.mark.timeout(1200), pytest.mark.usefixtures("writer")]
 
 GUIDE = "change-nodes.md"
 ADD, REMOVE, REPLACE = "Add a node", "Remove a node", "Replace a node"

@@ -220,7 +220,7 @@ class Cluster:
         file = self.lab.nodes[node].configuration
         assert old in file.read_text()
         file.write_text(file.read_text().replace(old, new))
-        self.hamgr(node, "config", "apply", "--yes", "--no-rollback")
+        self.hamgr(node, "config", "apply", "--yes", "--overwrite", "--no-rollback")
 
     # Clients
 

@@ -104,7 +104,7 @@ def test_raising_the_failure_timeout_soon_after_a_start_ends_no_lease():
 
         longer = '[heartbeat]\nfailure_timeout = "40s"\n'
         path.write_text(path.read_text().replace("[heartbeat]\n", longer))
-        result = lab.hamgr("n1", "config", "apply", "--yes")
+        result = lab.hamgr("n1", "config", "apply", "--yes", "--no-rollback")
         assert result.returncode == 0, result.stdout + result.stderr
         time.sleep(10 * INTERVAL / SECOND)  # Leases without acks would have expired by now.
         assert lab.nodes["n1"].status()["snapshot"]["members"] == before

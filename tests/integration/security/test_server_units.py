@@ -42,7 +42,7 @@ class Adopted(Postgresql):
         if line not in (text := first.read(CONFIGURATION)):
             self.wait_healthy()
             first.write(CONFIGURATION, re.sub(r"(?m)^replication = .*", line, text))
-            first.run("hamgr config apply --yes")
+            first.run("hamgr config apply --yes --no-rollback")
         wait_for(
             lambda: [self.member(n).get("state") for n in self.nodes].count("streaming") == 2,
             "two replicas",
