@@ -18,7 +18,6 @@ from hamgr.adapters.datagram.calls import Call, Calls
 from hamgr.adapters.datagram.channel import Channel, Topic
 from hamgr.adapters.process import cgroup
 from hamgr.drivers.systemd.diagnostics import BOOTED
-from hamgr.drivers.units import jobs
 from hamgr.drivers.units.definition import SLICE, Profile, Unit
 from hamgr.model.archive import COLLECT_S, ArchiveReply, ArchiveRequest, NodePaths
 from hamgr.model.types import NodeName
@@ -84,6 +83,9 @@ class ArchiveExchange:
         shutil.rmtree(self._file.parent, ignore_errors=True)
 
     async def _collect(self, hours: int) -> None:
+        # The agent has preloaded dbus-fast, and its cleanup must start without it.
+        from hamgr.drivers.units import jobs
+
         group = Path(cgroup.mount_point() or "/", cgroup.systemd_root(BOOTED.parent), SLICE, UNIT)
         unit = Unit(
             name=UNIT,

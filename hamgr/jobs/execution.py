@@ -17,7 +17,6 @@ from hamgr.adapters.process import cgroup
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import JobConfig
 from hamgr.drivers.systemd.diagnostics import BOOTED
-from hamgr.drivers.units import jobs as systemd_jobs
 from hamgr.drivers.units.definition import SLICE, Profile, Unit, UnitError
 from hamgr.jobs import supervisor
 from hamgr.jobs.supervisor import PERMIT, REPORT, SPEC, STOP_S
@@ -140,6 +139,9 @@ class Execution:
 
     async def _start(self, job: JobConfig) -> str:
         """Start the unit. Return the error, or ""."""
+        # The agent has preloaded dbus-fast, and its cleanup must start without it.
+        from hamgr.drivers.units import jobs as systemd_jobs
+
         try:
             secrets = await _read_secrets(job)
             variables = {f"HAMGR_SECRET_{name.upper()}": value for name, value in secrets.items()}
