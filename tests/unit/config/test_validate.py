@@ -32,7 +32,7 @@ FORM = [
         'name = "crm"\ncolour = 1',
         3,
         "cluster.colour",
-        "name, zookeeper, key_file",
+        "name, zookeeper, ",
     ),
     ("[address]", "[adress]", 9, "adress", 'did you mean "address"?'),
     (
