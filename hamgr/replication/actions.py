@@ -86,6 +86,8 @@ def _monitor(member: Member, active: bool) -> Result | None:
         member.resume_as_primary()
     if member.goal not in (Goal.UNKNOWN, Goal.PRIMARY):
         return Result(False, ObservedState.FAILED, member.failure)
+    if member.is_restoring:
+        return Result(True, ObservedState.PROMOTED)
     if member.is_primary and member.flush.is_stalled:
         return Result(True, ObservedState.PROMOTED)  # Rule R12 decides whether a move can help.
     return Result(True, ObservedState.PROMOTED) if seen.ready or member.is_restarting else None

@@ -21,6 +21,8 @@ from hamgr.replication.model import (
     SyncSet,
 )
 
+REPLACED = "a restore from a backup has replaced the data that this node has"
+
 
 class Evaluation(NamedTuple):
     """What stands between a node and its promotion."""
@@ -41,6 +43,11 @@ def newest_sync_set(reports: Iterable[Report]) -> SyncSet | None:
 def is_superseded(report: Report, promised: Ballot) -> bool:
     """Return whether the report is that of a primary which a later ballot has ended (rule R1)."""
     return report.state is State.PRIMARY and report.promised < promised
+
+
+def is_replaced(origin: Ballot | None, record: SyncSet | None) -> bool:
+    """Return whether data with this origin no longer belongs to the database (rule R14)."""
+    return record is not None and origin not in (None, record.origin)
 
 
 def has_majority(record: SyncSet, reports: Iterable[Report]) -> bool:
@@ -130,9 +137,11 @@ def evaluate(
     record = newest_sync_set(reports)
     if record is None:
         return Evaluation(loss=Loss.ACCEPTED) if forced else _evaluate_setup(policy, own, peers)
+    if is_replaced(own.origin, record):
+        return Evaluation(REPLACED)
     known = [peer for peer in peers if peer.position and (peer.final or (peer.ready and not final))]
     lost = sorted(report.node for report in reports if _has_lost_data(report, reports))
-    known = [peer for peer in known if peer.node not in lost]
+    known = [p for p in known if p.node not in lost and not is_replaced(p.origin, record)]
     usable = [
         peer
         for peer in known

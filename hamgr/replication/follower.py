@@ -2,10 +2,11 @@
 
 from hamgr.model.retry import RetryPolicy
 from hamgr.model.types import SECOND, Instant
-from hamgr.replication import history
+from hamgr.replication import election, history
 from hamgr.replication.history import Relation
 from hamgr.replication.local import LocalState
 from hamgr.replication.model import (
+    NO_BALLOT,
     Action,
     Data,
     Fetch,
@@ -68,6 +69,11 @@ class Follower:
             data = local.stored.before_rewind or data
         if not local.examined or data is Data.REBUILDING or not expected:
             return ""
+        if local.is_replaced:
+            return (
+                f"{election.REPLACED}; it clones the next primary, so if there is none, start the "
+                "node that was restored, or repeat `hamgr database restore`"
+            )
         if not seen.system:
             missing = f"the data directory is missing or empty; mount its file system, or {_REINIT}"
             return "" if data is Data.NEW else missing
@@ -143,6 +149,8 @@ class Follower:
         local = self._local
         if self.reinitialize:
             return "an operator has requested it"
+        if election.is_replaced(local.origin, primary.sync_set):
+            return "the database was restored from a backup"
         if self.data_problem(now):
             return ""
         if local.stored.before_rewind is not None:
@@ -166,6 +174,8 @@ class Follower:
         if not local.detached:
             return local.detach()
         if primary is None or seen.system != primary.system or self._clone_reason:
+            return None
+        if election.is_replaced(local.origin, primary.sync_set):
             return None
         if local.stored.data is Data.UNVERIFIED and local.stored.history == primary.history:
             return local.follow(primary)
@@ -235,7 +245,11 @@ class Follower:
             self.reinitialize = False
             self._failed_starts = 0 if isinstance(action, Rewind) else None
             self._local.store(
-                data=Data.UNVERIFIED, history=source.history, is_protected=False, before_rewind=None
+                data=Data.UNVERIFIED,
+                history=source.history,
+                is_protected=False,
+                before_rewind=None,
+                origin=source.origin or NO_BALLOT,
             )
             self._local.seen = Observation(system=source.system)
 

@@ -34,7 +34,13 @@ def without_offsets(report: Report) -> Report:
     """Return a report without its growing offsets. A change of the rest is sent at once."""
     position = report.position and Position(report.position.ballot, 0)
     return replace(
-        report, offset=0, backlog=0, position=position, primary_position=NO_POSITION, reached={}
+        report,
+        offset=0,
+        backlog=0,
+        position=position,
+        primary_position=NO_POSITION,
+        reached={},
+        archive={},
     )
 
 
@@ -220,6 +226,16 @@ class LocalState:
         return history.known_part(self.stored.history, self.seen.timeline)
 
     @property
+    def origin(self) -> Ballot | None:
+        """See `Report.origin`."""
+        return None if self.stored.data is Data.NEW else self.stored.origin
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the data has another origin than the database (rule R14)."""
+        return election.is_replaced(self.origin, self.stored.sync_set)
+
+    @property
     def is_described(self) -> bool:
         """Whether the history has the data's timeline. A promotion by hand creates another one."""
         return any(branch.timeline == self.seen.timeline for branch in self.stored.history)
@@ -232,7 +248,7 @@ class LocalState:
     @property
     def _end(self) -> Position | None:
         stored, seen = self.stored, self.seen
-        if stored.data is not Data.VALID or not stored.sync_set:
+        if stored.data is not Data.VALID or not stored.sync_set or self.is_replaced:
             return None
         end = seen.end if self.is_replaying else None
         if seen.system != stored.sync_set.system or not (seen.ready or self.final or end):
@@ -281,4 +297,6 @@ class LocalState:
             has_lost_data=self.has_lost_data,
             is_recovering=is_recovering,
             reached=self.reached,
+            origin=self.origin,
+            archive=seen.archive,
         )

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from hamgr.model.retry import RetryPolicy
 from hamgr.model.types import SECOND, Duration, Epoch, Instant, NodeName
-from hamgr.replication import election
+from hamgr.replication import election, restore
 from hamgr.replication.flush import FlushMonitor
 from hamgr.replication.follower import START_FAILURES_MAX, Follower
 from hamgr.replication.local import LocalState
@@ -41,6 +41,7 @@ from hamgr.replication.model import (
     SyncSet,
 )
 from hamgr.replication.promotion import Promotion
+from hamgr.replication.restore import Restore
 from hamgr.replication.suspension import SUSPENDED, Suspension
 from hamgr.replication.sync_set import SyncSetManager
 
@@ -105,6 +106,12 @@ class Member:
         """Grows whenever a replay advances that a promotion of this node may be waiting for."""
         self._follower = Follower(self.local)
         self._promotion: Promotion | None = None
+        self._restore: Restore | None = None
+        """It is kept until the promotion that follows it has ended."""
+        self._installing: Restore | None = None
+        """The restore that issued the action in progress, even if it has been aborted since."""
+        self._restore_until: Instant = 0
+        """Until then, the next promotion begins with a restore."""
         self._manager: SyncSetManager | None = None
         self._suspension: Suspension | None = None
         self.suspension_failure = ""
@@ -143,6 +150,15 @@ class Member:
     def is_restarting(self) -> bool:
         """Whether a restart that an operator requested has yet to finish."""
         return self._restart
+
+    @property
+    def is_restoring(self) -> bool:
+        """Whether restored data is being installed or promoted (rule R14)."""
+        return self._restore is not None
+
+    def awaits_restore(self, now: Instant) -> bool:
+        """Return whether the staged data of a restore is still needed."""
+        return self.is_restoring or now < self._restore_until
 
     @property
     def is_reinitializing(self) -> bool:
@@ -195,6 +211,8 @@ class Member:
             return State.WITNESS
         if self._manager is not None:
             return State.PRIMARY
+        if self.is_restoring:
+            return State.PROMOTING
         if isinstance(self.action, Fetch | Install):
             return State.CLONING
         if isinstance(self.action, Rewind):
@@ -246,6 +264,11 @@ class Member:
 
     def score(self, now: Instant) -> Score:
         """Return how suitable this node is as primary. Scores give no safety (rule R9)."""
+        if self.awaits_restore(now) and not self.disk_error:
+            return Score(FULL_SCORE)
+        return self._score_of_present_data(now)
+
+    def _score_of_present_data(self, now: Instant) -> Score:
         local, state = self.local, self.state()
         if problem := self.disk_error or local.seen.problem:
             return Score(-1, problem)
@@ -336,11 +359,35 @@ class Member:
         if self.local.node in self.local.policy.never_promote and now >= self._forced_until:
             self.failure = "listed in never_promote; only `hamgr database accept-loss` overrides it"
             return
+        self._begin_ballot(epoch, now)
+
+    def _begin_ballot(self, epoch: Epoch, now: Instant) -> None:
+        promised = self.stored.promised
         self._ballot = Ballot(epoch, promised.attempt + 1 if epoch == promised.epoch else 1)
         self.local.store(promised=self._ballot)
         self.goal, self.failure, self._retry_at = Goal.PRIMARY, "", 0
+        if now < self._restore_until:
+            self._restore, self._restore_until = Restore(self.local, self._ballot), 0
+            return
         self._promotion = Promotion(self.local, self._ballot, now)
         self._unusable = self._promotion.unusable
+
+    def restore(self, timeline: int, now: Instant) -> str:
+        """Replace the database with the staged data, which has `timeline`. Return a refusal, or "".
+
+        The holder keeps its grant. Without a primary, another member waits to be promoted.
+        """
+        if self.is_suspended:
+            return SUSPENDED
+        if self.goal not in (Goal.PRIMARY, Goal.REPLICA) or self.paused or self.is_restoring:
+            return f"the database on {self.local.node} is stopped or in maintenance"
+        if refusal := self.disk_error or restore.obstacle(self.local, timeline, now):
+            return refusal
+        self._restore_until = now + FORCE_LIFETIME
+        if self.goal is Goal.PRIMARY:
+            self._step_down(Goal.REPLICA, clean=True)
+            self._begin_ballot(self._ballot.epoch, now)
+        return ""
 
     def resume_as_primary(self) -> None:
         """Take charge of a primary that an earlier process promoted, unless it was superseded."""
@@ -451,12 +498,12 @@ class Member:
         if self.goal is Goal.PRIMARY and self.stored.promised > self._ballot:
             self._fail(f"superseded by a promotion under epoch {self.stored.promised.epoch}")
         if report.state is State.PRIMARY and report.promised == self.stored.promised:
-            self._forced_until = 0
+            self._forced_until = self._restore_until = 0
             self._unusable = set()
 
     def decide(self, seen: Observation, now: Instant) -> Action | None:
         """Handle an observation, and return the action to perform, if any."""
-        was_running = self.local.seen.running
+        was_running, self._installing = self.local.seen.running, None
         if seen.adoption_problem and self.stored.data is Data.NEW and not self.is_reinitializing:
             # The server remains the operator's. It counts as stopped, so that no action fails.
             self.local.observe(Observation(system=seen.system, problem=seen.adoption_problem))
@@ -510,18 +557,23 @@ class Member:
                 local.source, local.detached = None, True
             case Promote() if self._promotion is not None and self._promotion.is_complete:
                 self._promotion, self._manager = None, SyncSetManager(action.sync_replicas)
-                self._forced_until = 0
+                self._forced_until, self._restore = 0, None
                 self._follower = Follower(local)  # A primary's data must not be replaced later.
                 # Replicas store the history of the first report, so it must have the new branch.
                 local.seen = replace(local.seen, timeline=self.stored.history[-1].timeline)
             case SetSyncReplicas() if self._manager is not None:
                 self._manager.sync_replicas = action.sync_replicas
+            case Install() if self._installing is not None:
+                self._installing.is_installed = True
+                local.seen, self._failures, self.error = Observation(), 0, ""
             case Fetch() | Rewind() | Install():
                 self._follower.completed(action, now)
                 if not isinstance(action, Fetch):  # The copy's installation may fail again.
                     self._failures, self.error = 0, ""
 
     def _action_failed(self, action: Action | None, error: str, now: Instant) -> None:
+        if self.is_restoring and isinstance(action, Install | Start):
+            self._fail(error)
         if isinstance(action, Fetch | Rewind | Install):
             self._follower.back_off(error, now)
             return
@@ -556,12 +608,23 @@ class Member:
                 return action
         if self._is_killed:
             return Stop(clean=False)
+        if self._restore is not None and not self._restore.is_complete:
+            return self._continue_restore(self._restore, now)
         if seen.running and (seen.primary or self._may_be_primary):
             # A database that is being adopted is still in use, and has no successor to wait for.
             return Stop(clean=self._stop_cleanly or self.stored.data is Data.NEW)
         if self.goal is Goal.STOPPED or (self._restart and seen.running):
             return Stop(clean=True) if seen.running else None
         return None if self.disk_error else self._act_as_replica(now)
+
+    def _continue_restore(self, attempt: Restore, now: Instant) -> Action | None:
+        action, self._installing = attempt.decide(now), attempt
+        if attempt.failure:
+            self._fail(attempt.failure)
+        elif attempt.is_complete:
+            self._follower = Follower(self.local)
+            self._begin_ballot(self._ballot.epoch, now)
+        return action
 
     def _act_as_replica(self, now: Instant) -> Action | None:
         local, follower, promotion = self.local, self._follower, self._promotion
@@ -651,7 +714,7 @@ class Member:
 
     def _step_down(self, goal: Goal, clean: bool) -> None:
         self._stop_cleanly = clean
-        self._suspension = None
+        self._suspension = self._restore = None
         self.goal, self._promotion, self._manager, self._restart = goal, None, None, False
 
     def _fail(self, reason: str) -> None:

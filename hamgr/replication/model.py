@@ -95,6 +95,8 @@ class SyncSet(Struct, frozen=True, array_like=True):
     """The identifier that all copies of the database share."""
     members: tuple[NodeName, ...]
     voters: tuple[NodeName, ...]
+    origin: Ballot = NO_BALLOT
+    """The ballot of the last restore from a backup. Only data with this origin counts (R14)."""
 
     @property
     def order(self) -> tuple[Ballot, int]:
@@ -128,6 +130,8 @@ class Stored(Struct, frozen=True, kw_only=True):
     """The data has commits that the primary has lost, so only an operator replaces it (R10)."""
     before_rewind: Data | None = None
     """During a rewind, the condition to which `data` returns if the files prove unchanged (R8)."""
+    origin: Ballot = NO_BALLOT
+    """The ballot of the restore from which the data descends (R14)."""
 
 
 class Observation(Struct, frozen=True, kw_only=True):
@@ -182,6 +186,8 @@ class Observation(Struct, frozen=True, kw_only=True):
     """The data is not marked as a replica's, so a server started by hand can have written to it."""
     adoption_problem: str = ""
     """Why existing data would be damaged, or unusable, if it were started as a replica."""
+    archive: dict[str, int] = {}
+    """What the driver tells the other members about the log's archive. No rule reads it."""
 
 
 class State(StrEnum):
@@ -240,6 +246,9 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     """The position is final, but the member cannot follow a source until it has replayed to it."""
     is_lagging: bool = False
     """The member's replay would delay its promotion (rule R9)."""
+    origin: Ballot | None = None
+    """See `Stored.origin`. None if the member has never been part of the database."""
+    archive: dict[str, int] = {}
 
 
 class SyncReplicas(NamedTuple):
@@ -307,7 +316,7 @@ class Fetch(Struct, frozen=True):
 
 
 class Install(Struct, frozen=True):
-    """Replace the stopped server's data with the fetched copy."""
+    """Replace the stopped server's data with the fetched or restored copy."""
 
     keep: bool
     """Keep the old data under another name, because the copy may lack some of it."""
@@ -342,7 +351,7 @@ def describe(action: Action) -> str:
         case Fetch(source, reason):
             phrase = f"cloning {source} ({reason})"
         case Install():
-            phrase = "installing the clone"
+            phrase = "installing the new data"
         case Detach():
             phrase = "detaching the replica"
         case _:

@@ -121,13 +121,14 @@ class Promotion:
             return None
         if own.position is None:  # The data is adopted, so its past is unknown.
             local.store(history=(Branch(NO_BALLOT, 0, own.timeline),))
-        local.store(sync_set=record, data=Data.VALID)
+        local.store(sync_set=record, data=Data.VALID, origin=record.origin)
         return self.decide(now, forced)
 
     def _next_sync_set(self, own: Report, promised: list[Report], peers: list[Report]) -> SyncSet:
         policy, alone = self._local.policy, (own.node,)
         previous = election.newest_sync_set((own, *promised))
-        record = SyncSet(self.ballot, 0, own.node, own.system, alone, policy.voters)
+        origin = previous.origin if previous else NO_BALLOT
+        record = SyncSet(self.ballot, 0, own.node, own.system, alone, policy.voters, origin)
         if self._loss is Loss.ACCEPTED:
             present = (own.node, *(peer.node for peer in promised))
             voters = tuple(node for node in policy.voters if node in present)

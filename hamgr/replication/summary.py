@@ -146,6 +146,7 @@ def summarize(
         for report in (reports.get(node),)
     )
     ready = [report for report in reports.values() if report.ready or report.state is State.WAITING]
+    ready = [report for report in ready if not election.is_replaced(report.origin, record)]
     obstacles = {
         report.node: election.evaluate(
             policy, report, [peer for peer in reports.values() if peer is not report], final=False

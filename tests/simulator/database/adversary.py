@@ -5,17 +5,20 @@ between reports and replication independently. No commit may be lost all the sam
 behaves like the real engine, and the database must recover without an operator. It then restores
 one member's data or whole machine from a snapshot, and does the same again. Finally it lets
 leases expire, and gives suspended primaries new grants even if they have been replaced.
+Last, it restores the database from a backup amid faults.
 """
 
 import itertools
 import random
+from dataclasses import replace as replace_fields
 
 from msgspec.structs import replace
 
 from hamgr.model.types import NEVER, SECOND, NodeName
+from hamgr.replication import restore
 from hamgr.replication.member import Goal
 from hamgr.replication.model import Mode, Policy
-from tests.simulator.database.server import Violation
+from tests.simulator.database.server import Data, Violation
 from tests.simulator.database.site import TICK, Site, Snapshot
 
 FAULT_TICKS = 1200
@@ -57,6 +60,7 @@ class Adversary:
             if obstacle := self.recover():
                 return "no setup", obstacle
             snapshots = [self.site.snapshot(name) for name in self.site.servers]
+            backup = snapshots[0].data.copy()
             if obstacle := self._attack(FAULT_TICKS):
                 return "no recovery", obstacle
             snapshots += [self.site.snapshot(name) for name in self.site.servers]
@@ -64,7 +68,7 @@ class Adversary:
             self._restore(self.rng.choice(snapshots))
             if obstacle := self._attack(FAULT_TICKS // 6):
                 return "no recovery", obstacle
-            if obstacle := self.interrupt():
+            if obstacle := self.interrupt() or self.interrupt_restore(backup):
                 return "no recovery", obstacle
         except Violation as violation:
             return violation.args[0], violation.args[1]
@@ -97,6 +101,37 @@ class Adversary:
             self.wait(rng.choice((0.1, 2)))
         self.heal()
         return self.recover()
+
+    def interrupt_restore(self, backup: Data) -> str:
+        """Restore a backup amid faults, and repeat that if needed. Return the obstacle, or ""."""
+        rng, servers = self.rng, self.site.servers
+        for _ in range(2):
+            if rng.random() < 0.3:
+                backup = replace_fields(backup, system=f"{backup.system}+")
+            primaries = [name for name, server in servers.items() if server.primary]
+            self._inject()
+            self.restore_backup(rng.choice(primaries or ["n1", "n2"]), backup)
+            for _ in range(rng.choice((20, 80))):
+                if rng.random() < 0.08:
+                    self._inject()
+                    self._promote_if_needed()
+                self.tick()
+        self.heal()
+        if self.recover(RECOVERY_TICKS // 4):
+            # An installation that was interrupted can leave no member that may be promoted.
+            self.restore_backup("n1", backup)
+        return self.recover()
+
+    def restore_backup(self, name: NodeName, backup: Data) -> str:
+        """Do what `hamgr database restore` does. Return the refusal, or ""."""
+        member = self.site.nodes[name].member
+        if member is None or member.action is not None:
+            return "the member is busy"
+        timeline = restore.newest_timeline(member.local, self.now) + 1
+        if not (refusal := member.restore(timeline, self.now)):
+            self.trace.append(f"{self.now / SECOND:.2f} restore a backup on {name}")
+            self.site.servers[name].stage_restore(backup, timeline)
+        return refusal
 
     def suspend(self, name: NodeName) -> None:
         if (member := self.site.nodes[name].member) is not None:
@@ -162,9 +197,9 @@ class Adversary:
         else:
             member.run_as_replica()
 
-    def recover(self) -> str:
+    def recover(self, ticks: int = RECOVERY_TICKS) -> str:
         """Act like the engine until all members replicate. Return the obstacle, or ""."""
-        for _ in range(RECOVERY_TICKS):
+        for _ in range(ticks):
             self._promote_if_needed()
             before = len(self.site.ledger.acknowledged)
             self.tick()

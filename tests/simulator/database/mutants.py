@@ -8,13 +8,15 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from hamgr.model.types import NEVER, NodeName
-from hamgr.replication import election, history, suspension, sync_set
+from hamgr.replication import election, history, restore, suspension, sync_set
 from hamgr.replication.follower import Follower
 from hamgr.replication.local import LocalState
 from hamgr.replication.member import Member
 from hamgr.replication.model import (
     NO_BALLOT,
     NO_POSITION,
+    Branch,
+    History,
     Observation,
     Position,
     Report,
@@ -241,6 +243,20 @@ def kill_trusted_during_start(stack: ExitStack) -> None:
     stack.enter_context(patch.object(Member, "_may_start_server", lambda _: False))
 
 
+def replaced_data_counted(stack: ExitStack) -> None:
+    """A member's data counts whatever its origin."""
+    stack.enter_context(patch.object(election, "is_replaced", lambda *_: False))
+
+
+def positions_kept_after_restore(stack: ExitStack) -> None:
+    """Restored data is compared with the positions that the voters remember."""
+
+    def mutated(_: object, timeline: int) -> History:
+        return (Branch(NO_BALLOT, 0, timeline),)
+
+    stack.enter_context(patch.object(restore, "restored_history", mutated))
+
+
 MUTANTS: dict[str, Callable[[ExitStack], None]] = {
     mutant.__name__.replace("_", "-"): mutant
     for mutant in (
@@ -274,5 +290,7 @@ MUTANTS: dict[str, Callable[[ExitStack], None]] = {
         asynchronous_primary_suspended,
         sync_set_shrunk_while_suspended,
         kill_trusted_during_start,
+        replaced_data_counted,
+        positions_kept_after_restore,
     )
 }

@@ -56,6 +56,8 @@ class Ledger:
     """The log with which the newest primary was promoted."""
     records: int = 0
     tolerates_loss: bool = False
+    restores: set[Record] = field(default_factory=set)
+    """The record that ends the log of each restore from a backup that has not been promoted."""
 
     def new_record(self, timeline: int) -> Record:
         self.records += 1
@@ -63,6 +65,9 @@ class Ledger:
 
     def promote(self, node: NodeName, log: list[Record]) -> int:
         self.promotions, self.inherited = self.promotions + 1, frozenset(log)
+        if restored := self.restores & self.inherited:
+            # From now on, data without this record has been replaced.
+            self.acknowledged, self.restores = set(restored), self.restores - restored
         if not self.tolerates_loss and (lost := self.acknowledged - self.inherited):
             raise Violation("lost commit", f"{node} is promoted without {len(lost)} commits")
         return self.promotions
@@ -255,6 +260,12 @@ class Server:
         self._streaming = data.log[-1].timeline
         if source.primary:
             source._flushed[self.node] = len(data.log)
+
+    def stage_restore(self, backup: Data, timeline: int) -> None:
+        """Prepare the data of a backup for `Install`."""
+        end = self._ledger.new_record(timeline)
+        self._ledger.restores.add(end)
+        self._staging = Data(backup.system, [*backup.log, end], timeline)
 
     def begin(self, action: Action) -> None:
         """Apply the part of an action that remains if it is interrupted."""

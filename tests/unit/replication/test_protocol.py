@@ -897,7 +897,51 @@ def test_strict_mode_does_not_commit_without_the_lagging_replica() -> None:
     assert member(run, "n2").is_primary
 
 
+def absent_member_is_forced_after_a_restore() -> None:
+    run = started()
+    backup = run.site.snapshot("n1").data
+    run.wait(3)
+    run.switch_off("n3")
+    assert run.restore_backup("n1", backup) == ""
+    run.wait(10)
+    assert member(run, "n1").is_primary
+    assert member(run, "n2").state() is State.STREAMING
+    run.heal()
+    run.switch_off("n1")
+    run.wait(3)
+    member(run, "n3").accept_loss(run.now)
+    run.promote("n3")
+    run.wait(10)
+    assert not member(run, "n3").is_primary
+    run.heal()
+    assert run.recover() == ""
+
+
+def test_restore_needs_no_intact_member() -> None:
+    run = started()
+    backup = run.site.snapshot("n1").data
+    for each in run.site.servers.values():
+        each.kill()
+        each.data = None
+    run.wait(5)
+    assert run.restore_backup("n2", backup) == ""
+    assert run.recover() == ""
+
+
+def test_restore_is_refused_beside_a_primary_and_without_the_voters() -> None:
+    run = started()
+    backup = run.site.snapshot("n1").data
+    assert run.restore_backup("n2", backup)
+    run.switch_off("n2")
+    run.switch_off("n3")
+    run.wait(3)
+    assert run.restore_backup("n1", backup)
+    assert member(run, "n1").is_primary
+
+
 SCENARIOS: dict[str, Callable[[], object]] = {
+    "replaced-data-counted": absent_member_is_forced_after_a_restore,
+    "positions-kept-after-restore": absent_member_is_forced_after_a_restore,
     "resumed-on-earlier-reports": grant_to_replaced_primary,
     "resumed-without-majority": grant_to_replaced_primary,
     "resumed-without-grant": lambda: test_suspended_primary_resumes_with_its_sync_set(False),
