@@ -49,6 +49,7 @@ nav:
       - how-to/rotate-key.md
       - how-to/diagnostics.md
       - how-to/drills.md
+      - how-to/backups.md
       - how-to/disaster-recovery.md
       - how-to/rebuild-zookeeper.md
       - how-to/recover-last-node.md

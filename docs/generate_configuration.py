@@ -164,9 +164,10 @@ def render() -> str:
         page = "balancers" if issubclass(settings, balancer.BalancerSettings) else name
         summary = f'Additional keys of a service with [`driver = "{name}"`](drivers/{page}.md).'
         lines += [f"## Driver {name}", "", summary, "", *key_table(settings), ""]
-        for table in get_args(get_type_hints(settings).get("tls")):
-            if isinstance(table, type) and issubclass(table, Struct):
-                lines += ["The keys of the `tls` table are:", "", *key_table(table), ""]
+        for key in ("tls", "backup"):
+            for table in get_args(get_type_hints(settings).get(key)):
+                if isinstance(table, type) and issubclass(table, Struct):
+                    lines += [f"The keys of the `{key}` table are:", "", *key_table(table), ""]
     return "\n".join(lines)
 
 

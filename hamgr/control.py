@@ -494,7 +494,8 @@ class DatabaseCommand(_Command, frozen=True, tag="database"):
     group: GroupName
     service: str
     operation: str
-    """One of "accept-loss", "reinit" and "restart"."""
+    """One of "accept-loss", "reinit" and "restart", or a `replication.backups.Task` as JSON.
+    The answer to a task that has reached the member is a `TaskState` as JSON."""
     node: NodeName
 
 

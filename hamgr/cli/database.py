@@ -1,34 +1,25 @@
 """`hamgr database`: show and operate replicated databases."""
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import click
 
-from hamgr.cli import completion, screen
+from hamgr.cli import backup, completion, screen
+from hamgr.cli.database_output import EXIT_HELP, format_size, reported_errors
 from hamgr.cli.layout import styled_table
 from hamgr.cli.operation import operation_options, run_operation
-from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, json_option, run_dir_option
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.cli.options import json_option, run_dir_option
 from hamgr.client.database import (
     Database,
-    DatabaseError,
-    DatabaseTimeoutError,
     all_databases,
     notes,
 )
-from hamgr.control import ErrorCode
 from hamgr.operations.database import RestartDatabase
 from hamgr.replication.model import State
 from hamgr.replication.summary import Summary
 from hamgr.status.databases import no_candidate_message
-
-EXIT_HELP = (
-    "GROUP may be GROUP/SERVICE. Exit status: 0 done; 1 refused; 3 the agent did not respond, or "
-    "the operation is still in progress."
-)
 
 
 def _operation_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -54,19 +45,7 @@ def _confirm(warning: str, yes: bool) -> None:
         screen.confirm(warning)
 
 
-@contextmanager
-def _reported_errors() -> Iterator[None]:
-    try:
-        yield
-    except (DatabaseError, AgentRefused, screen.Cancelled) as error:
-        if isinstance(error, AgentRefused) and error.code == ErrorCode.OUTCOME_UNKNOWN:
-            screen.fail(f"error: {error}", EXIT_UNKNOWN)
-        screen.fail(f"refused: {error}", EXIT_REFUSED)
-    except (DatabaseTimeoutError, AgentDown) as error:
-        screen.fail(f"error: {error}", EXIT_UNKNOWN)
-
-
-@click.group()
+@click.group(commands=[backup.backup, backup.list_backups, backup.restore])
 def database() -> None:
     """Show and operate the databases that hamgr replicates, such as PostgreSQL.
 
@@ -82,7 +61,7 @@ def show(as_json: bool, run_dir: Path) -> None:
 
     Exit status: 0 done; 3 the agent did not respond.
     """
-    with _reported_errors():
+    with reported_errors():
         summaries = {each: each.summary() for each in all_databases(run_dir)}
     if as_json:
         screen.echo_json(databases={str(each): summary for each, summary in summaries.items()})
@@ -98,14 +77,6 @@ def show(as_json: bool, run_dir: Path) -> None:
             screen.echo(no_candidate_message(each.group, each.service, summary))
 
 
-def _size(count: int) -> str:
-    """Return a number of bytes in the largest of PostgreSQL's units that it fills."""
-    for unit, size in (("GB", 1 << 30), ("MB", 1 << 20), ("kB", 1 << 10)):
-        if count >= size:
-            return f"{count / size:.1f} {unit}"
-    return f"{count} B"
-
-
 def _rows(name: str, summary: Summary) -> Iterator[tuple[str, ...]]:
     for member in summary.members:
         yield (
@@ -114,7 +85,7 @@ def _rows(name: str, summary: Summary) -> Iterator[tuple[str, ...]]:
             str(member.state or "unreachable"),
             "yes" if member.in_sync_set else "no",
             str(member.timeline or "-"),
-            "-" if member.lag is None else _size(member.lag),
+            "-" if member.lag is None else format_size(member.lag),
             notes(member),
         )
 
@@ -129,7 +100,7 @@ def reinit(group: str, node: str, **options: Any) -> None:
     The old data is removed after the copy is complete. If it may contain something that the primary
     lacks, it is kept under another name.
     """
-    with _reported_errors():
+    with reported_errors():
         target = Database.find(options["run_dir"], group)
         _confirm(f"The data of {target} on {node} will be replaced.", options["yes"])
         target.operate("reinit", node)
@@ -167,7 +138,7 @@ def accept_loss(group: str, node: str, **options: Any) -> None:
 
     The command is also needed after the data of all members was restored from snapshots.
     """
-    with _reported_errors():
+    with reported_errors():
         target = Database.find(options["run_dir"], group)
         warning = f"{node} will become the primary of {target}. Acknowledged commits may be lost."
         _confirm(warning, options["yes"])

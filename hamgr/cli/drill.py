@@ -13,6 +13,7 @@ import msgspec
 
 from hamgr.cli import completion, screen
 from hamgr.cli import prediction as render
+from hamgr.cli.backup import drill_restore
 from hamgr.cli.options import (
     EXIT_OK,
     EXIT_REFUSED,
@@ -126,7 +127,7 @@ class _Settings(NamedTuple):
     run_dir: Path
 
 
-@click.group()
+@click.group(commands=[drill_restore])
 def drill() -> None:
     """Inject a fault into this cluster, and measure the outage of a group.
 

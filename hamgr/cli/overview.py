@@ -1,6 +1,8 @@
 """The default output of `hamgr status`: what a person needs first in an incident."""
 
+import time
 from collections.abc import Iterator
+from datetime import datetime
 
 from rich.text import Text
 
@@ -8,6 +10,7 @@ from hamgr.cli.layout import printable, styled_table, wrap
 from hamgr.control import OutageCause
 from hamgr.model.types import InstanceState
 from hamgr.ports import BackendState
+from hamgr.replication import backups
 from hamgr.status.formatting import format_duration, plural
 from hamgr.status.model import (
     ClusterStatus,
@@ -38,7 +41,7 @@ _CAUSES = {
 
 
 def verdict(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
-    """Return the health, the problems with their remedies, and the last failover."""
+    """Return the health, the problems with their remedies, the last failover and the backups."""
 
     def line(text: str, style: str = "") -> Text:
         return Text(printable(wrap(text, width, "    ")), style)
@@ -67,7 +70,23 @@ def verdict(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
         )
     elif status.voters_reachable is not None:
         lines.append(line("last failover: none that the running agents remember"))
-    return Text("\n").join(lines)
+    return Text("\n").join([*lines, *map(line, _backup_lines(status))])
+
+
+def _backup_lines(status: ClusterStatus) -> Iterator[str]:
+    def age(at: object) -> str:
+        seconds = time.time() - datetime.fromisoformat(str(at)).timestamp() if at else None
+        return "none" if seconds is None else f"{format_duration(max(0, seconds))} ago"
+
+    for group in status.groups:
+        for row in (each for each in group.services if backups.RECOVERABLE_UNTIL in each.details):
+            value = row.details.get
+            yield (
+                f"{group.name}/{row.name} is recoverable from {value(backups.RECOVERABLE_FROM)} to "
+                f"{value(backups.RECOVERABLE_UNTIL)}; "
+                f"last backup: {age(value(backups.LAST_BACKUP))}; "
+                f"last proven restore: {age(value(backups.LAST_PROVEN_RESTORE))}"
+            )
 
 
 def tables(status: ClusterStatus, width: int | None) -> Iterator[Text]:

@@ -35,13 +35,15 @@ class Database:
 
     @classmethod
     def find(cls, run_dir: Path, name: str) -> "Database":
-        """Return the database that GROUP or GROUP/SERVICE names. Raises DatabaseError."""
+        """Return the database that GROUP or GROUP/SERVICE names, or the only one.
+
+        Raises DatabaseError."""
         known = all_databases(run_dir)
-        matches = [each for each in known if name in (each.group, str(each))]
+        matches = [each for each in known if name in ("", each.group, str(each))]
         if len(matches) != 1:
             choices = ", ".join(map(str, matches or known))
             hint = f"write one of {choices}" if choices else "this node knows of none"
-            raise DatabaseError(f"{name} does not name one replicated database; {hint}")
+            raise DatabaseError(f"{name or 'GROUP'} does not name one replicated database; {hint}")
         return matches[0]
 
     def __str__(self) -> str:

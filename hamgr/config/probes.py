@@ -38,6 +38,7 @@ def probe_plan(config: Config) -> ProbePlan:
             unprobed_vips=sum(len(group.vips) for group in config.group.values())
             - sum(each.kind is ProbeKind.ARP for each in targets),
             databases=tuple(key for key, offer in offers.items() if offer.is_database),
+            backups=tuple(key for key, offer in offers.items() if offer.has_backups),
             balancers=tuple(key for key, offer in offers.items() if offer.is_balancer),
             needs_web=bool(
                 alerts or config.consul.url or config.datadog.address or config.web.probe_listen

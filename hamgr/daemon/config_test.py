@@ -85,14 +85,19 @@ def _network_errors(old: Config, new: Config, node: NodeName) -> Iterator[str]:
                 yield f"{name}: {error}"
 
 
+def _secret_files(service: Service) -> dict[str, str]:
+    own = registry.resolve(service.driver).secret_files(service.settings)
+    return {**own, **{f"secrets.{key}": file for key, file in service.secrets.items()}}
+
+
 def _secret_errors(service: Service, former: Service | None) -> Iterator[str]:
-    for key, file in service.secrets.items():
+    for key, file in _secret_files(service).items():
         # Only the agent itself can see its systemd credentials.
-        if file.startswith("/") and (former is None or former.secrets.get(key) != file):
+        if file.startswith("/") and (former is None or _secret_files(former).get(key) != file):
             try:
                 read_secret(file)
             except SecretFileError as error:
-                yield f"secrets.{key}: {error}"
+                yield f"{key}: {error}"
 
 
 def _listener_errors(service: Service, config: Config, own_ports: set[int]) -> Iterator[str]:

@@ -240,6 +240,11 @@ class Driver(ABC, Generic[SettingsT]):
         return Offer()
 
     @classmethod
+    def secret_files(cls, settings: SettingsT) -> Mapping[str, str]:
+        """Return the driver's own keys that name a file with a secret. Root tests them."""
+        return {}
+
+    @classmethod
     def jobs(cls, service: ServiceConfig[SettingsT]) -> Iterable[JobConfig]:
         """Return the jobs that a valid service implies. Begin their names with the service's."""
         return ()

@@ -171,5 +171,7 @@ class Offer(Struct, frozen=True, kw_only=True):
     """PEM files that must not expire."""
     is_database: bool = False
     """The driver reports a `summary`, and the primary's detail `last_flush`."""
+    has_backups: bool = False
+    """The primary reports the details of `replication.backups`."""
     is_balancer: bool = False
     """The driver reports `backends`."""

@@ -101,6 +101,7 @@ class Expectations(Struct, frozen=True, kw_only=True):
     unprobed_vips: int = 0
     """The number of VIPs beyond the limit of the probes."""
     databases: tuple[tuple[GroupName, ServiceName], ...] = ()
+    backups: tuple[tuple[GroupName, ServiceName], ...] = ()
     balancers: tuple[tuple[GroupName, ServiceName], ...] = ()
     needs_web: bool = False
     """`hamgr web` must run on each node except witnesses."""

@@ -5,6 +5,8 @@ docs/reference/metrics.md lists them. The names follow the conventions of Promet
 
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
+from datetime import datetime
 from enum import Enum
 from typing import NamedTuple
 
@@ -16,6 +18,7 @@ from hamgr.monitoring.collector import Collector, Observation
 from hamgr.monitoring.event_log import is_in_contact
 from hamgr.monitoring.links import link_counts, round_trips_s, zookeeper_latency_s
 from hamgr.ports import BackendState, BackendStatus
+from hamgr.replication import backups
 from hamgr.status.model import (
     ClusterStatus,
     Health,
@@ -52,6 +55,11 @@ class Family(Enum):
     SERVICE_RUNNING = "1 if the service runs on this node, in any role.", _SERVICE
     REPLICATION_LAG_BYTES = "The log that the local replica has yet to replay.", _SERVICE
     DATABASE_TRANSACTIONS_TOTAL = "Transactions that the local database finished.", _SERVICE
+    UNARCHIVED_BYTES = "The log that the local primary has yet to archive, if any.", _SERVICE
+    RECOVERABLE_FROM_TIMESTAMP_SECONDS = "On a primary, the recoverable period's start.", _SERVICE
+    RECOVERABLE_UNTIL_TIMESTAMP_SECONDS = "On a primary, the recoverable period's end.", _SERVICE
+    LAST_BACKUP_TIMESTAMP_SECONDS = "On a primary, when the last usable backup ended.", _SERVICE
+    LAST_PROVEN_RESTORE_TIMESTAMP_SECONDS = "On a primary, when a restore drill passed.", _SERVICE
     BACKEND_UP = "1 if the local load balancer sends traffic to the backend.", _BACKEND
     BACKEND_WEIGHT = "The weight of the backend.", _BACKEND
     BACKEND_CONNECTIONS = "The open connections to the backend.", _BACKEND
@@ -140,6 +148,13 @@ def _group_values(status: ClusterStatus) -> Iterator[Value]:
     details = {
         "lag_bytes": Family.REPLICATION_LAG_BYTES,
         "transactions": Family.DATABASE_TRANSACTIONS_TOTAL,
+        backups.UNARCHIVED_BYTES: Family.UNARCHIVED_BYTES,
+    }
+    times = {
+        backups.RECOVERABLE_FROM: Family.RECOVERABLE_FROM_TIMESTAMP_SECONDS,
+        backups.RECOVERABLE_UNTIL: Family.RECOVERABLE_UNTIL_TIMESTAMP_SECONDS,
+        backups.LAST_BACKUP: Family.LAST_BACKUP_TIMESTAMP_SECONDS,
+        backups.LAST_PROVEN_RESTORE: Family.LAST_PROVEN_RESTORE_TIMESTAMP_SECONDS,
     }
     for group in status.groups:
         active, labels = group.active or (), (group.name,)
@@ -158,6 +173,10 @@ def _group_values(status: ClusterStatus) -> Iterator[Value]:
             for key, family in details.items():
                 if isinstance(value := service.details.get(key), int | float):
                     yield Value(family, value, names)
+            for key in times.keys() & service.details.keys():
+                with suppress(ValueError):  # Another driver may use the name.
+                    at = datetime.fromisoformat(str(service.details[key]))
+                    yield Value(times[key], at.timestamp(), names)
             for backend in service.backends:
                 yield from _backend_values(backend, (*names, backend.name))
 

@@ -4,6 +4,7 @@ from hamgr.operations.database import RestartDatabase
 from hamgr.operations.drill_cleanup import DrillCleanup
 from hamgr.operations.groups import RestartGroup, StartCluster, StartGroup, StopCluster, StopGroup
 from hamgr.operations.procedure import Procedure
+from hamgr.operations.restore import RestoreDatabase
 
 PROCEDURES: tuple[type[Procedure], ...] = (
     StopGroup,
@@ -12,5 +13,6 @@ PROCEDURES: tuple[type[Procedure], ...] = (
     StopCluster,
     StartCluster,
     RestartDatabase,
+    RestoreDatabase,
     DrillCleanup,
 )

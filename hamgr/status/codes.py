@@ -54,6 +54,7 @@ class ProblemCode(StrEnum):
     NO_READY_REPLICA = auto()
     NOT_REPLICATING = auto()
     ARCHIVE_FAILING = auto()
+    NOT_RECOVERABLE = auto()
     NODE_INELIGIBLE = auto()
     SERVICE_PROBLEM = auto()
     SERVICE_CRASHING = auto()
@@ -301,6 +302,10 @@ DESCRIPTIONS = {
     ProblemCode.ARCHIVE_FAILING: Description(
         "A database that archives its log does so successfully.",
         "repair the archive or `archive_command`; the server's log has the error",
+    ),
+    ProblemCode.NOT_RECOVERABLE: Description(
+        "The latest commits of a database with a `backup` table can be restored.",
+        "see `hamgr database backups` and `hamgr job list`",
     ),
     ProblemCode.NODE_INELIGIBLE: Description(
         "Each node of a group could run it.",

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from hamgr.control import AgentStatus
 from hamgr.model.types import GroupName
+from hamgr.replication.backups import BACKUP_ERROR, RECOVERABLE_UNTIL
 from hamgr.replication.model import State
 from hamgr.replication.summary import LAST_FLUSH, Summary
 from hamgr.status.inputs import StatusInputs
@@ -54,6 +55,8 @@ def database_findings(inputs: StatusInputs, group: GroupRow) -> Iterator[Require
     """Yield whether each database of a running group commits, and could fail over promptly."""
     for row in group.services:
         is_database = (group.name, row.name) in inputs.expected.databases
+        if (group.name, row.name) in inputs.expected.backups:
+            yield from _recoverable(f"{group.name}/{row.name}", row)
         if not is_database or row.node not in (group.active or ()) or group.in_maintenance:
             continue
         subject, agent = f"{group.name}/{row.name}", inputs.agents.get(row.node)
@@ -61,6 +64,13 @@ def database_findings(inputs: StatusInputs, group: GroupRow) -> Iterator[Require
             yield _commits(subject, agent, row, is_only_primary=len(group.active or ()) == 1)
             if not group.clone and len(summary.members) > 1:
                 yield _has_ready_replica(subject, summary)
+
+
+def _recoverable(subject: str, row: ServiceRow) -> Iterator[Requirement]:
+    if error := row.details.get(BACKUP_ERROR):
+        yield degraded(ProblemCode.NOT_RECOVERABLE, subject, f"backups of {subject}: {error}")
+    elif RECOVERABLE_UNTIL in row.details:
+        yield met(ProblemCode.NOT_RECOVERABLE, subject)
 
 
 def _commits(

@@ -85,6 +85,8 @@ def _required_of_services(
             yield ProblemCode.SERVICE_PROBLEM, f"{subject}/{node}"
         if holders and (spec.name, service.name) in expected.balancers:
             yield ProblemCode.NO_BACKEND, subject
+        if holders and (spec.name, service.name) in expected.backups:
+            yield ProblemCode.NOT_RECOVERABLE, subject
         if holders and (spec.name, service.name) in expected.databases:
             yield ProblemCode.NOT_COMMITTING, subject
             if len(spec.nodes) > 1 and not spec.clone:

@@ -12,6 +12,7 @@ reported only.
 
 import argparse
 import itertools
+import random
 import shutil
 import signal
 import sys
@@ -21,8 +22,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from hamgr.model.types import SECOND
+from hamgr.options.times import format_period, format_time
 from hamgr.replication.model import Mode
 from tests.integration.install import images
+from tests.soak.backups import WithRepositoryHost, wrong_commits
 from tests.soak.crm import Crm
 from tests.soak.database import Database, Options, running
 from tests.soak.faults import CRM_KINDS, KINDS, Fault, sequence, single
@@ -82,6 +85,8 @@ def run_cluster(
         run.check_all_members()
         for line in run.check_monitoring():
             log(f"downtime of {line}")
+        if isinstance(run.database, WithRepositoryHost):
+            check_restores(run, run.database, totals, arguments)
     except Miss as error:
         log(f"giving this cluster up: {error}; see {arguments.logs / f'fault-{number}'}")
         if not run.events:
@@ -89,6 +94,21 @@ def run_cluster(
     finally:
         totals.update(run.findings(), acknowledged=len(run.commits()), decisions=run.decisions)
         run.save_logs(arguments.logs / f"fault-{number}")
+
+
+def check_restores(
+    run: Run, database: WithRepositoryHost, totals: Counter[str], arguments: argparse.Namespace
+) -> None:
+    """Restore to random times in the reported periods, and to the end of each."""
+    database.wait_recoverable()
+    periods, rng = database.periods(), random.Random(arguments.seed)
+    log(f"recoverable: {', '.join(format_period(p.start, p.end) for p in periods)}")
+    chosen = rng.choices(periods, [p.end - p.start + 1 for p in periods], k=arguments.restores)
+    for target in (*(rng.uniform(p.start, p.end) for p in chosen), *(p.end for p in periods)):
+        rows = database.rows_at(target)
+        wrong = wrong_commits(rows, run.durable_commits(), target)
+        log(f"restore to {format_time(target)}: rows {len(rows)}  wrong {len(wrong)} {wrong[:3]}")
+        totals.update({"restores": 1, "wrong restores": int(bool(wrong))})
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -109,13 +129,14 @@ def parse_arguments() -> argparse.Namespace:
     add("--within", type=float, default=120, help="seconds allowed for a recovery")
     add("--timing", default=Options().timing, help="as for `hamgr init`")
     add("--plant-fsync-off", action="store_true", help="make PostgreSQL lose commits")
+    add("--restores", type=int, default=0, help="take backups, and restore to so many random times")
     add("--logs", type=Path, default=Path("build/crm-soak"))
     arguments = parser.parse_args()
     if min(arguments.faults, arguments.first) < 1:
         parser.error("--faults and --first must be at least 1")
     needs_postgresql = arguments.plant_fsync_off or arguments.mode is not Mode.SYNCHRONOUS
-    if needs_postgresql and arguments.database != "postgresql":
-        parser.error("--mode and --plant-fsync-off need --database postgresql")
+    if (needs_postgresql or arguments.restores) and arguments.database != "postgresql":
+        parser.error("--mode, --restores and --plant-fsync-off need --database postgresql")
     if arguments.database != "crm" and CRM_KINDS.keys() & set(arguments.kinds or ()):
         parser.error("these kinds need --database crm")
     arguments.logs /= f"{arguments.database}-{images.RELEASE}-{arguments.mode}-{arguments.seed}"
@@ -147,19 +168,22 @@ def main() -> int:
     )
     allowed = [*REPORTED_ONLY, *(["lost"] if arguments.mode is Mode.ASYNCHRONOUS else [])]
     log(f"reported only: {', '.join(allowed)}")
+    kind = WithRepositoryHost if arguments.restores else DATABASES[arguments.database]
     totals, is_complete = Counter[str](), False
     try:
         with suppress(KeyboardInterrupt):
             while not is_complete:
                 log(f"starting a {arguments.database} cluster on Debian {images.RELEASE}")
-                with running(DATABASES[arguments.database], options) as database:
+                with running(kind, options) as database:
                     run_cluster(Run(database, arguments.within), faults, totals, arguments)
                 is_complete = not faults
     finally:
         log(f"the logs are in {arguments.logs}" + "; the run is incomplete" * (not is_complete))
         counts = ("faults", "acknowledged", *FINDINGS, "decisions")
-        log("  ".join(f"{name} {totals[name]}" for name in counts))
-    return int(not is_complete or any(totals[name] for name in FINDINGS if name not in allowed))
+        restores = ("restores", "wrong restores") if arguments.restores else ()
+        log("  ".join(f"{name} {totals[name]}" for name in (*counts, *restores)))
+    failures = [name for name in (*FINDINGS, "wrong restores") if name not in allowed]
+    return int(not is_complete or any(totals[name] for name in failures))
 
 
 if __name__ == "__main__":

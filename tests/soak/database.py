@@ -60,6 +60,8 @@ class Database(Cluster, ABC):
     errors: ClassVar[tuple[type[Exception], ...]]
     """The errors of the client library, and OSError."""
     packages: ClassVar[tuple[str, ...]] = ()
+    further_machines: ClassVar[int] = 0
+    """The number of machines on the site that are not nodes of the cluster."""
     groups: ClassVar[tuple[str, ...]] = (GROUP,)
     clone_groups: ClassVar[tuple[str, ...]] = ()
 
@@ -224,7 +226,8 @@ def example(name: str, parameters: Mapping[str, object] | None = None) -> str:
 def running(kind: type[D], options: Options | None = None) -> Iterator[D]:
     """Yield a cluster that is ready for `Database.write`. Its replicas may still be joining."""
     volumes = {STATE_VOLUME: _STATE_MB, kind.data_volume: _DATA_MB}
-    with fresh_nodes(3, kind.packages, volumes, kind.shared()) as site, ExitStack() as stack:
+    count = 3 + kind.further_machines
+    with fresh_nodes(count, kind.packages, volumes, kind.shared()) as site, ExitStack() as stack:
         for node in site.nodes:
             node.file(STATE_VOLUME).chmod(0o700)
         database = kind(site, options or Options(), stack)

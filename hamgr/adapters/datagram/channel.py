@@ -34,6 +34,7 @@ class Topic(IntEnum):
     COMPLAINT = 4
     JOB = 10
     ARCHIVE = 11
+    BACKUP = 16
 
 
 class _Peer:

@@ -1,8 +1,10 @@
 """Checks of the local machine for `hamgr doctor` and `hamgr config apply`."""
 
 import pwd
+import shutil
 import stat
 from collections.abc import Iterator
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -16,10 +18,13 @@ from hamgr.drivers.postgresql.layout import (
     starts_at_boot,
     unlogged_problem,
 )
+from hamgr.drivers.postgresql.pgbackrest.repository import DECOMPRESSORS
+from hamgr.drivers.postgresql.pgbackrest.settings import PROGRAM, BackupSettings
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.replicated.system import permits
 from hamgr.drivers.settings import Diagnosis, ServiceConfig
 from hamgr.drivers.units.definition import missing_systemd
+from hamgr.options.secrets import SecretFileError, read_secret
 
 Service = ServiceConfig[PostgresqlSettings]
 PROGRAMS = ("initdb", "pg_basebackup", "pg_controldata", "pg_isready", "pg_rewind", "pg_waldump")
@@ -60,6 +65,28 @@ def missing_prerequisites(service: Service) -> Iterator[Diagnosis]:
         if not permits(file, user, stat.S_IROTH):
             message = f"{settings.user} cannot read {file}"
             yield Diagnosis(key, f"tls.{name}", message, f"install it with owner {settings.user}")
+    if settings.backup is not None:
+        yield from _missing_for_backups(service, settings.backup, layout, user)
+
+
+def _missing_for_backups(
+    service: Service, backup: BackupSettings, layout: Layout, user: pwd.struct_passwd
+) -> Iterator[Diagnosis]:
+    """The repository itself is not examined, because an outage must not prevent changes."""
+    key = service.key
+    decompressor = DECOMPRESSORS.get(f".{backup.options.get('compress-type', 'zst')}", "cat")
+    for program in (PROGRAM, decompressor.split()[0]):
+        if shutil.which(program) is None:
+            remedy = f"run `apt-get install {program}`"
+            yield Diagnosis(key, "backup", f"{program} is not installed", remedy)
+    for name in ("ca_file", "cert_file", "key_file"):
+        if (path := getattr(backup, name)) and not permits(Path(path), user, stat.S_IROTH):
+            message = f"{user.pw_name} cannot read {path}"
+            yield Diagnosis(key, f"backup.{name}", message, f"install it with owner {user.pw_name}")
+    with suppress(PermissionError):
+        if _parameter(service, layout, "archive_command"):
+            message = "the `backup` table would replace the server's own archive_command"
+            yield Diagnosis(key, "backup", message, "remove one of the two")
 
 
 def diagnose(service: Service) -> Iterator[Diagnosis]:
@@ -96,6 +123,18 @@ def diagnose(service: Service) -> Iterator[Diagnosis]:
         if _parameter(service, layout, "wal_level", in_effect=True) == "minimal":
             yield Diagnosis(key, "data_directory", *MINIMAL_WAL)
     yield from _diagnose_data(service, layout)
+    yield from _diagnose_secrets(service)
+
+
+def _diagnose_secrets(service: Service) -> Iterator[Diagnosis]:
+    backup = service.settings.backup
+    for name, path in backup.secret_files.items() if backup else ():
+        try:
+            read_secret(path)
+        except SecretFileError as error:
+            yield Diagnosis(
+                service.key, f"backup.{name}", str(error), "use one secret on all nodes"
+            )
 
 
 def _diagnose_data(service: Service, layout: Layout) -> Iterator[Diagnosis]:

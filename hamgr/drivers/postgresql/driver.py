@@ -1,18 +1,24 @@
 """The driver class, which connects the PostgreSQL modules to the agent and the CLI."""
 
+import dataclasses
 import signal
 from collections.abc import Hashable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 from msgspec import to_builtins
+from msgspec.structs import replace
 
+from hamgr.drivers.base import DriverContext
 from hamgr.drivers.postgresql import checks
 from hamgr.drivers.postgresql import settings as keys
+from hamgr.drivers.postgresql.backup import scheduling
 from hamgr.drivers.postgresql.checks import Service
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.replicated.driver import ReplicatedDriver
-from hamgr.drivers.settings import Diagnosis, Offer
+from hamgr.drivers.replicated.messages import Configure, Status
+from hamgr.drivers.secrets import ServiceSecrets
+from hamgr.drivers.settings import Diagnosis, JobConfig, Offer, ServiceKey
 from hamgr.drivers.units.definition import Profile
 from hamgr.model.types import SECOND, Duration
 from hamgr.options.issues import Issues
@@ -39,6 +45,50 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
         "log_file",
     )
     handler = "hamgr.drivers.postgresql.worker:PostgresqlHandler"
+
+    def __init__(self, context: DriverContext) -> None:
+        super().__init__(context)
+        # Unlike a missing entry of `secrets`, a missing one of these must not prevent a promotion.
+        self._backup_secrets = ServiceSecrets()
+        self._extra_runs: dict[ServiceKey, scheduling.ExtraRuns] = {}
+
+    async def start(self) -> None:
+        """Read the secrets of the repositories, and start the workers."""
+        local = (each for each in self.services.values() if self.context.node in each.nodes)
+        await self._backup_secrets.load(map(_with_backup_secrets, local))
+        await super().start()
+
+    async def close(self) -> None:
+        """End the workers. The database servers keep running."""
+        self._backup_secrets.close()
+        await super().close()
+
+    def _configuration(self, service: Service, *, may_pause: bool) -> Configure:
+        secrets = self._backup_secrets.values(_with_backup_secrets(service))
+        return replace(super()._configuration(service, may_pause=may_pause), secrets=secrets)
+
+    def _on_status(self, key: ServiceKey, status: Status) -> None:
+        if status.is_primary and key in self.services and self.services[key].settings.backup:
+            runs = self._extra_runs.setdefault(key, scheduling.ExtraRuns(self.context, key))
+            members = tuple(
+                replace(each, details=each.details | runs.update(each.details))
+                if each.node == self.context.node
+                else each
+                for each in status.summary.members
+            )
+            status = replace(status, summary=replace(status.summary, members=members))
+        super()._on_status(key, status)
+
+    @classmethod
+    def secret_files(cls, settings: PostgresqlSettings) -> dict[str, str]:
+        """Return the secrets of the `backup` table."""
+        files = settings.backup.secret_files if settings.backup else {}
+        return {f"backup.{key}": path for key, path in files.items()}
+
+    @classmethod
+    def jobs(cls, service: Service) -> Iterable[JobConfig]:
+        """Return the jobs of the `backup` table."""
+        return scheduling.jobs(service)
 
     @classmethod
     def validate(cls, services: Sequence[Service], issues: Issues) -> None:
@@ -67,7 +117,7 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
             yield "the servers reload their configuration and are not restarted"
         if old.limits != new.limits:
             yield "run `hamgr database restart` to apply the limits"
-        if old.parameters != new.parameters:
+        if old.parameters != new.parameters or (old.backup is None) != (new.backup is None):
             yield "if `hamgr status` then shows a pending restart, run `hamgr database restart`"
 
     @classmethod
@@ -93,7 +143,13 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
     def offer(cls, settings: PostgresqlSettings) -> Offer:
         """Return the server's port and the user's certificates."""
         files = (settings.tls.ca_file, settings.tls.cert_file) if settings.tls else ()
-        return Offer(port=settings.port, certificates=files, is_database=True)
+        backup = settings.backup
+        return Offer(
+            port=settings.port,
+            certificates=(*files, backup.cert_file) if backup and backup.cert_file else files,
+            is_database=True,
+            has_backups=backup is not None,
+        )
 
     @classmethod
     def profile(cls, settings: PostgresqlSettings) -> Profile:
@@ -122,5 +178,14 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
     @classmethod
     def worker_settings(cls, settings: PostgresqlSettings) -> dict[str, Any]:
         """Return the settings as plain values."""
-        values: dict[str, Any] = to_builtins(settings, enc_hook=int)
+        values: dict[str, Any] = to_builtins(settings, enc_hook=_plain)
         return values
+
+
+def _plain(value: int | str) -> int | str:
+    return int(value) if isinstance(value, int) else str(value)
+
+
+def _with_backup_secrets(service: Service) -> Service:
+    backup = service.settings.backup
+    return dataclasses.replace(service, secrets=backup.secret_files) if backup else service

@@ -76,6 +76,7 @@ class PeriodicWork:
     def reset(self) -> None:
         """Forget what was known about a server that has stopped."""
         self._checkpoint_rounds = 0
+        self.archiver.forget_server()
         self.serves_copies = False
         self.slot_warning = ""
         self.forget_source()
@@ -102,7 +103,12 @@ class PeriodicWork:
         if not (is_replica or self.serves_copies):
             await self._checkpoint_new_timeline()
         if not is_replica:
-            await self.archiver.check_primary(self._session)
+            await self.check_archive()
+
+    async def check_archive(self) -> None:
+        """Watch the primary's archiver, and keep its budget. Raises ServerError or OSError."""
+        if await self.archiver.check_primary(self._session):
+            self._begin_checkpoint()  # Only a checkpoint removes the dropped files.
 
     async def fit_retention(self) -> None:
         """Derive the WAL retention from the free space. Raises ServerError or OSError."""
@@ -112,6 +118,10 @@ class PeriodicWork:
             "FROM pg_ls_waldir()"
         )
         disk = await run_blocking(lambda: shutil.disk_usage(configuration.layout.data / "pg_wal"))
+        spooled = await run_blocking(self.archiver.spool.unshared_bytes)
+        self.archiver.fitting_bytes = volumes.archive_budget(
+            disk.free + used + spooled, max_wal_size
+        )
         retention = volumes.wal_retention(disk.free + used, max_wal_size)
         # Each change reloads the server.
         if abs(retention - configuration.wal_retention) > retention // 10:
@@ -140,12 +150,15 @@ class PeriodicWork:
         self._checkpoint_rounds += 1
         if awaits_replica and self._checkpoint_rounds <= CHECKPOINT_DELAY_ROUNDS:
             return
+        if not self.serves_copies:
+            self._begin_checkpoint()
 
+    def _begin_checkpoint(self) -> None:
         async def checkpoint() -> None:
             with suppress(ServerError):
                 await self.checkpoint()
 
-        if not self.serves_copies and (self._checkpoint is None or self._checkpoint.done()):
+        if self._checkpoint is None or self._checkpoint.done():
             self._checkpoint = asyncio.create_task(checkpoint())
 
     async def _reload_if_overridden(self) -> None:
@@ -214,7 +227,7 @@ class PeriodicWork:
         """Keep a slot for each member, on replicas too, because slots do not fail over.
 
         The member's own slot retains what its rewind would need: the WAL from the last checkpoint
-        that another member also has.
+        that another member also has. It also retains the WAL that the archive may lack.
         """
         service, query = self._configuration.service, self._session.query
         others = [node for node in service.policy.members if node != service.node]
@@ -234,6 +247,7 @@ class PeriodicWork:
             node = wanted.pop(name, "")
             if node == service.node:
                 target = int(redo) if shared > checkpoint else 0
+                target = min(target, self.archiver.keep_from or target)
             else:  # A member that must be rewound needs the WAL from the last common checkpoint.
                 target = min(self.offsets.get(node, 0), int(redo)) if is_replica else 0
             if not active and target > restart:

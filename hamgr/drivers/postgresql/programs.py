@@ -64,6 +64,11 @@ class ControlData:
         return self._fields.get("wal_level setting") == "minimal"
 
     @property
+    def tracks_commit_times(self) -> bool:
+        """Whether the server last ran with `track_commit_timestamp`."""
+        return self._fields.get("track_commit_timestamp setting") == "on"
+
+    @property
     def checkpoint_timeline(self) -> int:
         """The timeline of the last checkpoint."""
         return self.number("Latest checkpoint's TimeLineID")

@@ -24,7 +24,7 @@ from hamgr.files import make_directory, sync_directory, sync_tree
 
 log = logging.getLogger(__name__)
 
-_STAGED = "hamgr-new"
+STAGED = "hamgr-new"
 
 
 async def create(layout: Layout, user: str) -> None:
@@ -41,7 +41,9 @@ async def create(layout: Layout, user: str) -> None:
     sync_directory(layout.data.parent)
 
 
-def plan(layout: Layout, source: Inventory, keep: bool) -> dict[str, Path]:
+def plan(
+    layout: Layout, source: Inventory, keep: bool, purpose: str = "the clone"
+) -> dict[str, Path]:
     """Return the location for each link of a clone.
 
     Blocks. Raises OSError, or ServerError if the clone does not fit or could not be installed.
@@ -61,13 +63,13 @@ def plan(layout: Layout, source: Inventory, keep: bool) -> dict[str, Path]:
             raise ServerError(f"cannot write to {path}; mount it, or create it for the server")
     needs = [(layout.staging, -volumes.size(layout.staging) + source.sizes[""])]
     needs += [
-        (path, source.sizes.get(link, 0) - volumes.size(path / _STAGED))
+        (path, source.sizes.get(link, 0) - volumes.size(path / STAGED))
         for link, path in locations.items()
     ]
     for path in filter(Path.exists, own.values()) if keep else ():
         if path.stat().st_dev != data.stat().st_dev:
             needs.append((data, volumes.size(path)))
-    volumes.require_space("the clone", needs)
+    volumes.require_space(purpose, needs)
     return locations
 
 
@@ -78,9 +80,9 @@ async def fetch(
     source = await volumes.read_inventory(conninfo)
     locations = await run_blocking(lambda: plan(layout, source, keep))
     options = [
-        f"--waldir={path / _STAGED}"
+        f"--waldir={path / STAGED}"
         if link == WAL
-        else f"--tablespace-mapping={_escape(source.tablespaces[link])}={_escape(path / _STAGED)}"
+        else f"--tablespace-mapping={_escape(source.tablespaces[link])}={_escape(path / STAGED)}"
         for link, path in locations.items()
     ]
     await run_blocking(lambda: discard_staging(layout, locations.values()))
@@ -100,7 +102,9 @@ async def fetch(
 def discard_staging(layout: Layout, locations: Iterable[Path] = ()) -> None:
     """Remove what an unfinished clone has left. Blocks, and raises OSError."""
     for path in (*locations, *volumes.linked(layout.data).values()):
-        _remove(path / _STAGED)
+        _remove(path / STAGED)
+    with suppress(FileNotFoundError):  # An interrupted restore leaves it read-only.
+        (layout.staging / "pg_tblspc").chmod(0o700)
     _remove(layout.staging)
 
 
@@ -121,7 +125,7 @@ def install(layout: Layout, keep: bool) -> None:
         for entry in entries:
             _remove(entry)
     for link, staged in volumes.linked(staging).items():
-        if staged.name == _STAGED:
+        if staged.name == STAGED:
             _move({entry: staged.parent / entry.name for entry in staged.iterdir()})
             staged.rmdir()
             _relink(staging / link, staged.parent)

@@ -1,6 +1,8 @@
 """Performs the actions that create, clone or rewind the data, and keeps their status."""
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import assert_never
 
 from hamgr.adapters.process.worker_server import run_blocking
@@ -8,6 +10,7 @@ from hamgr.drivers.postgresql import rebuild, volumes
 from hamgr.drivers.postgresql.archive import Archiver
 from hamgr.drivers.postgresql.configuration import Configuration
 from hamgr.drivers.postgresql.rewind import RewindImpossibleError, clear_marker, rewind
+from hamgr.drivers.replicated.system import ServerError
 from hamgr.model.types import NodeName
 from hamgr.replication.model import Create, Fetch, Install, Rewind
 
@@ -21,14 +24,26 @@ class Repairs:
         self.clone_reason = ""
         """Why the data cannot be rewound."""
         self._files, self._layout, self._archiver = files, files.layout, archiver
-        self._is_staged = False
-        self._lock = asyncio.Lock()
+        self._is_staged = self._is_reserved = False
+        self.lock = asyncio.Lock()
+        """Held while the staging directory is changed."""
+
+    @contextmanager
+    def staging_reserved(self) -> Iterator[None]:
+        """Leave the staging directory to a restore."""
+        self._is_reserved = True
+        try:
+            yield
+        finally:
+            self._is_reserved = False
 
     async def perform(self, action: Create | Fetch | Install | Rewind) -> None:
         """Perform an action."""
+        if self._is_reserved and (self.lock.locked() or not isinstance(action, Install)):
+            raise ServerError("a restore from a backup is in progress")
         self._files.write_passfile()
         try:
-            async with self._lock:
+            async with self.lock:
                 await self._perform(action)
         except RewindImpossibleError as error:
             self.clone_reason = str(error)
@@ -79,6 +94,6 @@ class Repairs:
 
     async def discard_unfinished_clone(self) -> None:
         """Free the space of a clone that was interrupted and is no longer needed."""
-        if not (self._lock.locked() or self._is_staged):
-            async with self._lock:
+        if not (self.lock.locked() or self._is_staged or self._is_reserved):
+            async with self.lock:
                 await run_blocking(lambda: rebuild.discard_staging(self._layout))

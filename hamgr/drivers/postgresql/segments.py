@@ -7,7 +7,7 @@ from pathlib import Path
 
 from hamgr.drivers.postgresql.programs import WAL_FILE, wal_file_offset
 
-_ARCHIVABLE = re.compile(r"[0-9A-F]{8}\.history|[0-9A-F]{24}(\.partial|\.lost|\.\w{8}\.backup)?")
+_ARCHIVABLE = re.compile(r"[0-9A-F]{8}\.history|[0-9A-F]{24}(\.partial|\.\w{8}\.backup)?")
 
 
 def archivable(directory: Path) -> list[Path]:

@@ -11,6 +11,9 @@ from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.postgresql import listeners, programs, reserves, tls_files, volumes, wal
+from hamgr.drivers.postgresql.backup import scratch
+from hamgr.drivers.postgresql.backup.monitor import BackupMonitor
+from hamgr.drivers.postgresql.backup.tasks import PostgresBackups
 from hamgr.drivers.postgresql.configuration import Configuration, Role
 from hamgr.drivers.postgresql.connections import observe_connections
 from hamgr.drivers.postgresql.handover import Handover
@@ -26,7 +29,7 @@ from hamgr.drivers.postgresql.periodic import PeriodicWork
 from hamgr.drivers.postgresql.postmaster import Postmaster, Process
 from hamgr.drivers.postgresql.programs import FIRST_USER_OID, LIMITS, ControlData
 from hamgr.drivers.postgresql.repairs import Repairs
-from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, SUPERUSER_OPTIONS, Session
+from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, Session
 from hamgr.drivers.postgresql.settings import replica_name
 from hamgr.drivers.replicated.disk_check import DiskCheck
 from hamgr.drivers.replicated.messages import Configure
@@ -36,6 +39,7 @@ from hamgr.drivers.replicated.unit_client import UnitClient
 from hamgr.files import sync_directory
 from hamgr.model.types import NodeName
 from hamgr.replication import model
+from hamgr.replication.backups import UNARCHIVED_BYTES
 from hamgr.replication.model import Action, Mode, Observation, Report, State, SyncReplicas
 from hamgr.replication.summary import ARCHIVE_ERROR, ERROR, PENDING_RESTART, TRANSACTIONS, WARNING
 
@@ -86,13 +90,13 @@ class PostgresServer:
         self._files = files = Configuration(layout, configure)
         self._postmaster = Postmaster(files, unit)
         self.disk_check = DiskCheck(partial(volumes.check_files, layout.data))
-        self._conninfo = conninfo = (
-            f"host='{layout.sockets}' port={files.settings.port} user={files.settings.user} "
-            f"dbname=postgres application_name=hamgr options='{SUPERUSER_OPTIONS}'"
-        )
+        self._conninfo = conninfo = files.local_conninfo
         self._session = Session(conninfo)
         self._periodic = PeriodicWork(files, conninfo)
         self._repairs = Repairs(files, self._periodic.archiver)
+        self._archive_state = self._periodic.archiver.state
+        self._monitor = BackupMonitor(files, self._periodic.archiver)
+        self.backups = PostgresBackups(files, self._archive_state, self._monitor, self._repairs)
         self._archive_task: asyncio.Task[None] | None = None
         self._periodic_task: asyncio.Task[None] | None = None
         self._exit_task: asyncio.Task[None] | None = None
@@ -117,6 +121,7 @@ class PostgresServer:
     def receive(self, report: Report, key: bytes) -> None:
         """Note how far a member has come, and from which key a primary derives the password."""
         self._peer_states[report.node] = report.state
+        self._archive_state.receive(report.node, report.archive)
         if report.position is not None:
             self._periodic.offsets[report.node] = report.offset
         if report.state is State.PRIMARY:
@@ -146,6 +151,8 @@ class PostgresServer:
             TRANSACTIONS: str(periodic.transactions or ""),
             PENDING_RESTART: ", ".join(periodic.pending_restart),
             ARCHIVE_ERROR: periodic.archiver.problem,
+            UNARCHIVED_BYTES: str(periodic.archiver.waiting_bytes or ""),
+            **self._monitor.details(),
             WARNING: periodic.slot_warning,
             ERROR: next(filter(None, errors), ""),
         }
@@ -175,6 +182,7 @@ class PostgresServer:
     async def observe(self) -> Observation:
         """Return the server's state. Errors make it count as not ready."""
         if self._archive_task is None:  # The constructor runs in another event loop.
+            await run_blocking(self._archive_state.load)
             archiving = self._periodic.archiver.run(lambda: self._periodic.serves_copies)
             self._archive_task = asyncio.create_task(archiving)
             self._archive_task.add_done_callback(exit_if_failed)
@@ -184,6 +192,7 @@ class PostgresServer:
         is_managed = process is not None and process.is_managed
         seen = Observation(
             running=is_running,
+            archive=self._archive_state.report(),
             primary=is_running and (not is_managed or self._files.role.sync_replicas is not None),
         )
         try:
@@ -211,6 +220,9 @@ class PostgresServer:
                 self._exit_task = asyncio.create_task(self._explain_exit())
         elif self._periodic_task is None or (seen.ready and seen.primary != self._seen.primary):
             await self._restart_periodic()
+        if seen.ready:  # In maintenance, no periodic work sets `serves_copies`.
+            is_settled = self._periodic.serves_copies or self._files.service.paused
+            self._monitor.update(is_primary=seen.primary and is_settled)
         self._seen = seen
         return seen
 
@@ -430,6 +442,7 @@ class PostgresServer:
     async def _forget_server(self) -> None:
         self._session.close()
         self._end_finder.reset()
+        self._monitor.update(is_primary=False)
         self._unused = None
         await self._stop_periodic()
         self._periodic.reset()
@@ -457,6 +470,9 @@ class PostgresServer:
                         await self._periodic.maintain_slots(
                             self._seen, is_replica=not self._seen.primary
                         )
+                    if self._seen.ready and self._seen.primary:
+                        await self._periodic.fit_retention()
+                        await self._periodic.check_archive()
                     continue
                 if self._files.write():
                     self._postmaster.reload()
@@ -472,6 +488,7 @@ class PostgresServer:
                     await self._periodic.check_files()
                     await self._periodic.fit_retention()
                     await self._periodic.read_certificate()
+                    await run_blocking(partial(scratch.discard_leftover, self._files))
                     if self._seen.streaming or self._seen.primary:
                         await self._repairs.discard_unfinished_clone()
                 self._periodic_error = ""
@@ -526,6 +543,7 @@ class PostgresServer:
             log.info("set %s/start.conf to manual, because hamgr starts the server", layout.config)
         files.role, self._control = Role(sync_replicas=sync_replicas), None
         if sync_replicas is None:
+            self._monitor.forbid_archiving()
             await self._repairs.prepare_replica()
         files.write()
         listen_addresses = await files.read("listen_addresses")

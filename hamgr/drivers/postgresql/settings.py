@@ -6,6 +6,8 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from hamgr.drivers.postgresql.pgbackrest import settings as backup_keys
+from hamgr.drivers.postgresql.pgbackrest.settings import ARCHIVE_PARAMETERS, BackupSettings
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.drivers.units.definition import validate_limits
 from hamgr.model.types import SECOND, NodeName
@@ -92,6 +94,11 @@ class PostgresqlSettings(Struct, frozen=True, kw_only=True):
     tls: Tls | None = None
     """Your own certificates, for clients and replication. Members verify each other without
     them too."""
+    backup: BackupSettings | None = None
+    """[Backups](../how-to/backups.md) with pgBackRest."""
+    archive_budget: str = "auto"
+    """How much [unarchived WAL](drivers/postgresql.md#unarchived-wal) a node keeps before it drops
+    that WAL: a size, `"auto"` for what fits the disk, or `"unlimited"`."""
     version: Annotated[int | None, Meta(examples=["15"]), Range(15)] = None
     """Major version in Debian's layout. The default is that of the only matching cluster, or else
     the newest that is installed."""
@@ -149,6 +156,8 @@ def validate(services: Sequence[ServiceConfig[PostgresqlSettings]], issues: Issu
         _validate_parameters(service, issues)
         validate_limits(service, issues)
         name, settings = "/".join(service.key), service.settings
+        if settings.backup is not None:
+            backup_keys.validate(settings.backup, (*service.path, "backup"), issues)
         if (other := ports.setdefault(settings.port, name)) != name:
             issues.error((*service.path, "port"), f"is also used by {other}; choose another port")
         if (other := directories.setdefault(identity(settings), name)) != name:
@@ -202,6 +211,11 @@ def _validate_values(service: ServiceConfig[PostgresqlSettings], issues: Issues)
             parse_size(settings.maximum_lag) is not None,
             'write a size such as "16MB"',
         ),
+        "archive_budget": (
+            settings.archive_budget in ("auto", "unlimited")
+            or bool(parse_size(settings.archive_budget)),
+            'write "auto", "unlimited" or a size such as "20GB"',
+        ),
         "cluster": (bool(re.fullmatch(r"\w[\w.-]*", settings.cluster)), 'write a name like "main"'),
         "user": (
             bool(re.fullmatch(r"[a-z_][\w-]*", settings.user)) and settings.user != "root",
@@ -225,6 +239,8 @@ def _validate_parameters(service: ServiceConfig[PostgresqlSettings], issues: Iss
             issues.error(path, "is not the name of a server parameter; write it in lower case")
         elif name.lower() in MANAGED_PARAMETERS:
             issues.error(path, "is set by hamgr; remove it")
+        elif settings.backup is not None and name.lower() in ARCHIVE_PARAMETERS:
+            issues.error(path, "is set by the `backup` table; remove one of the two")
         elif not str(value).isprintable():
             issues.error(path, "contains a line break; write the value on one line")
         elif (

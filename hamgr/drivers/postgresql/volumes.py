@@ -120,9 +120,14 @@ def require_space(purpose: str, needs: Iterable[tuple[Path, int]]) -> None:
             )
 
 
+def archive_budget(room: int, max_wal_size: int) -> int:
+    """Return the bytes of unarchived WAL that fit if WAL can grow to `room` bytes."""
+    return max(RETENTION_MIN, min(room // 2, room - max_wal_size - RESERVE))
+
+
 def wal_retention(room: int, max_wal_size: int) -> int:
     """Return the bytes that slots may retain, if pg_wal can grow to `room` bytes.
 
     PostgreSQL applies the limit only at checkpoints, so pg_wal can exceed it by `max_wal_size`.
     """
-    return max(RETENTION_MIN, min(room // 2, room - max_wal_size - RESERVE, RETENTION_MAX))
+    return min(archive_budget(room, max_wal_size), RETENTION_MAX)

@@ -30,6 +30,8 @@ class PostgresqlHandler(ReplicatedHandler):
         change_user(user)
         try:
             # Under hamgr.service, root cannot read files that are private to the database's user.
-            return PostgresServer(find_layout(settings), configure, self.unit)
+            server = PostgresServer(find_layout(settings), configure, self.unit)
         except LayoutError as error:
             raise ServerError(str(error)) from None
+        self.backups = server.backups
+        return server

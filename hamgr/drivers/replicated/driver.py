@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, ClassVar
 
+from msgspec import json
 from msgspec.structs import replace
 
 from hamgr.adapters.process.nft import run_nft
@@ -16,7 +17,7 @@ from hamgr.adapters.process.worker import Worker, WorkerError, WorkerLostError, 
 from hamgr.control import CommandError, ErrorCode
 from hamgr.drivers.base import ActionResult, DriverContext
 from hamgr.drivers.replicated.client_hold import ClientHold
-from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Status
+from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, RunTask, Status
 from hamgr.drivers.replicated.unit_worker import UnitWorker
 from hamgr.drivers.settings import ACTIONS, Monitor, ServiceConfig, ServiceKey, SettingsT
 from hamgr.drivers.units.definition import Unit
@@ -28,6 +29,7 @@ from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
 from hamgr.options.values import TimeSpan
 from hamgr.ports import DetailValue, ServiceDetails
 from hamgr.replication.actions import Result
+from hamgr.replication.backups import UNARCHIVED_BYTES, Task, TaskState
 from hamgr.replication.model import Policy, State
 from hamgr.replication.summary import (
     ARCHIVE_ERROR,
@@ -45,6 +47,7 @@ CONFIGURE_INTERVAL_S = 0.5
 """How often the driver looks for changes of the keys and of the maintenance state."""
 CONFIGURE_TIMEOUT_S = 60.0
 OPERATE_TIMEOUT_S = 60.0
+TASK_TIMEOUT_S = 10.0
 ACTION_MAX_S = 7 * 24 * 3600.0
 """The limit of an action that keeps making progress. `AsyncDriver` ends any other on time."""
 URGENT_DEMOTE_S = 5.0
@@ -210,6 +213,10 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
         if node not in self.services[key].nodes:
             return f"{node} is not a node of group {key[0]}"
         try:
+            if operation.startswith("{"):  # See `DatabaseCommand.operation`.
+                task = RunTask(json.decode(operation, type=Task), node)
+                state = await self._workers[key].call(task, TaskState, TASK_TIMEOUT_S)
+                return json.encode(state).decode()
             request = Operate(Operation(operation), node)
             return await self._workers[key].call(request, str, OPERATE_TIMEOUT_S)
         except (WorkerTimeoutError, WorkerLostError) as error:
@@ -312,8 +319,9 @@ def member_details(member: MemberSummary, status: Status) -> ServiceDetails:
     values: dict[str, DetailValue] = {"timeline": member.timeline, "sync": member.in_sync_set}
     if member.state is not State.PRIMARY:
         values |= {"replication": str(member.state), "lag_bytes": member.lag}
-    if TRANSACTIONS in details:
-        values[TRANSACTIONS] = int(details.pop(TRANSACTIONS))
+    for name in (TRANSACTIONS, UNARCHIVED_BYTES):
+        if name in details:
+            values[name] = int(details.pop(name))
     if status.last_flush:
         values[LAST_FLUSH] = status.last_flush
     archive_error, warning = details.pop(ARCHIVE_ERROR, ""), details.pop(WARNING, "")

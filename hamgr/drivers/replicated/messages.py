@@ -7,6 +7,7 @@ from msgspec import Meta, Struct
 
 from hamgr.model.effects import RunService
 from hamgr.model.types import Instant, NodeName
+from hamgr.replication.backups import Task
 from hamgr.replication.model import Policy
 from hamgr.replication.summary import Summary
 
@@ -62,6 +63,13 @@ class Operate(Struct, frozen=True, tag=True):
     node: NodeName
 
 
+class RunTask(Struct, frozen=True, tag=True):
+    """Pass a backup task to the member on `node`. The result is a `TaskState`."""
+
+    task: Task
+    node: NodeName
+
+
 class StartUnit(Struct, frozen=True, tag=True):
     """An event: run this command as the server's unit. The answer is the error, or ""."""
 
@@ -83,7 +91,7 @@ class UnitAnswer(Struct, frozen=True, tag=True):
     text: str
 
 
-Request = Configure | Act | Operate | UnitAnswer
+Request = Configure | Act | Operate | RunTask | UnitAnswer
 
 
 class Status(Struct, frozen=True, kw_only=True, tag=True):

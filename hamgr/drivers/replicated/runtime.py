@@ -19,6 +19,7 @@ from hamgr.drivers.replicated.messages import (
     Operate,
     Operation,
     Request,
+    RunTask,
     Status,
     UnitAnswer,
 )
@@ -28,6 +29,7 @@ from hamgr.drivers.replicated.unit_client import UnitClient
 from hamgr.model.effects import RunService
 from hamgr.model.types import NodeName
 from hamgr.replication.actions import Result
+from hamgr.replication.backups import Task, TaskState
 
 T = TypeVar("T")
 ServerT = TypeVar("ServerT")
@@ -45,6 +47,8 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
         """Why there is no `_server`."""
         self._status: Status | None = None
         self._transport = Transport(configure, report_type, self._receive, self._send, self._serve)
+        self._handle_task: Callable[[Task], TaskState] | None = None
+        self._task_calls = self._transport.serve_tasks(self._serve_task)
         self._envelopes: dict[NodeName, Envelope[ReportT]] = {}
         self._published = asyncio.Event()
         """Set and replaced whenever the member may have changed."""
@@ -71,6 +75,17 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
         if not self._is_reachable(node):
             return f"{node} does not answer"
         return await self._transport.operations.call(node, operation)
+
+    async def run_task(self, task: Task, node: NodeName) -> TaskState:
+        """Pass a backup task to the member on `node`. The caller must limit the time."""
+        if node == self._config.node:
+            return self._serve_task(task)
+        return await self._task_calls.call(node, task)
+
+    def _serve_task(self, task: Task) -> TaskState:
+        if self._handle_task is not None:
+            return self._handle_task(task)
+        return TaskState(error="the driver has no backups" if self._server else self._unavailable)
 
     @abstractmethod
     async def _execute(self, operation: Operation) -> str:
@@ -155,6 +170,10 @@ class RuntimeHandler(Handler, Generic[ServerT]):
         if isinstance(request, UnitAnswer):
             self.unit.receive(request)
             return None
+        if isinstance(request, RunTask):
+            if self._runtime is None:
+                return TaskState(error="the driver is starting; repeat the command")
+            return await self._runtime.run_task(request.task, request.node)
         if isinstance(request, Operate):
             if self._runtime is None:
                 return "the driver is starting"

@@ -11,6 +11,7 @@ from hamgr.adapters.datagram.endpoint import Addresses, Endpoint
 from hamgr.drivers.replicated.messages import Configure, Operation
 from hamgr.model.codec import WORKER_MESSAGES, DatagramCodec, DropReason, fingerprint
 from hamgr.model.types import NodeName
+from hamgr.replication.backups import Task, TaskState
 from hamgr.replication.summary import Traffic
 
 
@@ -61,6 +62,14 @@ class Transport(Generic[ReportT]):
         self.operations = Calls(
             self._channel, Topic.OPERATION, Call[Operation, str], lambda _, each: execute(each)
         )
+
+    def serve_tasks(self, handle: Callable[[Task], TaskState]) -> Calls[Task, TaskState]:
+        """Answer the peers' backup tasks, and return the means to send them some."""
+
+        async def execute(_: NodeName, task: Task) -> TaskState:
+            return handle(task)
+
+        return Calls(self._channel, Topic.BACKUP, Call[Task, TaskState], execute)
 
     def configure(self, configure: Configure) -> None:
         """Set the peers and keys. A port that cannot be bound is no error, so a stop works."""

@@ -10,6 +10,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.drivers.replicated.backup_tasks import Backups, BackupTasks
 from hamgr.drivers.replicated.disk_check import DiskCheck
 from hamgr.drivers.replicated.messages import Configure, Operation, Status
 from hamgr.drivers.replicated.runtime import BaseRuntime, RuntimeHandler, exit_worker
@@ -86,6 +87,9 @@ class Server(Protocol):
 class ReplicatedHandler(RuntimeHandler[Server]):
     """Serves the requests of one replicated service."""
 
+    backups: Backups | None = None
+    """Set by `open_server` if the driver supports backups."""
+
     def open_runtime(self, configure: Configure) -> "Runtime":
         """Return the runtime of the replication protocol."""
         return Runtime(configure, self)
@@ -115,6 +119,7 @@ class Runtime(BaseRuntime[Report, Server]):
         """Set when the next observation is due."""
         self._thread = ServerThread()
         self._last_flush = 0
+        self._opener = handler
         self._spawn(self._report_periodically())
         try:
             positions = PositionFile(Path(f"{configure.state_file}.position"))
@@ -136,6 +141,9 @@ class Runtime(BaseRuntime[Report, Server]):
                 member.error = self._unavailable
             else:
                 member.error = ""
+                if (backups := self._opener.backups) is not None:
+                    tasks = BackupTasks(backups, member, self._thread, self._note_command)
+                    self._handle_task = tasks.handle
                 self._spawn(self._control(server))
                 self._spawn(self._check_disk(server.disk_check))
                 self._spawn(self._supervise(server))
@@ -212,6 +220,10 @@ class Runtime(BaseRuntime[Report, Server]):
             except (ServerError, OSError) as error:
                 return str(error)
         return self._member.reinitialize(time.monotonic_ns())
+
+    def _note_command(self) -> None:
+        self._observe_soon()
+        self._publish()
 
     def _observe_soon(self) -> None:
         self._changed_at = time.monotonic()

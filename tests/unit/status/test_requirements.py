@@ -314,3 +314,20 @@ def test_proxy_without_a_vip_must_answer_at_each_node():
     assert status(required).health == "degraded"
     for count, health in ((0, "healthy"), (1, "degraded"), (3, "failed")):
         assert status(required, probed, *map(failing, ports[:count])).health == health
+
+
+@pytest.mark.parametrize(
+    ("values", "keys"),
+    [
+        ({}, ["not_recoverable/crm/db"]),
+        ({"recoverable_until": NOW, "backup_error": "a gap"}, ["not_recoverable/crm/db"]),
+        ({"recoverable_until": NOW}, []),
+    ],
+)
+def test_database_with_backups_needs_a_recoverable_period(values, keys):
+    def with_backups(each):
+        return replace(each, expected=replace(each.expected, backups=(("crm", "db"),)))
+
+    primary = details(["n1"], "crm", "db", ServiceDetails(values=flushed(0).values | values))
+    for node in NODES:
+        assert [each.key for each in status(with_backups, primary, on=node).problems] == keys

@@ -1,0 +1,240 @@
+"""`hamgr database backup`, `backups` and `restore`, and `hamgr drill restore`."""
+
+import shlex
+import subprocess
+import time
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import click
+
+from hamgr.cli import completion, screen
+from hamgr.cli.database_output import EXIT_HELP, format_size, reported_errors
+from hamgr.cli.layout import styled_table
+from hamgr.cli.operation import operation_options, run_operation
+from hamgr.cli.options import EXIT_REFUSED, json_option, run_dir_option
+from hamgr.client import agent, backups, jobs
+from hamgr.client.backups import new_task
+from hamgr.client.database import Database, DatabaseError
+from hamgr.model.jobs import RunState
+from hamgr.model.types import NodeName
+from hamgr.operations.execution import OperationError
+from hamgr.operations.restore import RestoreDatabase
+from hamgr.options.times import format_period, format_time
+from hamgr.replication.backups import BACKUP_JOB, DRILL_JOB, Task, TaskKind
+from hamgr.status.inputs import StatusInputs
+
+EXIT_DRILL_FAILED = 2
+COPY_START_S = 60.0
+_GROUP = click.argument("group", default="", shell_complete=completion.groups)
+_EPILOG = f"GROUP can be omitted if there is one database. {EXIT_HELP}"
+
+
+def _time(_: click.Context, __: click.Parameter, text: str) -> float | None:
+    if text == "latest":
+        return None
+    try:
+        value = datetime.fromisoformat(text.replace(" UTC", "Z"))
+    except ValueError:
+        value = None
+    # A guessed time zone could be wrong by hours.
+    if value is None or value.tzinfo is None or not 1970 < value.year < 9999:
+        raise click.BadParameter(
+            'write "latest", or a time with its zone: "2026-03-01 14:30:00+01"'
+        )
+    return value.timestamp()
+
+
+def _run_job(
+    group: str, job: str, arguments: Sequence[str], failure: int, *, as_json: bool, run_dir: Path
+) -> None:
+    with reported_errors():
+        target = Database.find(run_dir, group)
+        name = job.format(target.service)
+        if not any((j.group, j.name) == (target.group, name) for j in agent.status(run_dir).jobs):
+            raise DatabaseError(f"{target} has no `backup` table; add one to the configuration")
+        with screen.progress(name, quiet=as_json) as show:
+            run = jobs.run(run_dir, target.group, name, arguments, show)
+    if as_json:
+        screen.echo_json(run=run)
+    if run.state is not RunState.SUCCEEDED:
+        screen.fail(f"{run.state}: {run.message}", failure)
+    if not as_json:
+        screen.echo(run.message)
+
+
+@click.command(epilog=_EPILOG, short_help="Take a backup now.")
+@_GROUP
+@click.option("--full", is_flag=True, help="Copy everything, even if no full backup is due.")
+@json_option
+@run_dir_option
+def backup(group: str, full: bool, **options: Any) -> None:
+    """Take a backup of the primary. It continues if this command is interrupted."""
+    _run_job(group, BACKUP_JOB, ("full",) if full else (), EXIT_REFUSED, **options)
+
+
+@click.command("restore", short_help="Prove that a new commit can be restored from the backups.")
+@_GROUP
+@json_option
+@run_dir_option
+def drill_restore(group: str, **options: Any) -> None:
+    """Commit on the primary of GROUP, restore into a scratch directory, and find that commit.
+
+    The database keeps running. Exit status: 0 passed; 1 refused; 2 failed; 3 result unknown.
+    """
+    _run_job(group, DRILL_JOB, (), EXIT_DRILL_FAILED, **options)
+
+
+@click.command("backups", epilog=_EPILOG, short_help="List the backups and recoverable periods.")
+@_GROUP
+@json_option
+@run_dir_option
+def list_backups(group: str, as_json: bool, run_dir: Path) -> None:
+    """List the latest 200 backups, and the periods to which the database can be restored."""
+    with reported_errors():
+        target = Database.find(run_dir, group)
+        found, _ = backups.complete(target, backups.acting_member(target), new_task(TaskKind.LIST))
+    if as_json:
+        screen.echo_json(backups=found.backups, periods=found.periods, is_foreign=found.is_foreign)
+        return
+    rows = [
+        (
+            each.label,
+            ("full" if each.is_full else "changes") + ", damaged pages" * each.has_page_errors,
+            format_time(each.finished_at),
+            format_size(each.database_bytes),
+            format_size(each.stored_bytes),
+        )
+        for each in found.backups
+    ]
+    screen.echo_styled(styled_table(("BACKUP", "TYPE", "FINISHED", "DATABASE", "STORED"), rows))
+    for period in [format_period(each.start, each.end) for each in found.periods] or ["nothing"]:
+        screen.echo(f"recoverable: {period}")
+    if found.is_foreign:
+        screen.echo("Another cluster has written these backups.")
+
+
+@click.command(epilog=_EPILOG, short_help="Return the database, or a copy, to an earlier time.")
+@_GROUP
+@click.option(
+    "--to",
+    required=True,
+    metavar="TIME",
+    callback=_time,
+    help="A time with its zone, such as `2026-03-01 14:30:00+01`, or `latest`.",
+)
+@click.option(
+    "--into",
+    type=click.Path(path_type=Path, readable=False),
+    metavar="DIRECTORY",
+    help="Start a copy in this new directory on this node, and leave the database alone.",
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1024, 65535),
+    help="With --into: the port number of the copy's Unix socket. The default is 5433.",
+)
+@click.option("--backup", default="", metavar="LABEL", help="Begin with this backup.")
+@click.option(
+    "--old-site-down",
+    is_flag=True,
+    help="Confirm that the cluster which wrote the backups is down, and will stay down.",
+)
+@operation_options
+def restore(group: str, into: Path | None, port: int | None, **options: Any) -> None:
+    """Restore the database to a time, rebuild the replicas, and take a new backup.
+
+    The database keeps running until the backup has been recovered beside it. All commits after TIME
+    are then discarded, and each node keeps its replaced data. After an interruption, repeat the
+    command.
+    """
+    if port and not into:
+        raise click.UsageError("--port needs --into")
+    choice = {"target": options.pop("to"), "backup": options.pop("backup")}
+    is_old_site_down, as_json = options.pop("old_site_down"), options["as_json"]
+    with reported_errors():
+        target = Database.find(options["run_dir"], group)
+        if into is not None:
+            place = {"directory": str(into.absolute()), "port": port or 5433}
+            _start_copy(target, new_task(TaskKind.COPY, **choice, **place), as_json)
+            return
+        node, check = backups.acting_member(target), new_task(TaskKind.CHECK, **choice)
+        found, origin = backups.complete(target, node, check)
+        end = format_time(found.periods[-1].end)
+        if found.is_foreign and not is_old_site_down:
+            raise DatabaseError(
+                f"another cluster has written these backups, at least until {end}; verify that all "
+                "of its nodes are down and cannot start, and add --old-site-down"
+            )
+        procedure = RestoreDatabase(
+            *(target.group, target.service, node, f"{check.id}r"),
+            origin=origin,
+            is_old_site_down=is_old_site_down,
+            **choice,
+        )
+        try:
+            procedure.check(StatusInputs.from_agent(agent.status(target.run_dir)))
+        except OperationError as error:
+            raise DatabaseError(str(error)) from None
+        for warning in _replica_warnings(target, node, check):
+            screen.echo(f"warning: {warning}", err=True)
+        if not options["yes"]:
+            screen.confirm(
+                f"{target} will return to {format_time(check.target) if check.target else end}, "
+                f"from backup {found.backups[0].label} "
+                f"({format_size(found.backups[0].database_bytes)}). All later commits will be "
+                "discarded, and clients will be disconnected.",
+                as_json=as_json,
+                retype=target.group,
+            )
+    options["yes"] = True
+    run_operation(procedure, **options)
+
+
+def _replica_warnings(target: Database, node: NodeName, check: Task) -> Iterator[str]:
+    """A replica that lacks space must not prevent the restore in an emergency."""
+    for member in target.summary().members:
+        try:
+            if member.state is None:
+                yield f"{member.node} does not answer, and will be rebuilt when it returns"
+            elif member.node != node:
+                backups.complete(target, member.node, check)
+        except DatabaseError as error:
+            yield f"{member.node} may be unable to rebuild its replica: {error}"
+
+
+def _start_copy(target: Database, task: Task, as_json: bool) -> None:
+    unit = f"hamgr-copy-{task.port}"
+    is_active = ("systemctl", "is-active", unit)
+    if not _error_of(is_active):
+        raise DatabaseError(f"a copy uses this port; run `systemctl stop {unit}`, or set --port")
+    latest = new_task(TaskKind.LIST, target=task.target)  # The primary archives its last commits.
+    backups.complete(target, backups.acting_member(target), latest)
+    with screen.progress("restoring a copy", quiet=as_json) as show:
+        copy, _ = backups.complete(target, agent.status(target.run_dir).node, task, show)
+    start = ("systemd-run", "--collect", f"--unit={unit}", f"--uid={copy.user}")
+    stop = ("--property=KillMode=mixed", "--property=KillSignal=SIGINT")
+    client = ("runuser", "-u", copy.user, "--", *copy.client_command)
+    error, deadline = (
+        _error_of((*start, *stop, *copy.start_command)),
+        time.monotonic() + COPY_START_S,
+    )
+    # Another server may answer on that port, so only the copy's own PID file is evidence.
+    while not error and _error_of(("runuser", "-u", copy.user, "--", *copy.ready_command)):
+        if _error_of(is_active) or time.monotonic() > deadline:
+            error = f"see `journalctl -u {unit}`"
+        time.sleep(0.1)
+    if error:
+        raise DatabaseError(f"the copy is in {task.directory}, but does not start: {error}")
+    if as_json:
+        screen.echo_json(directory=task.directory, unit=unit, client_command=client)
+        return
+    screen.echo(f"The copy is running. To connect: {shlex.join(client)}")
+    screen.echo(f"To remove it: systemctl stop {unit}; rm -r {shlex.quote(task.directory)}")
+
+
+def _error_of(argv: Sequence[str]) -> str:
+    result = subprocess.run(argv, capture_output=True, text=True, check=False, cwd="/")
+    return (result.stderr.strip() or f"{argv[0]} has failed") if result.returncode else ""

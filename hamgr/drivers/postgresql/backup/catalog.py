@@ -1,0 +1,252 @@
+"""Derives the recoverable periods from the contents of the repository alone.
+
+A backup reaches as far as the archive has every WAL file after it. Its recovery follows promotions,
+but no later restore, so a time always means the database as it was at that time. A period ends
+before the last commit in those files, because PostgreSQL stops only when it reads a later commit.
+The coroutines raise ServerError or OSError.
+"""
+
+import math
+import re
+import tempfile
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+from typing import NamedTuple
+
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.drivers.postgresql.pgbackrest.repository import BackupInfo, Repository, Stanza, execute
+from hamgr.drivers.postgresql.programs import parse_lsn
+from hamgr.drivers.postgresql.timelines import Lineage, history_name, timeline_of
+from hamgr.drivers.replicated.system import ServerError
+from hamgr.options.times import format_period, format_time
+from hamgr.replication.backups import Backup, Period
+
+_SEGMENT = re.compile(r"(?m)\b([0-9A-F]{24})-[0-9a-f]{40}(\.(zst|gz|lz4|bz2))?$")
+_HISTORY = re.compile(r"(?m)^([0-9A-F]{8})\.history$")
+_DIRECTORY = re.compile(r"(?m)^[0-9A-F]{16}$")
+_LAST_COMMIT = '"$0" -r Transaction "$1" | grep "desc: COMMIT" | tail -n 1'
+_COMMIT = re.compile(r"lsn: (\w+/\w+),.*?(\d{4}-\d\d-\d\d [\d:.]+)")
+_COMMITS_MAX = 10000
+
+
+class _DamagedFileError(Exception):
+    """A WAL file has proved to be damaged, and counts as missing from now on."""
+
+
+class Commit(NamedTuple):
+    """A commit record."""
+
+    time: float
+    offset: int
+
+
+class Chain(NamedTuple):
+    """A backup, and the archived WAL that follows it without a gap."""
+
+    backup: BackupInfo
+    lineage: Lineage
+    end: int
+    """The offset of the first missing file."""
+    last_commit: Commit | None
+    """The last commit after the end of the backup."""
+
+    @property
+    def period(self) -> Period | None:
+        """The times to which the backup can be recovered. pgBackRest rounds its times down."""
+        start = self.backup.timestamp.stop + 1
+        end = math.ceil(self.last_commit.time) - 1 if self.last_commit else 0
+        return Period(start, end) if start <= end else None
+
+
+def merge_periods(chains: Iterable[Chain]) -> tuple[Period, ...]:
+    """Return the union of the periods, oldest first."""
+    merged: list[Period] = []
+    for period in sorted(each.period for each in chains if each.period):
+        if merged and period.start <= merged[-1].end:
+            merged[-1] = Period(merged[-1].start, max(period.end, merged[-1].end))
+        else:
+            merged.append(period)
+    return tuple(merged)
+
+
+def choose(chains: Iterable[Chain], target: float | None, label: str = "") -> Chain:
+    """Return the chain for a time, or with None for the last commit. Raises ServerError."""
+    usable = [each for each in chains if each.period and label in ("", each.backup.label)]
+    if not (periods := merge_periods(usable)):
+        raise ServerError(
+            f"the repository has no backup {label}".strip()
+            + " with the WAL that it needs; see `hamgr database backups`"
+        )
+    at = periods[-1].end if target is None else target
+    if found := [c for c in usable if c.period and c.period.start <= at <= c.period.end]:
+        return max(found, key=lambda each: (each.lineage.timeline, each.backup.timestamp.stop))
+    raise ServerError(
+        f"{format_time(at)} cannot be restored; choose a time from "
+        + ", or from ".join(format_period(each.start, each.end) for each in periods[-8:])
+    )
+
+
+def describe(backup: BackupInfo) -> Backup:
+    """Return what commands show of a backup."""
+    return Backup(
+        label=backup.label,
+        is_full=backup.type == "full",
+        finished_at=backup.timestamp.stop,
+        database_bytes=backup.info.size,
+        stored_bytes=backup.info.repository.delta,
+        has_page_errors=bool(backup.error),
+    )
+
+
+class Catalog:
+    """The contents of a stanza, as of the last `refresh`."""
+
+    def __init__(self, repository: Repository, stanza: Stanza, programs: Path) -> None:
+        self.repository, self.stanza, self._programs = repository, stanza, programs
+        self.segments: dict[str, str] = {}
+        """The name under which each WAL file is stored."""
+        self.timelines = {1}
+        """The timelines whose history is known."""
+        self._lineages = {1: Lineage.parse(1, "")}
+        self._commits: dict[str, Commit | None] = {}
+        self._segment_bytes = 0
+        self._damaged: set[str] = set()
+
+    @classmethod
+    async def read(cls, repository: Repository, programs: Path) -> "Catalog":
+        """Return the catalog of a stanza that must exist."""
+        if (stanza := await repository.read_stanza()) is None:
+            raise ServerError(
+                f"{repository.settings.repository} has no backups of {repository.stanza}; check "
+                "backup.repository and backup.stanza"
+            )
+        catalog = cls(repository, stanza, programs)
+        await catalog.refresh()
+        return catalog
+
+    @property
+    def backups(self) -> list[BackupInfo]:
+        """The backups of the stanza's current major version, oldest first."""
+        current = self.stanza.db[-1].id
+        return [each for each in self.stanza.backup if each.database.id == current]
+
+    @property
+    def newest_timeline(self) -> int:
+        """The highest timeline of any archived file."""
+        return max(*self.timelines, timeline_of(max(self.segments, default="1")))
+
+    async def refresh(self, since: str = "") -> None:
+        """List the archive: all of it, or only the WAL files from the one named `since`."""
+        repository, stanza = self.repository, self.stanza
+        text = await repository.list_archive(stanza, recurse=not since)
+        self.timelines = {1, *(int(name, 16) for name in _HISTORY.findall(text))}
+        self._lineages = {1: self._lineages[1]}  # A history file can be overwritten.
+        for directory in _DIRECTORY.findall(text) if since else ():
+            if directory >= since[:16]:
+                text += await repository.list_archive(stanza, directory, recurse=False)
+
+        def parse() -> dict[str, str]:
+            kept = {name: each for name, each in self.segments.items() if name < since}
+            return kept | {match[1]: match[0] for match in _SEGMENT.finditer(text)}
+
+        self.segments = await run_blocking(parse)
+
+    async def lineage(self, timeline: int) -> Lineage:
+        """Return the archived history of one of `timelines`."""
+        if timeline not in self._lineages:
+            text = await self.repository.read_history(self.stanza, history_name(timeline))
+            self._lineages[timeline] = Lineage.parse(timeline, text)
+        return self._lineages[timeline]
+
+    async def chains(self, conflicts: Mapping[int, int]) -> list[Chain]:
+        """Return the chain of each backup that has its own WAL, oldest first.
+
+        `conflicts` has, for some timelines, the offset before which their files must not be used.
+        """
+        while True:
+            with suppress(_DamagedFileError):
+                return await self._chains(conflicts)
+
+    def _is_usable(self, name: str) -> bool:
+        return name in self.segments and name not in self._damaged
+
+    async def _chains(self, conflicts: Mapping[int, int]) -> list[Chain]:
+        chains: list[Chain] = []
+        known: dict[tuple[int, int], int] = {}
+        for backup in reversed(self.backups):
+            name = backup.archive.stop or ""
+            if not (self._is_usable(name) and backup.lsn.start and backup.lsn.stop):
+                continue
+            start, stop = parse_lsn(backup.lsn.start), parse_lsn(backup.lsn.stop)
+            if (lineage := await self._continuation(timeline_of(name), stop)) is None:
+                continue
+            if not self._segment_bytes:
+                await self._commit_in(name)
+            end = await self._first_missing(lineage, start, conflicts, known)
+            if end >= stop:
+                commit = await self._last_commit(lineage, stop, end)
+                chains.insert(0, Chain(backup, lineage, end, commit))
+        return chains
+
+    async def _continuation(self, timeline: int, end: int) -> Lineage | None:
+        """Return the newest lineage that continues a log through promotions alone."""
+        for candidate in sorted((t for t in self.timelines if t >= timeline), reverse=True):
+            if any(
+                candidate >= newer.last_restore > timeline and candidate in newer.timelines
+                for newer in self._lineages.values()
+            ):
+                continue  # It descends from a later restore, so its file need not be read.
+            lineage = await self.lineage(candidate)
+            if lineage.last_restore <= timeline == lineage.timeline_at(end - 1):
+                return lineage
+        return None
+
+    async def _first_missing(
+        self,
+        lineage: Lineage,
+        start: int,
+        conflicts: Mapping[int, int],
+        known: dict[tuple[int, int], int],
+    ) -> int:
+        """`known` collects the results by timeline and start, so that no file is visited twice."""
+        size = self._segment_bytes
+        first = start - start % size
+
+        def search() -> int:
+            offset = first
+            while (lineage.timeline, offset) not in known:
+                name = lineage.file_at(offset, size)
+                if not self._is_usable(name) or offset < conflicts.get(timeline_of(name), 0):
+                    return offset
+                offset += size
+            return known[lineage.timeline, offset]
+
+        known[lineage.timeline, first] = end = await run_blocking(search)
+        return end
+
+    async def _last_commit(self, lineage: Lineage, start: int, end: int) -> Commit | None:
+        size = self._segment_bytes
+        for offset in range(end - size, start - size, -size):
+            if commit := await self._commit_in(lineage.file_at(offset, size)):
+                return commit if commit.offset >= start else None
+        return None
+
+    async def _commit_in(self, name: str) -> Commit | None:
+        stored = self.segments[name]
+        if stored not in self._commits:
+            with tempfile.TemporaryDirectory(dir=self.repository.directory) as directory:
+                file = Path(directory, name)
+                if not await self.repository.fetch(self.stanza, stored, file):
+                    self._damaged.add(name)
+                    raise _DamagedFileError
+                self._segment_bytes = self._segment_bytes or (await run_blocking(file.stat)).st_size
+                line = await execute("sh", "-c", _LAST_COMMIT, self._programs / "pg_waldump", file)
+            if len(self._commits) > _COMMITS_MAX:
+                self._commits.clear()
+            self._commits[stored] = None
+            if match := _COMMIT.search(line):
+                at = datetime.fromisoformat(f"{match[2]}Z").timestamp()
+                self._commits[stored] = Commit(at, parse_lsn(match[1]))
+        return self._commits[stored]

@@ -1,0 +1,150 @@
+"""The restore of a replicated database from a backup."""
+
+import math
+import time
+
+from hamgr.client import backups
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.database import Database, DatabaseError
+from hamgr.model.types import GroupName, NodeName
+from hamgr.operations.execution import Execution, Obstacle, OperationError
+from hamgr.operations.procedure import Procedure, standby_nodes, started_group
+from hamgr.options.times import format_time
+from hamgr.replication.backups import (
+    BACKUP_ERROR,
+    BACKUP_JOB,
+    BACKUP_NEEDED,
+    RECOVERABLE_UNTIL,
+    Task,
+    TaskKind,
+    TaskState,
+)
+from hamgr.replication.model import NO_BALLOT, Ballot, State
+from hamgr.replication.summary import MemberSummary
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.jobs import job_rows
+
+SILENCE_S = 60.0
+"""How long the restoring node may not answer."""
+
+
+class RestoreDatabase(Procedure, frozen=True):
+    """Has one member restore the database, and waits for the replicas and for a new backup.
+
+    The members take these last steps by themselves, so they do not depend on the operation.
+    """
+
+    name = "database restore"
+    group: GroupName
+    service: str
+    node: NodeName
+    task: str
+    """The ID of the member's task. The following fields are those of `Task`."""
+    target: float | None = None
+    origin: Ballot = NO_BALLOT
+    is_old_site_down: bool = False
+    backup: str = ""
+
+    def check(self, inputs: StatusInputs) -> str:
+        """Refuse unless hamgr may start the database on the node."""
+        started_group(inputs, self.group)
+        if self.node in standby_nodes(inputs):
+            raise OperationError(f"{self.node} is in standby; run `hamgr resume {self.node}`")
+        return ""
+
+    def run(self, run: Execution) -> str:
+        """Restore the database."""
+        task = Task(
+            kind=TaskKind.RESTORE,
+            id=self.task,
+            target=self.target,
+            origin=self.origin,
+            is_old_site_down=self.is_old_site_down,
+            backup=self.backup,
+        )
+        run.step(
+            f"restoring on {self.node}, beside the present data", lambda: self._restore(run, task)
+        )
+        run.wait("promoting the restored database", self._missing_primary)
+        run.step("rebuilding the replicas", lambda: self._wait(run, self._missing_replica))
+        run.step("taking a new backup", lambda: self._wait(run, self._missing_backup))
+        point = "the last archived commit" if self.target is None else format_time(self.target)
+        text = f"{self.group}/{self.service} is at {point}; `hamgr doctor` lists the replaced data"
+        if absent := [
+            m.node for m in self._members(run.inputs()) if m.state in (None, State.STOPPED)
+        ]:
+            text += f"; {', '.join(absent)} will be rebuilt on return"
+        return text
+
+    def undo(self, run: Execution) -> str:
+        """Cancel the task unless it has begun to replace the data, and say which data is in use."""
+        try:
+            state = self._finish(run, Task(kind=TaskKind.CANCEL, id=self.task), silence_s=0)
+        except OperationError:
+            return "see `hamgr database status`, and repeat the command"
+        if state.origin != self.origin:
+            return "the data has been replaced; hamgr keeps trying the remaining steps"
+        return "the restore has not taken effect"
+
+    def _restore(self, run: Execution, task: Task) -> None:
+        state = self._finish(run, task, SILENCE_S)
+        if state.error and state.origin == self.origin:
+            raise OperationError(state.error)
+
+    def _finish(self, run: Execution, task: Task, silence_s: float) -> TaskState:
+        """Send a task until it has ended. A restarted member thus begins it again."""
+        database = Database(run.run_dir, self.group, self.service)
+        state, heard_at = TaskState(), time.monotonic()
+
+        def obstacle(_: StatusInputs) -> str:
+            nonlocal state, heard_at
+            try:
+                state, heard_at = backups.send(database, self.node, task), time.monotonic()
+            except (DatabaseError, AgentDown, AgentRefused) as error:
+                if time.monotonic() - heard_at >= silence_s:
+                    raise OperationError(str(error)) from None
+                return str(error)
+            return "" if state.error or state.result else state.progress or "reading the repository"
+
+        run.poll(obstacle, math.inf)
+        return state
+
+    def _wait(self, run: Execution, obstacle: Obstacle) -> None:
+        """Wait for work of any length. The operation's timeout limits the time without progress."""
+        seen: set[str] = set()
+        while remaining := run.poll(obstacle, run.timeout_s):
+            if remaining in seen:
+                raise OperationError(f"no progress for {run.timeout_s:g} s: {remaining}")
+            seen.add(remaining)
+
+    def _missing_primary(self, inputs: StatusInputs) -> str:
+        return "" if self._primary(inputs) else "the database has no primary"
+
+    def _missing_replica(self, inputs: StatusInputs) -> str:
+        for member in self._members(inputs):
+            is_done = member.state in (None, State.PRIMARY, State.STREAMING)
+            if not is_done and member.node not in standby_nodes(inputs):
+                detail = member.details.get("clone_progress") or member.problem
+                return f"{member.node} is {member.state}: {detail}".removesuffix(": ")
+        return ""
+
+    def _missing_backup(self, inputs: StatusInputs) -> str:
+        details = primary.details if (primary := self._primary(inputs)) else {}
+        if RECOVERABLE_UNTIL in details and BACKUP_ERROR not in details:
+            return ""
+        for job in job_rows(inputs):
+            if (job.group, job.name) == (self.group, BACKUP_JOB.format(self.service)):
+                for run in job.runs[-1:]:
+                    if run != job.last_success and run.message:
+                        return run.message
+        if BACKUP_NEEDED in details or BACKUP_ERROR not in details:
+            return "the backup is about to begin"
+        return details[BACKUP_ERROR]
+
+    def _primary(self, inputs: StatusInputs) -> MemberSummary | None:
+        return next((m for m in self._members(inputs) if m.state is State.PRIMARY), None)
+
+    def _members(self, inputs: StatusInputs) -> tuple[MemberSummary, ...]:
+        assert inputs.agent is not None
+        summary = inputs.agent.databases.get(self.group, {}).get(self.service)
+        return summary.members if summary else ()

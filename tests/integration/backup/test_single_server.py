@@ -1,0 +1,351 @@
+"""Tests the worker and the jobs with one real server, pgBackRest, and no agent."""
+
+import asyncio
+import os
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import asynccontextmanager
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.client.backups import new_task
+from hamgr.drivers.replicated.messages import Configure, RunTask
+from hamgr.model.types import SECOND
+from hamgr.replication.backups import (
+    BACKUP_ERROR,
+    BACKUP_NEEDED,
+    RECOVERABLE_UNTIL,
+    TaskKind,
+    TaskResult,
+    TaskState,
+)
+from hamgr.replication.summary import ARCHIVE_ERROR
+from tests.integration.postgresql.cluster import DEBIAN_VERSION, WAIT_S, programs
+from tests.integration.postgresql.test_single_server import Machine
+from tests.support import s3
+
+pytestmark = pytest.mark.timeout(600)
+_AS_JOB = (
+    # The server's user may be unable to read the checkout.
+    "import asyncio, pwd, sys; from hamgr.drivers.postgresql.backup import jobs; "
+    "from hamgr.drivers.replicated.system import change_user; "
+    "change_user(pwd.getpwnam('postgres')); "
+    "sys.exit(asyncio.run(jobs.main(*sys.argv[1:])))"
+)
+
+
+class BackedUp(Machine):
+    """A database with the table `t`, and an encrypted repository in a directory."""
+
+    def __init__(self, base: Path) -> None:
+        super().__init__(base, programs(DEBIAN_VERSION))
+        self.repository = self.directory("repository")
+        self.secrets = {"encryption_key_file": "right"}
+        self.backup: dict[str, object] = {
+            "repository": str(self.repository),
+            "encryption_key_file": "/key",
+            "archive_interval": 3 * SECOND,
+        }
+        self.keys: dict[str, object] = {"backup": self.backup}
+        self.create()
+
+    def create(self) -> None:
+        self.program("initdb", "-N", "-k", "--wal-segsize=1", "-A", "peer", self.data)
+
+    def directory(self, name: str) -> Path:
+        (self.base / name).mkdir()
+        shutil.chown(self.base / name, "postgres")
+        return self.base / name
+
+    def configuration(self) -> Configure:
+        plain = super().configuration()
+        return replace(plain, settings=plain.settings | self.keys, secrets=self.secrets)
+
+    @asynccontextmanager
+    async def backed_up(self) -> AsyncIterator[None]:
+        async with self.running():
+            await self.promote(1)
+            self.query("CREATE TABLE t (n int)")
+            await self.take_needed_backup()
+            yield
+
+    async def take_needed_backup(self) -> None:
+        await self.wait(lambda own: BACKUP_NEEDED in own.details)
+        assert await self.job("backup")
+        await self.wait_recoverable()
+
+    async def wait_recoverable(self) -> None:
+        await self.wait(lambda m: RECOVERABLE_UNTIL in m.details and BACKUP_ERROR not in m.details)
+
+    async def job(self, *arguments: str) -> bool:
+        argv = (sys.executable, "-c", _AS_JOB, str(self.base / "hamgr-db"), *arguments)
+        return not await (await asyncio.create_subprocess_exec(*argv)).wait()
+
+    async def task(self, kind: TaskKind, **fields: Any) -> TaskState:
+        request = RunTask(new_task(kind, **fields), "n1")
+        while True:
+            state = await self.worker.call(request, TaskState, WAIT_S)
+            if state.error or state.result:
+                print(kind, state.error)  # noqa: T201 - pytest shows this only for a failed test
+                return state
+            await asyncio.sleep(0.1)
+
+    async def result(self, kind: TaskKind, **fields: Any) -> TaskResult:
+        state = await self.task(kind, **fields)
+        assert state.result, state.error
+        return state.result
+
+    async def restore(self, target: float | None, **fields: Any) -> str:
+        """Return the error, or ""."""
+        origin = (await self.task(TaskKind.CHECK, target=target)).origin
+        return (await self.task(TaskKind.RESTORE, target=target, origin=origin, **fields)).error
+
+    def query(self, *statements: str, port: int = 0) -> list[str]:
+        commands = (f"--command={each}" for each in statements)
+        address = ("-h", self.base, "-p", port or self.port, "-v", "ON_ERROR_STOP=1")
+        return self.program("psql", "-XAtq", *address, *commands).splitlines()
+
+    def insert(self, number: int) -> float:
+        self.query(f"INSERT INTO t VALUES ({number})")
+        return time.time()
+
+    def rows(self, port: int = 0) -> list[int]:
+        return sorted(map(int, self.query("TABLE t", port=port)))
+
+    def fill_wal(self, files: int) -> list[str]:
+        switch = "SELECT pg_walfile_name(pg_switch_wal())"
+        return self.query(*["SELECT pg_current_xact_id()", switch] * files)[1::2]
+
+
+@pytest.fixture
+def machine(server_units: None) -> Iterator[BackedUp]:
+    with tempfile.TemporaryDirectory() as base:
+        shutil.chown(base, "postgres")
+        found = BackedUp(Path(base))
+        try:
+            yield found
+        finally:
+            found.crash()
+
+
+def in_event_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+    return wraps(test)(lambda **fixtures: asyncio.run(test(**fixtures)))
+
+
+@pytest.mark.sample("Backups")
+@in_event_loop
+async def test_restore_undoes_a_deletion_after_a_crash(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        machine.insert(1)
+        machine.crash()
+        await machine.promote(2)
+        target = machine.insert(2)
+        machine.query("DELETE FROM t")
+        await machine.wait_recoverable()
+        assert await machine.restore(target) == ""
+        assert machine.rows() == [1, 2]
+        assert (await machine.act("monitor", 2)).ok
+        assert list(machine.base.glob("main.kept-*/PG_VERSION"))
+
+
+@in_event_loop
+async def test_a_time_means_the_database_as_it_was_then(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        first, second = machine.insert(1), machine.insert(2)
+        assert await machine.restore(first) == ""
+        await machine.take_needed_backup()
+        third = machine.insert(3)
+        assert (await machine.task(TaskKind.RESTORE, target=first)).error, "a repeated order"
+        for target, rows in ((second, [1, 2]), (third, [1, 3])):
+            await asyncio.sleep(1)
+            assert await machine.restore(target) == ""
+            assert machine.rows() == rows
+        await machine.take_needed_backup()
+        machine.insert(4)
+        assert await machine.restore(None) == ""
+        assert machine.rows() == [1, 3, 4]
+
+
+@in_event_loop
+async def test_failed_restores_leave_the_database_untouched(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        assert await machine.job("drill")
+        assert await machine.job("backup", "full")
+        [damaged] = machine.fill_wal(1)
+        before, target = machine.query("SELECT pg_postmaster_start_time()"), machine.insert(1)
+        machine.insert(2)
+        listing = await machine.result(TaskKind.LIST, target=target)
+        for impossible in (target - 3600, target + 3600):
+            assert "cannot be restored" in await machine.restore(impossible)
+
+        machine.secrets = {"encryption_key_file": "wrong"}
+        await machine.act("monitor", 1)
+        assert "encryption_key_file" in await machine.restore(target)
+        await machine.wait(lambda own: BACKUP_ERROR in own.details)
+        machine.secrets = {"encryption_key_file": "right"}
+        await machine.act("monitor", 1)
+        await machine.wait_recoverable()
+
+        older, newer = (each.label for each in listing.backups)
+        for file in machine.repository.glob(f"backup/*/{newer}/bundle/*"):
+            file.write_bytes(file.read_bytes()[:1000] + bytes(64) + file.read_bytes()[1064:])
+        assert newer in await machine.restore(target)
+        assert not await machine.job("drill")
+        [file] = machine.repository.rglob(f"{damaged}-*")
+        intact = file.read_bytes()
+        file.write_bytes(intact[:100])
+        assert damaged in await machine.restore(target, backup=older)
+
+        assert machine.query("SELECT pg_postmaster_start_time()") == before
+        assert machine.rows() == [1, 2]
+        assert not [each for each in machine.base.glob("main.hamgr-*") if each.is_dir()]
+        file.write_bytes(intact)
+        assert await machine.restore(target, backup=older) == ""
+        assert machine.rows() == [1]
+
+
+@pytest.mark.parametrize("key_file", ["", "/key"])
+@in_event_loop
+async def test_damaged_last_file_only_shortens_the_period(machine: BackedUp, key_file: str) -> None:
+    machine.backup |= {"encryption_key_file": key_file, "archive_interval": 3600 * SECOND}
+    async with machine.backed_up():
+        for number in (1, 2):
+            await machine.result(TaskKind.LIST, target=machine.insert(number))
+        last = max(machine.repository.glob("archive/*/*/*/*.zst"))
+        last.write_bytes(last.read_bytes()[:50])
+        await machine.result(TaskKind.RESTORE)
+        assert machine.rows() == [1]
+
+
+@in_event_loop
+async def test_copy_and_drill_never_write_to_the_real_tablespaces(machine: BackedUp) -> None:
+    space, wal = machine.directory("space"), machine.base / "wal"
+    (machine.data / "pg_wal").rename(wal)
+    (machine.data / "pg_wal").symlink_to(wal)
+    async with machine.backed_up():
+        machine.query(f"CREATE TABLESPACE s LOCATION '{space}'", "ALTER TABLE t SET TABLESPACE s")
+        machine.insert(1)
+        machine.query("CHECKPOINT")
+        times = {file: file.stat().st_mtime_ns for file in space.rglob("*/*/*")}
+        assert not await machine.job("drill")
+        await machine.take_needed_backup()
+        assert await machine.job("drill")
+        assert times == {file: file.stat().st_mtime_ns for file in space.rglob("*/*/*")}
+
+        target, _ = machine.insert(2), machine.insert(3)
+        await machine.result(TaskKind.LIST, target=target)
+        histories, place = set(machine.repository.rglob("*.history")), machine.base / "copy"
+        await machine.result(TaskKind.COPY, target=target, directory=str(place), port=5433)
+        machine.program("pg_ctl", "start", "-D", place, "-l", place / "log")
+        try:
+            assert machine.rows(5433) == [1, 2]
+            machine.query("TRUNCATE t", port=5433)
+        finally:
+            machine.program("pg_ctl", "stop", "-D", place)
+        assert machine.rows() == [1, 2, 3]
+        assert set(machine.repository.rglob("*.history")) == histories
+
+        assert await machine.restore(target) == ""
+        assert machine.rows() == [1, 2]
+        assert (machine.data / "pg_wal").resolve() == wal
+        assert [link.resolve() for link in machine.data.glob("pg_tblspc/*")] == [space]
+
+
+@in_event_loop
+async def test_wal_beyond_the_budget_is_dropped_and_a_backup_follows(machine: BackedUp) -> None:
+    machine.keys["archive_budget"] = "8MB"
+    machine.parameters["wal_keep_size"] = 0
+    async with machine.backed_up():
+        before = machine.insert(1)
+        await machine.result(TaskKind.LIST, target=before)
+        unmounted = machine.repository.rename(machine.base / "unmounted")
+        machine.directory("repository")
+        within, files = machine.insert(2), machine.fill_wal(2)
+        await machine.wait(lambda own: {ARCHIVE_ERROR, BACKUP_ERROR} <= own.details.keys())
+        assert not await machine.job("backup")
+        machine.fill_wal(9)
+        await machine.wait(lambda _: not (machine.data / "pg_wal" / files[1]).exists())
+        unmounted.rename(machine.repository)  # This fails unless the mount point is still empty.
+        await machine.take_needed_backup()
+        assert len((await machine.result(TaskKind.LIST)).periods) == 2
+        assert await machine.restore(within)
+        assert await machine.restore(before) == ""
+        assert machine.rows() == [1]
+
+
+@in_event_loop
+async def test_gap_of_an_own_archive_command_lasts_until_a_base_backup(machine: BackedUp) -> None:
+    archive = machine.base / "archive"
+    machine.keys = {"archive_budget": "4MB"}
+    machine.parameters |= {"archive_mode": "on", "archive_command": f"cp %p {archive}/%f"}
+    async with machine.running():
+        await machine.promote(1)
+        machine.fill_wal(6)
+        await machine.wait(lambda own: "gap" in own.details.get(ARCHIVE_ERROR, ""))
+    machine.crash()
+    machine.directory("archive")
+    async with machine.running():
+        await machine.promote(2)
+        await machine.wait(lambda own: "gap" in own.details.get(ARCHIVE_ERROR, ""))
+        address = ("-h", machine.base, "-p", machine.port)
+        machine.program("pg_basebackup", *address, "-Nc", "fast", "-D", machine.base / "base")
+        await machine.wait(lambda own: ARCHIVE_ERROR not in own.details)
+
+
+@in_event_loop
+async def test_own_archive_command_gets_the_files_of_a_lost_primary(machine: BackedUp) -> None:
+    archive, machine.keys = machine.base / "archive", {}
+    command = f"test ! -f {archive}/%f && cp %p {archive}/%f"
+    machine.parameters |= {"archive_mode": "on", "archive_command": command}
+    async with machine.running():
+        await machine.promote(1)
+        files = machine.fill_wal(3)
+        await machine.wait(lambda own: ARCHIVE_ERROR in own.details)
+    machine.crash()
+    # A replica has the same files, but they are marked as archived.
+    (machine.base / "main.hamgr-timeline").unlink()
+    for marker in machine.data.glob("pg_wal/archive_status/*.ready"):
+        marker.rename(marker.with_suffix(".done"))
+    machine.directory("archive")
+    async with machine.running():
+        await machine.promote(2)
+        await machine.wait(lambda _: {*files, "00000002.history"} <= {*os.listdir(archive)})
+
+
+@pytest.mark.parametrize("is_same_image", [False, True])
+@in_event_loop
+async def test_new_database_leaves_s3_alone_until_it_is_restored(
+    machine: BackedUp, is_same_image: bool
+) -> None:
+    image = machine.base / "image"
+    await (await asyncio.create_subprocess_exec("cp", "-a", machine.data, image)).wait()
+    with s3.s3_server(machine.base / "s3", "localhost", "127.0.0.1") as ca_file:
+        machine.secrets |= {"s3_key_file": s3.KEY, "s3_secret_file": s3.SECRET}
+        machine.backup |= dict.fromkeys(machine.secrets, "/key") | {
+            "repository": f"s3://{s3.BUCKET}/crm",
+            "s3_endpoint": f"localhost:{s3.PORT}",
+            "ca_file": str(ca_file),
+        }
+        async with machine.backed_up():
+            await machine.result(TaskKind.LIST, target=machine.insert(1))
+        machine.crash()
+        for path in (*machine.base.glob("main*"), machine.state_file.parent):
+            path.rename(path.with_name(f"lost-{path.name}"))
+        if is_same_image:
+            image.rename(machine.data)
+        async with machine.running():
+            await machine.promote(1)
+            await machine.wait(lambda own: BACKUP_ERROR in own.details)
+            assert BACKUP_NEEDED not in machine.own.details
+            assert await machine.restore(None)
+            assert await machine.restore(None, is_old_site_down=True) == ""
+            assert machine.rows() == [1]
+            await machine.take_needed_backup()
+            assert await machine.job("drill")

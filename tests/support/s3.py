@@ -1,0 +1,53 @@
+"""A real S3 server: SeaweedFS from conda-forge."""
+
+import json
+import shutil
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.integration.install.nodes import wait_for
+from tests.support import certificates
+
+PROGRAM = Path("/opt/hamgr-test/seaweedfs/bin/weed")
+KEY, SECRET, BUCKET, PORT = "test-access-key", "test-secret-key", "backups", 8443
+
+
+@contextmanager
+def s3_server(
+    directory: Path, name: str, address: str, prefix: Sequence[str] = ()
+) -> Iterator[Path]:
+    """Serve the data in `directory`, and yield the CA's certificate. `prefix` enters a network."""
+    if not PROGRAM.exists():
+        assert shutil.which("micromamba"), f"install micromamba, or SeaweedFS as {PROGRAM}"
+        create = ("create", "-qy", "-c", "conda-forge", "-p", str(PROGRAM.parents[1]))
+        subprocess.run(["micromamba", *create, "seaweedfs=4.18"], check=True)
+    (directory / "data").mkdir(parents=True, exist_ok=True)
+    certificates.make_ca(directory)
+    certificates.sign(directory, name)
+    user = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": SECRET}]}
+    (directory / "s3.json").write_text(json.dumps({"identities": [user | {"actions": ["Admin"]}]}))
+    options = (
+        f"server -dir=data -ip={address} -master.volumeSizeLimitMB=256 -volume.max=30 "
+        f"-volume.preStopSeconds=0 -master.telemetry=false -s3 -s3.config=s3.json "
+        f"-s3.port.https={PORT} -s3.cert.file={name}.pem -s3.key.file={name}.key"
+    )
+    ca_file = directory / f"{certificates.CA}.pem"
+
+    def put(path: str) -> bool:
+        login = ("--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{KEY}:{SECRET}")
+        curl = ("curl", "-ksf", "-m20", "--noproxy", "*", "-XPUT", *login)
+        body = ("-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "-d", "x" * ("/" in path))
+        argv = [*prefix, *curl, *body, f"https://{address}:{PORT}/{path}"]
+        return not subprocess.run(argv, capture_output=True, check=False).returncode
+
+    with open(directory / "log", "a") as log:
+        argv = [*prefix, str(PROGRAM), *options.split()]
+        server = subprocess.Popen(argv, cwd=directory, stdout=log, stderr=log)
+    try:
+        wait_for(lambda: [put(BUCKET), put(f"{BUCKET}/probe")][1], "the S3 server")
+        yield ca_file
+    finally:
+        server.kill()
+        server.wait()
