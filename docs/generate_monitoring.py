@@ -85,6 +85,15 @@ PLOTS = (
     ),
     ("ZooKeeper latency", "s", "{{node}}", "hamgr_zookeeper_latency_seconds@"),
     ("Anomalies", "none", "{{signal}}", "sum by (signal) (hamgr_anomalies@)"),
+    *(
+        (title, "s", "{{group}}/{{service}}", f"time() - hamgr_{name}_timestamp_seconds@")
+        for title, name in (
+            ("Age of the oldest recoverable commit", "recoverable_from"),
+            ("Age of the newest recoverable commit", "recoverable_until"),
+            ("Age of the last backup", "last_backup"),
+            ("Age of the last proven restore", "last_proven_restore"),
+        )
+    ),
 )
 
 INTRODUCTION = """\

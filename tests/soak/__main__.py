@@ -21,11 +21,12 @@ from collections import Counter, deque
 from contextlib import suppress
 from pathlib import Path
 
+from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_period, format_time
 from hamgr.replication.model import Mode
 from tests.integration.install import images
-from tests.soak.backups import WithRepositoryHost, wrong_commits
+from tests.soak.backups import FREQUENT_JOBS, WithRepositoryHost, wrong_commits
 from tests.soak.crm import Crm
 from tests.soak.database import Database, Options, running
 from tests.soak.faults import CRM_KINDS, KINDS, Fault, sequence, single
@@ -105,8 +106,13 @@ def check_restores(
     log(f"recoverable: {', '.join(format_period(p.start, p.end) for p in periods)}")
     chosen = rng.choices(periods, [p.end - p.start + 1 for p in periods], k=arguments.restores)
     for target in (*(rng.uniform(p.start, p.end) for p in chosen), *(p.end for p in periods)):
-        rows = database.rows_at(target)
-        wrong = wrong_commits(rows, run.durable_commits(), target)
+        try:
+            rows = database.rows_at(target)
+        except LabError as error:
+            log(str(error))
+            totals.update(("restores", "wrong restores"))
+            continue
+        wrong = wrong_commits(rows, run.commits(), target)
         log(f"restore to {format_time(target)}: rows {len(rows)}  wrong {len(wrong)} {wrong[:3]}")
         totals.update({"restores": 1, "wrong restores": int(bool(wrong))})
 
@@ -162,10 +168,8 @@ def main() -> int:
     arguments = parse_arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Remove the nodes in that case too.
     shutil.rmtree(arguments.logs, ignore_errors=True)
-    faults, options = (
-        choose_faults(arguments),
-        Options(arguments.mode, arguments.timing, alerts=True),
-    )
+    faults, keys = choose_faults(arguments), FREQUENT_JOBS if arguments.restores else ""
+    options = Options(arguments.mode, arguments.timing, keys, alerts=True)
     allowed = [*REPORTED_ONLY, *(["lost"] if arguments.mode is Mode.ASYNCHRONOUS else [])]
     log(f"reported only: {', '.join(allowed)}")
     kind = WithRepositoryHost if arguments.restores else DATABASES[arguments.database]

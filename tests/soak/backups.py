@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from datetime import datetime
 from typing import ClassVar
 
+from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_time
 from hamgr.replication.backups import BACKUP_ERROR, RECOVERABLE_UNTIL, Period
@@ -20,6 +21,9 @@ from tests.support import certificates
 PASSPHRASE, KEY_FILE = "a passphrase for the test", "/etc/hamgr/backup.key"
 TLS = "/etc/pgbackrest-tls"
 COPY = "/var/lib/postgresql/copy"
+RESTORE_S = 900.0
+FREQUENT_JOBS = 'backup.schedule = "every 4m"\nbackup.drill_schedule = "every 9m"\n'
+"""Lets the faults of a soak hit backups and drills."""
 HOST_UNITS = "pgbackrest-server hamgr-backup-host"
 ROWS = "SELECT writer || ' ' || number FROM ledger"
 
@@ -82,10 +86,12 @@ class WithBackups(OperatedCluster):
         return self.sql(self.holder(), ROWS, database=DATABASE)
 
     def rows_at(self, target: float) -> list[str]:
-        """Return the writers' rows in a copy that is restored to a Unix time."""
+        """Return the writers' rows in a copy that is restored to a Unix time. Raises LabError."""
         node = next(each for each in self.others(self.holder()) if each.is_on)
         try:
-            node.run(f"hamgr database restore --to {format_time(target)} --into {COPY}")
+            command = f"hamgr database restore --to {format_time(target)} --into {COPY}"
+            if (result := node.attempt(command, RESTORE_S)).returncode:
+                raise LabError(f"{node}: `{command}` has failed: {result.stderr}")
             psql = f'cd /; runuser -u postgres -- psql -XAt -p 5433 {DATABASE} -c "{ROWS}"'
             return node.run(psql).splitlines()
         finally:

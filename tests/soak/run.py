@@ -119,10 +119,6 @@ class Run:
         commits = (commit for writer in self._writers for commit in writer.commits())
         return [c for c in commits if c.acknowledged > since and c not in self._destroyed]
 
-    def durable_commits(self) -> list[Commit]:
-        """Return the acknowledged commits, except those of which the test destroyed all copies."""
-        return [commit for commit in self.commits() if commit not in self._destroyed]
-
     def outage_s(self, since: Instant) -> float:
         """Return the longest time without an acknowledged write through the VIP."""
         return self._writers[0].longest_gap_s(since)

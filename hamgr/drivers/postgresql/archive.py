@@ -449,7 +449,7 @@ class Archiver:
         is_stalled = time.monotonic() - self._server_progress[1] > STALL_S
         fault = "fails" if has_failed else "makes no progress" if is_stalled else ""
         self._server_error = "; ".join(self._describe(fault if ready else ""))
-        return drops
+        return bool(drops)
 
     def _look_for_backup(self, current: str) -> None:
         """Close the gap if the history file of a later base backup is in pg_wal."""

@@ -20,6 +20,10 @@ BACKUP_TIMELINE = "backup"
 """A timeline with a base backup, which needs no files of earlier timelines."""
 TABLESPACE = "tablespace"
 """The highest OID of a tablespace that a primary has had."""
+CHECKED = "checked"
+"""The Unix time at which a primary last looked for new tablespaces."""
+CREATION = "t"
+"""With a Unix time before the creation of a tablespace: a time after it."""
 ARCHIVED = "a"
 """With a timeline: the offset before which its files are archived, or counted as a gap."""
 CONFLICT = "c"
@@ -55,7 +59,7 @@ class ArchiveState:
         return self._values.get(key, 0)
 
     def by_timeline(self, kind: str) -> dict[int, int]:
-        """Return the values of ARCHIVED or CONFLICT."""
+        """Return the values of ARCHIVED, CONFLICT or CREATION, by the number in their key."""
         pairs = ((key.partition(":"), value) for key, value in self._values.items())
         return {int(number): value for (prefix, _, number), value in pairs if prefix == kind}
 
@@ -74,8 +78,9 @@ class ArchiveState:
             if new := {k: v for k, v in values.items() if v > self[k] and k[:1] != "."}:
                 self._values = self._values | new
                 old = {
-                    f"{ARCHIVED}:{timeline}"
-                    for timeline in sorted(self.by_timeline(ARCHIVED))[:-TIMELINES_MAX]
+                    f"{kind}:{number}"
+                    for kind in (ARCHIVED, CREATION)
+                    for number in sorted(self.by_timeline(kind))[:-TIMELINES_MAX]
                 }
                 self._values = {k: v for k, v in self._values.items() if k not in old}
 

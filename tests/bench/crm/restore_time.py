@@ -10,9 +10,11 @@ from statistics import median
 
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_time
+from hamgr.replication.backups import LAST_PROVEN_RESTORE
 from tests.bench.measurement import LimitCheck, Measurement, Options, Value, values
 from tests.bench.metrics import Figure
 from tests.bench.settings import HAMGR
+from tests.integration.install.nodes import wait_for
 from tests.soak.backups import WithBackups, WithRepositoryHost
 from tests.soak.database import running
 
@@ -33,11 +35,11 @@ until $as psql -p 5434 -c 'CREATE TABLE written ()'; do sleep 0.1; done
 def measure_once(cluster: WithBackups) -> Iterator[Value]:
     """Yield the time of each system."""
     node, writer = cluster.holder(), cluster.write()
-    node.run("hamgr database backup")
     cluster.bulk_load(node)
-    time.sleep(1)
-    target = format_time(time.time()).replace("T", " ").replace("Z", "+00")
-    cluster.wait_recoverable()
+    cluster.wait_written(writer)
+    now = time.time()
+    target = format_time(now).replace("T", " ").replace("Z", "+00")
+    wait_for(lambda: cluster.periods()[-1].end >= now, "the archive")
     began = time.monotonic_ns()
     node.run(f"target='{target}'{_PLAIN}")
     yield Value(METRIC, PEER, (time.monotonic_ns() - began) / SECOND)
@@ -55,6 +57,8 @@ def measure_once(cluster: WithBackups) -> Iterator[Value]:
 def _measure(options: Options) -> Iterator[Value]:
     with running(WithRepositoryHost) as cluster:
         cluster.holder().run(f"cd /; runuser -u postgres -- pgbench -iq -s {SCALE} crm")
+        wait_for(lambda: LAST_PROVEN_RESTORE in cluster.details(), "the end of the first drill")
+        cluster.holder().run("hamgr database backup")  # Each restore ends with another one.
         for _ in range(options.runs or RUNS):
             cluster.wait_healthy()
             yield from measure_once(cluster)

@@ -1,6 +1,7 @@
 """Backups and restores of an installed cluster, with a pgBackRest repository host."""
 
 import os
+import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -123,6 +124,17 @@ def test_gap_of_a_lost_primary_is_closed_from_a_replica(
     cluster.wait_recoverable()
     assert cluster.periods()[-1].start == start
     assert not wrong_commits(cluster.rows_at(target), writer.commits(), target)
+    cluster.assert_nothing_lost(writer)
+
+
+def test_cancelled_restore_changes_nothing(cluster: WithRepositoryHost, writer: Writer) -> None:
+    node = cluster.holder()
+    restore(cluster, moment(cluster, writer), "--no-wait")
+    pids = wait_for(lambda: node.processes("pgbackrest.* restore"), "the restore to begin")
+    node.signal(pids, signal.SIGSTOP)
+    node.run("hamgr operation cancel")
+    assert node.attempt("hamgr operation wait").returncode == 1
+    wait_for(lambda: not node.processes("pgbackrest.* restore"), "the restore to end")
     cluster.assert_nothing_lost(writer)
 
 

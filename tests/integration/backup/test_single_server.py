@@ -1,14 +1,16 @@
 """Tests the worker and the jobs with one real server, pgBackRest, and no agent."""
 
 import asyncio
+import fcntl
 import os
 import shutil
 import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from functools import wraps
+from glob import glob
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +18,17 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.client.backups import new_task
+from hamgr.drivers.postgresql.pgbackrest.settings import DAY, LOCK_FILE
 from hamgr.drivers.replicated.messages import Configure, RunTask
+from hamgr.drivers.replicated.system import run
 from hamgr.model.types import SECOND
+from hamgr.options.times import format_time
 from hamgr.replication.backups import (
     BACKUP_ERROR,
     BACKUP_NEEDED,
+    RECOVERABLE_FROM,
     RECOVERABLE_UNTIL,
+    Task,
     TaskKind,
     TaskResult,
     TaskState,
@@ -76,6 +83,12 @@ class BackedUp(Machine):
             await self.take_needed_backup()
             yield
 
+    @contextmanager
+    def archiving_blocked(self) -> Iterator[None]:
+        with open(self.base / "hamgr-db" / LOCK_FILE) as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+
     async def take_needed_backup(self) -> None:
         await self.wait(lambda own: BACKUP_NEEDED in own.details)
         assert await self.job("backup")
@@ -89,11 +102,14 @@ class BackedUp(Machine):
         return not await (await asyncio.create_subprocess_exec(*argv)).wait()
 
     async def task(self, kind: TaskKind, **fields: Any) -> TaskState:
-        request = RunTask(new_task(kind, **fields), "n1")
+        return await self.finish(new_task(kind, **fields))
+
+    async def finish(self, task: Task) -> TaskState:
+        request = RunTask(task, "n1")
         while True:
             state = await self.worker.call(request, TaskState, WAIT_S)
             if state.error or state.result:
-                print(kind, state.error)  # noqa: T201 - pytest shows this only for a failed test
+                print(task.kind, state.error)  # noqa: T201 - pytest shows it after a failure
                 return state
             await asyncio.sleep(0.1)
 
@@ -208,6 +224,115 @@ async def test_failed_restores_leave_the_database_untouched(machine: BackedUp) -
         assert not [each for each in machine.base.glob("main.hamgr-*") if each.is_dir()]
         file.write_bytes(intact)
         assert await machine.restore(target, backup=older) == ""
+        assert machine.rows() == [1]
+
+
+@in_event_loop
+async def test_latest_does_not_undo_a_restore(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        target, _ = machine.insert(1), machine.insert(2)
+        await machine.result(TaskKind.LIST, target=target)
+        with machine.archiving_blocked():
+            await machine.result(TaskKind.RESTORE, target=target)
+            assert await machine.restore(None)
+        machine.insert(3)
+        await machine.wait(lambda own: BACKUP_NEEDED in own.details)
+        assert await machine.restore(None) == ""
+        assert machine.rows() == [1, 3]
+
+
+@in_event_loop
+async def test_cancelled_restore_leaves_nothing_behind(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        target, _ = machine.insert(1), machine.insert(2)
+        await machine.result(TaskKind.LIST, target=target)
+        task = new_task(TaskKind.RESTORE, target=target)
+        with machine.archiving_blocked():  # This delays the end of the restore.
+            await machine.worker.call(RunTask(task, "n1"), TaskState, WAIT_S)
+            await machine.wait(lambda _: any(machine.base.glob("main.*/postmaster.opts")))
+            assert (await machine.finish(replace(task, kind=TaskKind.CANCEL))).error
+        await machine.wait(lambda _: not any(machine.base.glob("main.*/base")))
+        assert machine.rows() == [1, 2]
+        assert await machine.restore(target) == ""
+        assert machine.rows() == [1]
+
+
+@in_event_loop
+async def test_backups_and_wal_expire_after_the_retention(
+    machine: BackedUp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine.backup["retention"] = 2 * DAY
+    [library] = glob("/usr/lib/*/faketime/libfaketime.so.1")
+    wrapper, program = machine.directory("bin") / "pgbackrest", shutil.which("pgbackrest")
+
+    async def back_up_after(days: int) -> int:
+        wrapper.write_text(f'#!/bin/sh\nLD_PRELOAD={library} FAKETIME=+{days}d exec {program} "$@"')
+        wrapper.chmod(0o755)
+        assert await machine.job("backup", "full")
+        return len((await machine.result(TaskKind.LIST)).backups)
+
+    async with machine.backed_up():
+        monkeypatch.setenv("PATH", str(wrapper.parent), prepend=":")
+        expired, [file] = machine.insert(1), machine.fill_wal(1)
+        assert [await back_up_after(1), await back_up_after(3)] == [2, 1]
+        await machine.wait_recoverable()
+        await machine.wait(lambda own: own.details[RECOVERABLE_FROM] > format_time(expired))
+        assert not any(machine.repository.rglob(f"{file}-*"))
+        assert await machine.restore(expired)
+        assert await machine.restore(None) == ""
+        assert machine.rows() == [1]
+
+
+@in_event_loop
+async def test_other_file_with_the_same_name_is_a_gap(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        with machine.archiving_blocked():
+            [name], after = machine.fill_wal(1), machine.insert(1)
+            other = max(machine.repository.glob("archive/*/*/*/*.zst"))
+            other.with_name(name + other.name[len(name) :]).hardlink_to(other)
+        await machine.take_needed_backup()
+        assert (await machine.result(TaskKind.LIST)).periods[-1].start > after
+        assert await machine.job("drill")
+
+
+@in_event_loop
+async def test_returning_old_site_does_not_archive(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        machine.insert(1)
+    machine.crash()
+    copy = 'cd "$0" && mkdir old && cp -a main* state old'
+    await run("sh", "-c", copy, machine.base)
+    async with machine.running():
+        await machine.promote(2)
+        await machine.wait_recoverable()
+        assert await machine.restore(None) == ""
+        await machine.take_needed_backup()
+    machine.crash()
+    await run("sh", "-c", 'cd "$0" && rm -r main* state && mv old/* .', machine.base)
+    before = set(machine.repository.rglob("*"))
+    async with machine.running():
+        await machine.promote(2)
+        machine.fill_wal(2)
+        await machine.wait(lambda own: BACKUP_ERROR in own.details)
+        assert (await machine.result(TaskKind.LIST)).is_foreign
+        assert BACKUP_NEEDED not in machine.own.details
+        assert set(machine.repository.rglob("*")) == before
+
+
+@in_event_loop
+async def test_period_ends_before_a_new_tablespace(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        await machine.result(TaskKind.LIST, target=machine.insert(1))
+        space = machine.directory("space")
+        machine.query(f"CREATE TABLESPACE s LOCATION '{space}'", "DROP TABLESPACE s")
+        between = machine.insert(2)
+        assert (await machine.task(TaskKind.CHECK)).error
+        await machine.take_needed_backup()
+        listing = await machine.result(TaskKind.LIST)
+        first, second = listing.periods
+        assert first.end < between < second.start
+        assert "tablespace" in await machine.restore(between, backup=listing.backups[0].label)
+        assert await machine.restore(first.end) == ""
         assert machine.rows() == [1]
 
 

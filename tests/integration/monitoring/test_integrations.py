@@ -107,7 +107,8 @@ def test_grafana_queries_return_data(failover: Failover) -> None:
     queries = servers.grafana_queries(failover.web.lab.spec.name)
     del queries["Replication lag"], queries["Transactions"]  # See test_postgresql.py.
     for title, expression in queries.items():
-        if "hamgr_backend_" in expression:  # This cluster has no load balancer.
+        # This cluster has no load balancer and no backups.
+        if "hamgr_backend_" in expression or "_timestamp_seconds" in expression:
             assert servers.query(f"absent({expression})")
         else:
             wait_until(lambda: servers.query(expression), title, 20)  # noqa: B023

@@ -159,6 +159,21 @@ def test_switchover_leaves_no_gap_in_the_archive(cluster: Cluster) -> None:
     assert {*names, f"{names[0][:8]}.history"} <= {*os.listdir(cluster.path(old, ARCHIVE))}
 
 
+def test_new_primary_archives_the_files_of_a_lost_one(cluster: Cluster) -> None:
+    old = cluster.primary()
+    cluster.path(old, HOLD).touch()
+    names = complete_files(cluster, old, 3)
+    cluster.wait(lambda: "archive_command" in error(cluster, old), "a report of the archiver")
+    cluster.wait_writing(cluster.writers[0])
+    hold = cluster.path(old, HOLD)
+    cluster.lab.crash(old)
+    hold.unlink()
+    new = cluster.primary(other_than=old)
+    complete_files(cluster, new, 3)  # These checkpoints must not remove the copies.
+    archive = cluster.path(new, ARCHIVE)
+    cluster.wait(lambda: {*names} <= {*os.listdir(archive)}, "a complete archive")
+
+
 def test_replica_that_has_missed_removed_wal_is_cloned(cluster: Cluster) -> None:
     primary, replica = cluster.primary(), cluster.replicas()[0]
     retention = "SELECT setting FROM pg_settings WHERE name = 'max_slot_wal_keep_size'"

@@ -1,4 +1,4 @@
-"""Derives the recoverable periods from the contents of the repository alone.
+"""Derives the recoverable periods from the contents of the repository.
 
 A backup reaches as far as the archive has every WAL file after it. Its recovery follows promotions,
 but no later restore, so a time always means the database as it was at that time. A period ends
@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.drivers.postgresql.archive_state import CONFLICT, CREATION, ArchiveState
 from hamgr.drivers.postgresql.pgbackrest.repository import BackupInfo, Repository, Stanza, execute
 from hamgr.drivers.postgresql.programs import parse_lsn
 from hamgr.drivers.postgresql.timelines import Lineage, history_name, timeline_of
@@ -51,12 +52,15 @@ class Chain(NamedTuple):
     """The offset of the first missing file."""
     last_commit: Commit | None
     """The last commit after the end of the backup."""
+    limit: float = math.inf
+    """The Unix time after which the WAL may create a tablespace, which a recovery refuses."""
 
     @property
     def period(self) -> Period | None:
         """The times to which the backup can be recovered. pgBackRest rounds its times down."""
         start = self.backup.timestamp.stop + 1
         end = math.ceil(self.last_commit.time) - 1 if self.last_commit else 0
+        end = int(min(end, self.limit))
         return Period(start, end) if start <= end else None
 
 
@@ -71,9 +75,8 @@ def merge_periods(chains: Iterable[Chain]) -> tuple[Period, ...]:
     return tuple(merged)
 
 
-def choose(chains: Iterable[Chain], target: float | None, label: str = "") -> Chain:
-    """Return the chain for a time, or with None for the last commit. Raises ServerError."""
-    usable = [each for each in chains if each.period and label in ("", each.backup.label)]
+def _choose(chains: Iterable[Chain], target: float | None, label: str) -> Chain:
+    usable = [each for each in chains if each.period]
     if not (periods := merge_periods(usable)):
         raise ServerError(
             f"the repository has no backup {label}".strip()
@@ -160,19 +163,57 @@ class Catalog:
             self._lineages[timeline] = Lineage.parse(timeline, text)
         return self._lineages[timeline]
 
-    async def chains(self, conflicts: Mapping[int, int]) -> list[Chain]:
+    async def choose(
+        self, state: ArchiveState, target: float | None, label: str = "", last_restore: int = 0
+    ) -> Chain:
+        """Return the chain for a time, or with None for the last commit of the present data.
+
+        `label` selects a backup. `last_restore` is that of the local data's lineage.
+        """
+
+        async def candidates(along: Lineage | None = None) -> list[Chain]:
+            chains = await self.chains(state, along)
+            if label:  # The limit is an estimate, so the operator may try beyond it.
+                chains = [c._replace(limit=math.inf) for c in chains if c.backup.label == label]
+            return chains
+
+        chain = _choose(await candidates(), target, label)
+        if target is not None:
+            return chain
+        assert chain.period is not None
+        remedy = f"give a time up to {format_time(chain.period.end)}"
+        newest = await self.lineage(max(self.timelines))
+        if chain.lineage.last_restore < (restored := max(newest.last_restore, last_restore)):
+            continued = [
+                each
+                for each in await candidates(along=newest)
+                if each.last_commit and newest.timeline_at(each.last_commit.offset) >= restored
+            ]
+            if not continued:
+                raise ServerError(
+                    "the repository has no commit since the last restore; wait for the next "
+                    f"backup, or for the replaced data {remedy}"
+                )
+            chain = _choose(continued, None, label)
+        if chain.last_commit and chain.last_commit.time > chain.limit:
+            raise ServerError(f"a tablespace is newer than the last backup; take one, or {remedy}")
+        return chain
+
+    async def chains(self, state: ArchiveState, along: Lineage | None = None) -> list[Chain]:
         """Return the chain of each backup that has its own WAL, oldest first.
 
-        `conflicts` has, for some timelines, the offset before which their files must not be used.
+        With `along`, the chains follow that lineage through its restores. Their periods then
+        include discarded times.
         """
         while True:
             with suppress(_DamagedFileError):
-                return await self._chains(conflicts)
+                return await self._chains(state, along)
 
     def _is_usable(self, name: str) -> bool:
         return name in self.segments and name not in self._damaged
 
-    async def _chains(self, conflicts: Mapping[int, int]) -> list[Chain]:
+    async def _chains(self, state: ArchiveState, along: Lineage | None) -> list[Chain]:
+        conflicts, creations = state.by_timeline(CONFLICT), state.by_timeline(CREATION)
         chains: list[Chain] = []
         known: dict[tuple[int, int], int] = {}
         for backup in reversed(self.backups):
@@ -180,14 +221,16 @@ class Catalog:
             if not (self._is_usable(name) and backup.lsn.start and backup.lsn.stop):
                 continue
             start, stop = parse_lsn(backup.lsn.start), parse_lsn(backup.lsn.stop)
-            if (lineage := await self._continuation(timeline_of(name), stop)) is None:
+            lineage = along or await self._continuation(timeline_of(name), stop)
+            if lineage is None or lineage.timeline_at(stop - 1) != timeline_of(name):
                 continue
             if not self._segment_bytes:
                 await self._commit_in(name)
             end = await self._first_missing(lineage, start, conflicts, known)
             if end >= stop:
                 commit = await self._last_commit(lineage, stop, end)
-                chains.insert(0, Chain(backup, lineage, end, commit))
+                later = (at for at, after in creations.items() if backup.timestamp.start < after)
+                chains.insert(0, Chain(backup, lineage, end, commit, min(later, default=math.inf)))
         return chains
 
     async def _continuation(self, timeline: int, end: int) -> Lineage | None:

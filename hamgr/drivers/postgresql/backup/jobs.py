@@ -13,9 +13,9 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
-from hamgr.drivers.postgresql.archive_state import CONFLICT, GAP, ArchiveState
+from hamgr.drivers.postgresql.archive_state import GAP, ArchiveState
 from hamgr.drivers.postgresql.backup import host, scratch
-from hamgr.drivers.postgresql.backup.catalog import Catalog, choose
+from hamgr.drivers.postgresql.backup.catalog import Catalog
 from hamgr.drivers.postgresql.backup.monitor import FINISHED_FILE, archive_commit
 from hamgr.drivers.postgresql.backup.recovery import Recovery
 from hamgr.drivers.postgresql.configuration import Configuration
@@ -104,7 +104,7 @@ async def drill(files: Configuration, state: ArchiveState, progress: Progress) -
             raise ServerError("the restored database lacks a new commit; take a full backup")
 
     catalog = await Catalog.read(files.repository(), layout.bin)
-    chain = choose(await catalog.chains(state.by_timeline(CONFLICT)), target)
+    chain = await catalog.choose(state, target)
     with scratch.directory(files) as directory:
         await Recovery(files, catalog, chain, target).run_within(directory, progress, examine)
     return (

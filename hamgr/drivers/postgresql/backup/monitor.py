@@ -6,6 +6,7 @@ it. Missing files are replaced from pg_wal. If that is impossible, a new backup 
 
 import asyncio
 import logging
+import math
 import time
 from contextlib import closing, suppress
 from pathlib import Path
@@ -16,6 +17,7 @@ from hamgr.drivers.postgresql import archive_state as keys
 from hamgr.drivers.postgresql import segments
 from hamgr.drivers.postgresql.archive import Archiver
 from hamgr.drivers.postgresql.backup.catalog import Catalog, Chain, merge_periods
+from hamgr.drivers.postgresql.backup.tablespaces import TablespaceWatch
 from hamgr.drivers.postgresql.configuration import Configuration
 from hamgr.drivers.postgresql.pgbackrest.repository import OTHER_CONTENT, ProgramError, Repository
 from hamgr.drivers.postgresql.pgbackrest.settings import PERMIT_FILE
@@ -80,6 +82,7 @@ class BackupMonitor:
     def _reset(self) -> None:
         self._catalog: Catalog | None = None
         self._period: Period | None = None
+        self.tablespaces = TablespaceWatch(self._files.layout.data, self._state)
         self._error, self._needs_backup, self._last_backup = "", False, 0
         self._verified_file, self._listed_at = "", 0.0
         self._began = self._advanced_at = time.monotonic()
@@ -147,6 +150,7 @@ class BackupMonitor:
         files, repository = self._files, self._files.repository()
         await self._wait_for_replica(session)
         primary = await self.read_primary(session)
+        await self.tablespaces.check(session)
         catalog = await self._read_catalog(repository)
         if await self.is_foreign(catalog, primary):
             self.forbid_archiving()
@@ -162,15 +166,13 @@ class BackupMonitor:
         has_copied = await self._copy_missing(catalog, primary)
         self._state.own[keys.HAS_COPIED] = 1
         await self._unblock_archiver(session, repository, primary)
-        await self._note_tablespaces(session)
         await archive_commit(session, self._wal, ARCHIVE_WAIT_S)
         size = primary.segment_bytes
         waiting = filter(WAL_FILE.fullmatch, await run_blocking(self._spool.ready))
         archived = min((primary.offset, *(wal_file_offset(name, size) for name in waiting)))
         await catalog.refresh("" if has_copied else self._verified_file)
-        self._conclude(
-            await catalog.chains(self._state.by_timeline(keys.CONFLICT)), primary, archived
-        )
+        await self.tablespaces.check(session)
+        self._conclude(await catalog.chains(self._state), primary, archived)
 
     def _conclude(self, chains: list[Chain], primary: Primary, archived: int) -> None:
         """Decide whether a backup reaches the offset up to which the server has archived."""
@@ -180,7 +182,7 @@ class BackupMonitor:
         if period != self._period:
             self._period, self._advanced_at = period, time.monotonic()
         self._last_backup = chains[-1].backup.timestamp.stop if chains else 0
-        self._needs_backup = not current or self._state.has_gap
+        self._needs_backup = all(c.limit < math.inf for c in current) or self._state.has_gap
         self._error = self._verified_file = ""
         if not chains:
             self._error = "the repository has no usable backup yet; hamgr takes one"
@@ -295,10 +297,3 @@ class BackupMonitor:
                     self._state.merge({f"{keys.CONFLICT}:{timeline_of(name)}": end})
                 await run_blocking(self._state.save)
             self._spool.mark_done([name])
-
-    async def _note_tablespaces(self, session: Session) -> None:
-        """Request a backup after CREATE TABLESPACE, which `recovery.Recovery` does not replay."""
-        [(newest,)] = await session.query("SELECT max(oid)::bigint FROM pg_tablespace")
-        if newest > self._state[keys.TABLESPACE] > 0:
-            self._state.note_gap()
-        self._state.merge({keys.TABLESPACE: newest})

@@ -8,15 +8,16 @@ from pathlib import Path
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.postgresql import programs, rebuild, volumes
-from hamgr.drivers.postgresql.archive_state import CONFLICT, HAS_COPIED, ArchiveState
+from hamgr.drivers.postgresql.archive_state import HAS_COPIED, ArchiveState
 from hamgr.drivers.postgresql.backup import recovery as recoveries
-from hamgr.drivers.postgresql.backup.catalog import Catalog, choose, describe, merge_periods
+from hamgr.drivers.postgresql.backup.catalog import Catalog, describe, merge_periods
 from hamgr.drivers.postgresql.backup.monitor import ARCHIVE_WAIT_S, BackupMonitor, archive_commit
 from hamgr.drivers.postgresql.backup.recovery import AUTO_FILE, SAVED_AUTO_FILE, Recovery
 from hamgr.drivers.postgresql.configuration import Configuration
 from hamgr.drivers.postgresql.pgbackrest.repository import Progress
 from hamgr.drivers.postgresql.repairs import Repairs
 from hamgr.drivers.postgresql.session import Session
+from hamgr.drivers.postgresql.timelines import Lineage, timeline_of
 from hamgr.drivers.postgresql.volumes import WAL, Inventory
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.files import make_directory, sync_directory, write_file
@@ -50,7 +51,7 @@ class PostgresBackups:
             catalog, chains, listed = recovery.catalog, [recovery.chain], [recovery.chain.backup]
         else:
             catalog = await self._read_catalog(task)
-            chains = await catalog.chains(self._state.by_timeline(CONFLICT))
+            chains = await catalog.chains(self._state)
             listed = catalog.backups[-LISTED_MAX:]
         return TaskResult(
             backups=tuple(map(describe, listed)),
@@ -86,6 +87,7 @@ class PostgresBackups:
         if self._state.own.get(HAS_COPIED):
             with suppress(ServerError), closing(Session(self._files.local_conninfo)) as session:
                 await archive_commit(session, self._layout.data / WAL, ARCHIVE_WAIT_S)
+                await self._monitor.tablespaces.check(session)
 
     async def _read_catalog(self, task: Task) -> Catalog:
         repository = self._files.repository()
@@ -97,8 +99,16 @@ class PostgresBackups:
 
     async def _prepare(self, task: Task) -> Recovery:
         catalog = await self._read_catalog(task)
-        chains = await catalog.chains(self._state.by_timeline(CONFLICT))
-        return Recovery(self._files, catalog, choose(chains, task.target, task.backup), task.target)
+        restored = await run_blocking(self._last_restore)
+        chain = await catalog.choose(self._state, task.target, task.backup, restored)
+        return Recovery(self._files, catalog, chain, task.target)
+
+    def _last_restore(self) -> int:
+        """The local data may come from a restore that has not reached the repository yet."""
+        wal = self._layout.data / WAL
+        with suppress(OSError, ValueError):
+            return Lineage.read(wal, timeline_of(max(wal.glob("*.history")).name)).last_restore
+        return 0
 
     async def _is_foreign(self, catalog: Catalog) -> bool:
         try:
