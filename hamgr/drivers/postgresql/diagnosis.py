@@ -1,6 +1,5 @@
 """Finds evidence that a replica can never stream from its source (rule R8)."""
 
-import re
 from typing import NamedTuple
 
 from hamgr.adapters.process.worker_server import run_blocking
@@ -10,10 +9,10 @@ from hamgr.drivers.postgresql.programs import (
     WAL_FILE,
     ControlData,
     format_lsn,
-    parse_lsn,
     wal_file_offset,
 )
 from hamgr.drivers.postgresql.session import Session
+from hamgr.drivers.postgresql.timelines import Lineage
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.replication.model import Observation
 
@@ -47,9 +46,9 @@ async def read_log(source: Session, segment_bytes: int) -> SourceLog | None:
     )
     if not history and int(timeline, 16) > 1:
         raise ServerError(f"the primary lacks pg_wal/{timeline}.history; restore it")
-    entries = re.findall(r"(?m)^(\d+)\t(\S+)", history.decode(errors="replace"))
+    lineage = Lineage.parse(int(timeline, 16), history.decode(errors="replace"))
     offsets = (wal_file_offset(name, segment_bytes) for name in names if WAL_FILE.fullmatch(name))
-    ends = {int(number): parse_lsn(end) for number, end in entries}
+    ends = dict(zip(lineage.timelines, lineage.starts[1:], strict=False))
     return SourceLog(min(offsets, default=0), int(timeline, 16), ends)
 
 

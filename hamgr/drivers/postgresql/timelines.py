@@ -2,6 +2,7 @@
 
 import re
 from bisect import bisect_right
+from itertools import accumulate
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,7 +28,10 @@ class Lineage(NamedTuple):
         entries = _ENTRY.findall(history)
         timelines = (*(int(parent) for parent, _, _ in entries), timeline)
         restores = (timelines[i] for i, each in enumerate(entries, 1) if each[2] != _PROMOTION)
-        starts = (0, *(parse_lsn(offset) for _, offset, _ in entries))
+        # A recovery that stops before a promotion still lists that promotion's timeline as an
+        # ancestor, so the offsets can decrease. Such a timeline contributes no WAL.
+        ends = accumulate((parse_lsn(offset) for _, offset, _ in reversed(entries)), min)
+        starts = (0, *sorted(ends))
         return cls(timelines, starts, max(restores, default=0))
 
     @classmethod

@@ -9,6 +9,7 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.postgresql import programs
 from hamgr.drivers.postgresql.layout import Layout
 from hamgr.drivers.postgresql.programs import WAL_FILE, ControlData, format_lsn, parse_lsn
+from hamgr.drivers.postgresql.timelines import Lineage
 from hamgr.drivers.replicated.system import ServerError, run
 
 _TAILS = (1 << 16, 1 << 22, 1 << 30)
@@ -75,7 +76,7 @@ def _file_names(layout: Layout) -> list[str]:
 def _timeline_start(layout: Layout, timeline: int) -> int:
     """Return the offset at which a timeline began, which is the last entry of its history file."""
     text = (layout.data / f"pg_wal/{timeline:08X}.history").read_text() if timeline > 1 else ""
-    return max(map(parse_lsn, re.findall(r"(?m)^\d+\t(\S+)", text)), default=0)
+    return Lineage.parse(timeline, text).starts[-1]
 
 
 def _extent(names: list[str], timeline: int, start: int, size: int) -> tuple[int, int]:

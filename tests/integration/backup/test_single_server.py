@@ -190,6 +190,25 @@ async def test_a_time_means_the_database_as_it_was_then(machine: BackedUp) -> No
 
 
 @in_event_loop
+async def test_backups_work_after_a_restore_to_before_several_promotions(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        target, _ = machine.insert(1), machine.insert(2)
+        machine.query("SELECT pg_logical_emit_message(true, '', repeat('x', 60 << 20))")
+        for epoch in (2, 3, 4):
+            machine.crash()
+            await machine.promote(epoch)
+        await machine.wait_recoverable()
+        assert await machine.restore(target) == ""
+        await machine.take_needed_backup()
+        target, _ = machine.insert(3), machine.insert(4)
+        machine.crash()
+        await machine.promote(5)
+        await machine.wait_recoverable()
+        assert await machine.restore(target) == ""
+        assert machine.rows() == [1, 3]
+
+
+@in_event_loop
 async def test_failed_restores_leave_the_database_untouched(machine: BackedUp) -> None:
     async with machine.backed_up():
         assert await machine.job("drill")
