@@ -40,7 +40,7 @@ def new_task(kind: TaskKind, **fields: Any) -> Task:
 
 
 def send(database: Database, node: NodeName, task: Task) -> TaskState:
-    """Send a task to a member, and return its state."""
+    """Send a task to a member, and return its state, which has an origin."""
     request = {"do": "database", "group": database.group, "service": database.service}
     request |= {"operation": task.as_operation(), "node": node}
     try:
@@ -50,9 +50,12 @@ def send(database: Database, node: NodeName, task: Task) -> TaskState:
             raise DatabaseError(f"{node} does not answer") from None
         raise
     try:
-        return json.decode(answer, type=TaskState)
+        state = json.decode(answer, type=TaskState)
     except DecodeError:  # The agent has refused the task.
         raise DatabaseError(answer) from None
+    if state.origin is None:
+        raise DatabaseError(state.error)
+    return state
 
 
 def complete(
@@ -73,4 +76,5 @@ def complete(
         with suppress(DatabaseError, AgentDown, AgentRefused):
             send(database, node, Task(kind=TaskKind.CANCEL, id=task.id))
         raise
+    assert state.origin is not None
     return state.result, state.origin

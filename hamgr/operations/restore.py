@@ -26,6 +26,8 @@ from hamgr.status.jobs import job_rows
 
 SILENCE_S = 60.0
 """How long the restoring node may not answer."""
+_ASK_ORIGIN = Task(kind=TaskKind.POLL, id="")
+"""The reply about an unknown task has an error and the origin."""
 
 
 class RestoreDatabase(Procedure, frozen=True):
@@ -62,12 +64,14 @@ class RestoreDatabase(Procedure, frozen=True):
             is_old_site_down=self.is_old_site_down,
             backup=self.backup,
         )
+        run.remember("unchanged", lambda: self._require_unchanged(run))
         run.step(
             f"restoring on {self.node}, beside the present data", lambda: self._restore(run, task)
         )
-        run.wait("promoting the restored database", self._missing_primary)
+        run.step("promoting the restored database", lambda: self._require_replaced(run))
         run.step("rebuilding the replicas", lambda: self._wait(run, self._missing_replica))
         run.step("taking a new backup", lambda: self._wait(run, self._missing_backup))
+        self._require_replaced(run)  # The first check may have asked an outdated primary.
         point = "the last archived commit" if self.target is None else format_time(self.target)
         text = f"{self.group}/{self.service} is at {point}; `hamgr doctor` lists the replaced data"
         if absent := [
@@ -82,9 +86,33 @@ class RestoreDatabase(Procedure, frozen=True):
             state = self._finish(run, Task(kind=TaskKind.CANCEL, id=self.task), silence_s=0)
         except OperationError:
             return "see `hamgr database status`, and repeat the command"
-        if state.origin != self.origin:
+        if state.origin != self.origin and "unchanged" in run.checkpoint.results:
             return "the data has been replaced; hamgr keeps trying the remaining steps"
         return "the restore has not taken effect"
+
+    def _require_unchanged(self, run: Execution) -> None:
+        """Later steps take any new origin for the result of this restore."""
+        if self._finish(run, _ASK_ORIGIN, SILENCE_S).origin != self.origin:
+            raise OperationError("another restore has replaced the data; repeat the command")
+
+    def _require_replaced(self, run: Execution) -> None:
+        """Wait for a primary. After an interruption, it may have the old data (rule R14)."""
+        database = Database(run.run_dir, self.group, self.service)
+
+        def obstacle(inputs: StatusInputs) -> str:
+            if (primary := self._primary(inputs)) is None:
+                return "the database has no primary"
+            try:
+                state = backups.send(database, primary.node, _ASK_ORIGIN)
+            except (DatabaseError, AgentDown, AgentRefused) as error:
+                return str(error)
+            if state.origin == self.origin:
+                raise OperationError(
+                    f"{primary.node} was promoted with the former data; repeat the command"
+                )
+            return ""
+
+        run.require(obstacle)
 
     def _restore(self, run: Execution, task: Task) -> None:
         state = self._finish(run, task, SILENCE_S)
@@ -116,9 +144,6 @@ class RestoreDatabase(Procedure, frozen=True):
             if remaining in seen:
                 raise OperationError(f"no progress for {run.timeout_s:g} s: {remaining}")
             seen.add(remaining)
-
-    def _missing_primary(self, inputs: StatusInputs) -> str:
-        return "" if self._primary(inputs) else "the database has no primary"
 
     def _missing_replica(self, inputs: StatusInputs) -> str:
         for member in self._members(inputs):

@@ -91,5 +91,5 @@ class TaskState(Struct, frozen=True, kw_only=True):
     progress: str = ""
     error: str = ""
     result: TaskResult | None = None
-    origin: Ballot = NO_BALLOT
-    """The origin of the database, as far as the member knows (rule R14)."""
+    origin: Ballot | None = None
+    """The origin that the member knows (rule R14), or None if it could not accept the task."""
