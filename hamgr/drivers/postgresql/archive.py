@@ -436,12 +436,16 @@ class Archiver:
                 cause = f"{len(waiting)} WAL files exceed archive_budget, and are dropped"
                 await run_blocking(lambda: self._note_gap(cause))
                 await run_blocking(lambda: self.spool.mark_done(waiting))
+                waiting = []
             self._completed[timeline] = wal_file_offset(current, size)
             await run_blocking(self._note_progress)
         if state.own.get(keys.HAS_COPIED) or not self._has_repository or drops:
             firsts = (span.start for span in self._inherited().values())
             own = (wal_file_offset(name, size) for name in (current, *waiting))
             state.own[keys.KEEP_FROM] = state.keep_from = min((*firsts, *own))
+        if state.keep_from and (limit := wal_file_offset(current, size) - self._budget) > 0:
+            # The members' slots must not retain more than the budget either.
+            state.own[keys.KEEP_FROM] = state.keep_from = max(state.keep_from, int(limit))
         if (state.has_gap or self._inherited()) and not self._has_repository:
             await run_blocking(lambda: self._look_for_backup(current))
         if (progress := (timeline, archived, bool(ready))) != self._server_progress[0]:
