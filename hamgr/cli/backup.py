@@ -218,7 +218,7 @@ def _start_copy(target: Database, task: Task, as_json: bool) -> None:
     stop = ("--property=KillMode=mixed", "--property=KillSignal=SIGINT")
     client = ("runuser", "-u", copy.user, "--", *copy.client_command)
     error, deadline = (
-        _error_of((*start, *stop, *copy.start_command)),
+        _error_of((*start, *stop, "--", *copy.start_command)),
         time.monotonic() + COPY_START_S,
     )
     # Another server may answer on that port, so only the copy's own PID file is evidence.

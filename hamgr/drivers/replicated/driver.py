@@ -216,6 +216,9 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
             if operation.startswith("{"):  # See `DatabaseCommand.operation`.
                 task = RunTask(json.decode(operation, type=Task), node)
                 state = await self._workers[key].call(task, TaskState, TASK_TIMEOUT_S)
+                if state.result is not None:  # The unprivileged worker must not choose the user.
+                    user = self._unit(self.services[key]).profile.user
+                    state = replace(state, result=replace(state.result, user=user))
                 return json.encode(state).decode()
             request = Operate(Operation(operation), node)
             return await self._workers[key].call(request, str, OPERATE_TIMEOUT_S)

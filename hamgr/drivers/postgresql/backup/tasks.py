@@ -19,6 +19,7 @@ from hamgr.drivers.postgresql.repairs import Repairs
 from hamgr.drivers.postgresql.session import Session
 from hamgr.drivers.postgresql.timelines import Lineage, timeline_of
 from hamgr.drivers.postgresql.volumes import WAL, Inventory
+from hamgr.drivers.replicated.server_thread import ServerThread
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.files import make_directory, sync_directory, write_file
 from hamgr.replication.backups import Task, TaskKind, TaskResult
@@ -36,6 +37,7 @@ class PostgresBackups:
     ) -> None:
         self._files, self._layout, self._state = files, files.layout, state
         self._monitor, self._repairs = monitor, repairs
+        self._copy_thread: ServerThread | None = None
 
     def staging_reserved(self) -> AbstractContextManager[None]:
         """Keep repairs from using the staging area."""
@@ -44,7 +46,9 @@ class PostgresBackups:
     async def execute(self, task: Task, progress: Progress) -> TaskResult:
         """Execute a task that leaves the database alone. Raises ServerError or OSError."""
         if task.kind is TaskKind.COPY:
-            return await self._copy(task, progress)
+            # The copy's disk may hang, which must not delay the observation of the database.
+            self._copy_thread = self._copy_thread or ServerThread()
+            return await self._copy_thread.run(self._copy(task, progress))
         if task.kind is TaskKind.CHECK:
             recovery = await self._prepare(task)
             await self._plan(recovery)
@@ -177,7 +181,6 @@ class PostgresBackups:
             (data / "postgresql.conf").rename(data / "postgresql.conf.restored")
         address = {"port": task.port, "unix_socket_directories": layout.sockets}
         return TaskResult(
-            user=user,
             start_command=recoveries.configure_server(
                 files, directory, data, {**recovery.parameters, **address}
             ),
