@@ -87,7 +87,12 @@ def test_first_backup_is_taken_and_proven_without_a_command(cluster: WithReposit
 def test_restore_without_a_member_and_a_second_restore_that_undoes_it(
     cluster: WithRepositoryHost, writer: Writer
 ) -> None:
-    early, late = moment(cluster, writer), moment(cluster, writer)
+    early = moment(cluster, writer)
+    # The restored timeline then begins before its parent.
+    cluster.sql(cluster.holder(), *["SELECT pg_current_xact_id(), pg_switch_wal()"] * 20)
+    cluster.holder().run("hamgr switchover crm --yes")
+    late = moment(cluster, writer)
+    cluster.wait_recoverable()
     absent, commits = cluster.others(cluster.holder())[0], writer.commits()
     absent.power_off()
     restore(cluster, early)
