@@ -83,6 +83,7 @@ def test_json_schema() -> None:
             for name in ("n1", "n2", "n3")
         ],
         "problems": [],
+        "jobs": [],
         "health": "healthy",
         "notes": [],
         "counters": {},
