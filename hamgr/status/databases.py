@@ -9,7 +9,7 @@ from hamgr.control import AgentStatus
 from hamgr.model.types import GroupName
 from hamgr.replication.backups import BACKUP_ERROR, RECOVERABLE_UNTIL
 from hamgr.replication.model import State
-from hamgr.replication.summary import LAST_FLUSH, Summary
+from hamgr.replication.summary import LAST_FLUSH, PENDING_RESTART, WRITE_ERROR, Summary
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import (
     GroupRow,
@@ -32,6 +32,13 @@ def database_problems(agent: AgentStatus, group: GroupName) -> Iterator[Problem]
         if summary.obstacle:
             message = no_candidate_message(group, service, summary)
             yield failed(ProblemCode.NO_SAFE_CANDIDATE, f"{group}/{service}", message)
+
+
+def database_notes(group: GroupRow) -> Iterator[str]:
+    """Yield a note for each database with parameters that take effect only after a restart."""
+    for name in sorted({row.name for row in group.services if row.details.get(PENDING_RESTART)}):
+        subject = f"{group.name}/{name}"
+        yield f"{subject} has a pending restart; run `hamgr database restart {subject} --pending`"
 
 
 def no_candidate_message(group: GroupName, service: str, summary: Summary) -> str:
@@ -77,6 +84,9 @@ def _commits(
     subject: str, agent: AgentStatus, row: ServiceRow, *, is_only_primary: bool
 ) -> Requirement:
     code, flushed_at = ProblemCode.NOT_COMMITTING, row.details.get(LAST_FLUSH)
+    if error := row.details.get(WRITE_ERROR):
+        text = f"the primary of {subject} on {row.node} refuses writes: {error}"
+        return failed(code, subject, text)
     text = f"the primary of {subject} on {row.node} has not proven that it can commit"
     if not isinstance(flushed_at, int):
         return unverified(code, subject, text)

@@ -21,6 +21,7 @@ from hamgr.status import peers
 from hamgr.status.agents import agent_findings, agent_notes
 from hamgr.status.checks import check_notes, check_problems
 from hamgr.status.codes import DESCRIPTIONS
+from hamgr.status.databases import database_notes
 from hamgr.status.datagrams import drop_notes, heartbeat_port_problems
 from hamgr.status.formatting import format_duration
 from hamgr.status.group_problems import group_notes, group_problems
@@ -86,6 +87,7 @@ def find_notes(
     if agent is not None and agent.snapshot is not None:
         for group in groups:
             yield from group_notes(inputs, group)
+            yield from database_notes(group)
         yield from agent_notes(inputs)
         yield from check_notes(inputs)
         yield from drop_notes(agent)

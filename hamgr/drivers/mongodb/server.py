@@ -36,7 +36,7 @@ from hamgr.files import make_directory, write_file
 from hamgr.model.types import MILLISECOND, NodeName
 from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
 from hamgr.replication.membership import Observation, Phase, Report
-from hamgr.replication.summary import ERROR, TRANSACTIONS
+from hamgr.replication.summary import CONNECTIONS_EXHAUSTED, ERROR, TRANSACTIONS, WARNING
 
 Document = dict[str, Any]
 Client = pymongo.MongoClient[Document]
@@ -520,7 +520,10 @@ class MongodbServer(Server):
         if own is not primary and "optimeDate" in own and "optimeDate" in primary:
             lag = primary["optimeDate"] - own["optimeDate"]
             details["lag_s"] = str(max(0, int(lag.total_seconds())))
-        operations = command(client, "serverStatus")["opcounters"]
+        statistics = command(client, "serverStatus")
+        if statistics["connections"]["available"] <= 0:
+            details[WARNING] = CONNECTIONS_EXHAUSTED
+        operations = statistics["opcounters"]
         details[TRANSACTIONS] = str(sum(operations[name] for name in _COUNTED_OPERATIONS))
         is_verifying = self._tls.mode == VERIFYING and self.has_argument(self._tls.marker)
         if self.settings.tls is None and not is_verifying:

@@ -32,7 +32,7 @@ from hamgr.options.values import Scalar
 from hamgr.replication import transactions
 from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
 from hamgr.replication.membership import Observation, Phase, Report
-from hamgr.replication.summary import ERROR, TRANSACTIONS
+from hamgr.replication.summary import CONNECTIONS_EXHAUSTED, ERROR, TRANSACTIONS, WARNING
 
 JOIN_S = 180.0
 """The timeout of statements that wait for the group. The server gives up a join after a minute."""
@@ -64,6 +64,11 @@ SELECT @@gtid_executed, @@server_uuid, @@super_read_only,
   (SELECT MAX(group_name) FROM performance_schema.replication_connection_status),
   (SELECT MAX(view_id) FROM performance_schema.replication_group_member_stats
    WHERE member_id = @@server_uuid)
+"""
+# The asking session has the extra connection that the server reserves for an administrator.
+_IS_FULL = """
+SELECT variable_value > @@max_connections FROM performance_schema.global_status
+WHERE variable_name = 'Threads_connected'
 """
 _MEMBERS = """
 SELECT member_id, member_state, member_role, member_host, member_port
@@ -476,11 +481,13 @@ class MysqlServer(Server):
                 session.query(f"ALTER USER {DATABASE_USER}@localhost ACCOUNT UNLOCK")
 
     def measure(self) -> dict[str, str]:
-        """Return the lag, the number of transactions, and whether verification is missing."""
+        """Return the lag, the number of transactions, and the server's problems."""
         with self._session(QUERY_S) as session:
             is_open = session.value(_STACK) == _XCOM
             problems = (self._tls(session).problem(), _OPEN_PORT if is_open else "")
             details = {ERROR: "; ".join(filter(None, problems))} if any(problems) else {}
+            if session.value(_IS_FULL):
+                details[WARNING] = CONNECTIONS_EXHAUSTED
             for lag, proposed in session.query(_QUEUE):
                 details |= {"lag_transactions": str(lag), TRANSACTIONS: str(proposed)}
         return details

@@ -8,10 +8,11 @@ from contextlib import suppress
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.postgresql import diagnosis, volumes
+from hamgr.drivers.postgresql.admission import Refusals, find_refusals
 from hamgr.drivers.postgresql.archive import Archiver
 from hamgr.drivers.postgresql.configuration import REPLICATION_USER, Configuration, password
 from hamgr.drivers.postgresql.programs import LIMITS, format_lsn
-from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, Row, Session
+from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, READ_WRITE, Row, Session
 from hamgr.drivers.postgresql.settings import MANAGED_PARAMETERS, SAFE_COMMIT_LEVELS, replica_name
 from hamgr.drivers.replicated.system import ServerError, run
 from hamgr.model.types import NodeName
@@ -56,6 +57,7 @@ class PeriodicWork:
         self.config_error = ""
         """An error in the configuration files, or a setting with which a failover loses commits."""
         self.slot_warning = ""
+        self.refusals = Refusals()
         self.certificates: dict[str, str] = {}
         """The expiry time (ISO 8601) of the server's certificate by path; "" if unreadable."""
         self.reload_error = ""
@@ -65,7 +67,8 @@ class PeriodicWork:
         self.offsets: dict[NodeName, int] = {}
         """The offset that each other member has reported."""
         self._configuration, self._conninfo = configuration, local_conninfo
-        self._session = Session(local_conninfo)
+        # This session must see the default that clients get.
+        self._session = Session(local_conninfo.replace(READ_WRITE, ""))
         self._password_key = b""
         self._verifier = ""
         self._load_time: list[Row] = []
@@ -78,7 +81,7 @@ class PeriodicWork:
         self._checkpoint_rounds = 0
         self.archiver.forget_server()
         self.serves_copies = False
-        self.slot_warning = ""
+        self.slot_warning, self.refusals = "", Refusals()
         self.forget_source()
         self.source_error = self.config_error = self.connection_error = self.reload_error = ""
         self.pending_restart, self._password_key, self.transactions = [], b"", 0
@@ -91,6 +94,7 @@ class PeriodicWork:
             "(SELECT coalesce(sum(xact_commit + xact_rollback), 0)::bigint FROM pg_stat_database "
             "WHERE datname NOT IN ('postgres', 'template1'))"
         )
+        self.refusals = await find_refusals(self._session)
         await self._reload_if_overridden()
         if is_replica:
             await self._resume_replay()
@@ -214,7 +218,7 @@ class PeriodicWork:
         verifier = await session.encrypt_password(REPLICATION_USER, password(key))
         # A verifier consists of Base64 and separators, so it needs no escaping.
         await session.query(
-            "SET LOCAL lock_timeout = '1s'; "
+            "SET TRANSACTION READ WRITE; SET LOCAL lock_timeout = '1s'; "
             f"{'ALTER' if exists else 'CREATE'} ROLE {REPLICATION_USER} LOGIN REPLICATION "
             f"NOSUPERUSER CONNECTION LIMIT -1 VALID UNTIL 'infinity' PASSWORD '{verifier}'; "
             f"GRANT EXECUTE ON FUNCTION {', '.join(_REWIND_FUNCTIONS)} TO {REPLICATION_USER}; "

@@ -41,7 +41,14 @@ from hamgr.model.types import NodeName
 from hamgr.replication import model
 from hamgr.replication.backups import UNARCHIVED_BYTES
 from hamgr.replication.model import Action, Mode, Observation, Report, State, SyncReplicas
-from hamgr.replication.summary import ARCHIVE_ERROR, ERROR, PENDING_RESTART, TRANSACTIONS, WARNING
+from hamgr.replication.summary import (
+    ARCHIVE_ERROR,
+    ERROR,
+    PENDING_RESTART,
+    TRANSACTIONS,
+    WARNING,
+    WRITE_ERROR,
+)
 
 log = logging.getLogger(__name__)
 
@@ -153,7 +160,8 @@ class PostgresServer:
             ARCHIVE_ERROR: periodic.archiver.problem,
             UNARCHIVED_BYTES: str(periodic.archiver.waiting_bytes or ""),
             **self._monitor.details(),
-            WARNING: periodic.slot_warning,
+            WARNING: periodic.refusals.connections or periodic.slot_warning,
+            WRITE_ERROR: periodic.refusals.writes,
             ERROR: next(filter(None, errors), ""),
         }
         return {name: value for name, value in details.items() if value}

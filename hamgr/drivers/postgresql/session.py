@@ -12,10 +12,11 @@ import psycopg
 from hamgr.drivers.replicated.system import ServerError
 
 Row = tuple[Any, ...]
+READ_WRITE = "-c default_transaction_read_only=off"
 SUPERUSER_OPTIONS = (
     # hamgr's own commits must not wait for a replica, and no role setting may end its sessions.
     "-c synchronous_commit=local -c statement_timeout=0 -c idle_session_timeout=0 "
-    "-c default_transaction_read_only=off -c search_path=pg_catalog -c log_statement=none "
+    f"{READ_WRITE} -c search_path=pg_catalog -c log_statement=none "
     "-c log_min_duration_statement=-1"
 )
 CONNECT_TIMEOUT_S = 5

@@ -26,7 +26,7 @@ def machine(server_units):
 
 
 class TestSingleMember(SingleMember):
-    pass
+    connection_limit = "maxConns"
 
 
 @pytest.mark.timeout(900)

@@ -31,7 +31,14 @@ from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
 from hamgr.replication.model import Ballot, Branch, Policy, Report, State
-from hamgr.replication.summary import ERROR, OPERATION, PENDING_RESTART, WARNING, MemberSummary
+from hamgr.replication.summary import (
+    ERROR,
+    OPERATION,
+    PENDING_RESTART,
+    WARNING,
+    WRITE_ERROR,
+    MemberSummary,
+)
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, WAIT_S, programs
 from tests.support.netns import eventually
 from tests.support.server_units import unit_of
@@ -371,6 +378,41 @@ def test_new_worker_promotes_although_superusers_have_all_connections(machine: M
     assert clients[0].execute(b"SELECT pg_is_in_recovery()").fetchone() == (False,)
     for client in clients:
         client.close()
+
+
+def test_primary_that_refuses_ordinary_clients_is_reported(machine: Machine) -> None:
+    setting = "default_transaction_read_only"
+    machine.parameters |= {"listen_addresses": "127.0.0.1", "max_connections": 12, setting: "on"}
+    machine.pg_hba = ("host all app 127.0.0.1/32 trust",)
+    conninfo = f"host=127.0.0.1 port={machine.port} user=app"
+    clients = []
+
+    def is_full(own: MemberSummary) -> bool:
+        with suppress(psycopg.OperationalError):
+            clients.append(psycopg.connect(conninfo))
+        return WARNING in own.details
+
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            await machine.wait(lambda own: WRITE_ERROR in own.details)
+            await machine.wait(lambda own: machine.sql(r"\du hamgr_replication"))
+            del machine.parameters[setting]
+            assert (await machine.act("monitor", 1)).ok
+            await machine.wait(lambda own: WRITE_ERROR not in own.details)
+
+            machine.sql("CREATE DATABASE app")
+            machine.sql(f"CREATE USER app; ALTER DATABASE app SET {setting} = on")
+            await machine.wait(lambda own: WRITE_ERROR in own.details)
+            machine.sql("CREATE DATABASE writable")
+            await machine.wait(lambda own: WRITE_ERROR not in own.details)
+
+            await machine.wait(is_full)
+            for client in clients:
+                client.close()
+            await machine.wait(lambda own: WARNING not in own.details)
+
+    asyncio.run(scenario())
 
 
 def test_replica_whose_source_refuses_it_is_never_streaming(machine: Machine) -> None:

@@ -1,6 +1,7 @@
 """A worker with one real server and no agent, and the tests that every driver passes with it."""
 
 import asyncio
+import itertools
 import os
 import shutil
 import signal
@@ -9,7 +10,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,7 @@ from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
 from hamgr.replication.model import Policy
-from hamgr.replication.summary import ERROR, TRANSACTIONS, MemberSummary
+from hamgr.replication.summary import ERROR, TRANSACTIONS, WARNING, MemberSummary
 from tests.integration.postgresql.cluster import WAIT_S
 from tests.support.databases.product import PASSWORD, SYSTEM_USER, Product
 from tests.support.server_units import unit_of
@@ -155,6 +156,29 @@ def temporary_machine(database: Product, **settings: Any) -> Iterator[Machine]:
 @pytest.mark.timeout(900)
 class SingleMember:
     """Subclasses provide the fixture `machine`."""
+
+    connection_limit: str
+    """The name of the server's parameter."""
+
+    def test_reports_that_all_connections_are_in_use(self, machine: Machine) -> None:
+        def is_full() -> bool:
+            with suppress(*machine.database.errors):
+                write = clients.enter_context(machine.database.writing("127.0.0.1", machine.port))
+                write("test", next(numbers))
+            return WARNING in machine.member.details
+
+        async def scenario() -> None:
+            async with machine.running():
+                await machine.act("start")
+                await machine.insert(1)
+                await machine.wait(lambda: TRANSACTIONS in machine.member.details)
+                with clients:
+                    await machine.wait(is_full)
+                await machine.wait(lambda: WARNING not in machine.member.details)
+
+        clients, numbers = ExitStack(), itertools.count(2)
+        machine.settings["parameters"][self.connection_limit] = 20
+        asyncio.run(scenario())
 
     def test_creates_restarts_and_stops_the_database(self, machine: Machine) -> None:
         async def scenario() -> None:

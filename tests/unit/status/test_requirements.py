@@ -215,6 +215,16 @@ def test_any_loss_of_evidence_ends_healthy_on_all_nodes_alike(data, age_s):
         (details(["n3"], "lb", "tryton", pool("out")), "no_backend/lb/tryton", False),
         (details(["n1"], "crm", "db", flushed(7, "hung")), "not_committing/crm/db", True),
         (
+            details(
+                ["n1"],
+                "crm",
+                "db",
+                ServiceDetails(values={**flushed(0).values, "write_error": "x"}),
+            ),
+            "not_committing/crm/db",
+            True,
+        ),
+        (
             details(["n3"], "crm", "db", ServiceDetails(archive_error="x")),
             "archive_failing/crm/db/n3",
             False,
@@ -240,6 +250,12 @@ def test_violation_is_the_first_problem_on_every_node(change, key, is_outage):
     for node in NODES:
         first = status(change, on=node).problems[0]
         assert (first.key, first.state, first.is_outage) == (key, "violated", is_outage)
+
+
+def test_pending_restart_is_a_note():
+    found = status(details(["n3"], "crm", "db", ServiceDetails(values={"pending_restart": "x"})))
+    [note] = {*found.notes} - {*status().notes}
+    assert "crm/db" in note and not found.problems
 
 
 def test_one_lost_probe_is_no_problem():
