@@ -1,6 +1,8 @@
 """Checks of the local files that a configuration names: secrets and commands."""
 
 from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
 
 from msgspec import Struct, structs
 
@@ -25,6 +27,21 @@ def check_service_secrets(config: Config, issues: Issues) -> None:
                     except SecretFileError as error:
                         text = f"the {kind} cannot start on this node: {error}"
                         issues.warn((*path, "secrets", key), text)
+
+
+def missing_web_files(config: Config) -> Iterator[str]:
+    """Yield the missing files of `hamgr web`. Without them, no alert could report the mistake."""
+    for key, file in (
+        ("alerts.urls_file", config.alerts.urls_file),
+        ("alerts.command", config.alerts.command[0] if config.alerts.command else ""),
+        ("web.cert_file", config.web.cert_file),
+        ("web.key_file", config.web.key_file),
+        ("web.password_file", config.web.password_file),
+    ):
+        # systemd passes the files to `hamgr web`, so the agent need not have access to them.
+        with suppress(PermissionError):
+            if file.startswith("/") and not Path(file).is_file():
+                yield f"{key}: {file} is missing; install it on every node, or correct the path"
 
 
 def check_commands(config: Config, issues: Issues) -> None:

@@ -41,6 +41,7 @@ from hamgr.config.diff import changed_groups, groups_exempt_from_cleanup, missin
 from hamgr.config.jobs import job_configs
 from hamgr.config.keys import read_keys
 from hamgr.config.load import digest, read
+from hamgr.config.local_files import missing_web_files
 from hamgr.config.network import group_network, group_networks, local_vip
 from hamgr.config.node_file import update_file
 from hamgr.config.probes import probe_plan, service_certificates
@@ -241,7 +242,11 @@ class Adapters:
 
     def check_proposal(self, proposal: Proposal) -> LoadedConfig:
         """Verify that this node could use a proposal. Raises ConfigRefusedError or OSError."""
-        return self.check(ConfigRecord(revision=0, document=unpack(proposal.packed)), None)
+        new = self.check(ConfigRecord(revision=0, document=unpack(proposal.packed)), None)
+        # A node that was down must not become ineligible for this, so `check` does not test it.
+        if errors := sorted({*missing_web_files(new.config)} - {*missing_web_files(self.config)}):
+            raise ConfigRefusedError(RefusalCode.UNUSABLE_FILE, join_lines(errors))
+        return new
 
     async def test(self, config: NodeConfig) -> None:
         """Test the changed groups of this node. Raises ConfigRefusedError or OSError."""

@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 
 from hamgr.config.schema import Config, Fence, Job, Service
-from hamgr.options.secrets import read_private
+from hamgr.options.secrets import WEB_DIRECTORY, read_private
 from hamgr.provision import files, zookeeper
 from hamgr.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
 
@@ -58,11 +58,13 @@ def required_files(config: Config) -> dict[str, int]:
 
 
 def shared_files(config: Config) -> dict[str, int]:
-    """Return the required files and the secrets of devices, services and jobs, with their modes."""
+    """Return the required files and the secrets that all nodes share, with their modes."""
     services = (service for group in config.group.values() for service in group.service)
     users: list[Fence | Service | Job] = [*config.fence.values(), *services]
     users += (job for group in config.group.values() for job in group.job)
     secrets = [path for user in users for path in user.secrets.values()]
+    of_web = (config.alerts.urls_file, config.web.password_file)
+    secrets += (path for path in of_web if Path(path).parent == WEB_DIRECTORY)
     return {path: PRIVATE for path in secrets if path.startswith("/")} | required_files(config)
 
 

@@ -150,6 +150,7 @@ def test_wrong_configurations_are_refused(cluster: OperatedCluster) -> None:
         (VIPS, f'{VIPS}\ntrack_interfaces = ["eth7"]', "eth7"),
         (MONITOR, 'command = "/usr/local/bin/not-everywhere"', "n3"),
         ("[check.login]", SERVICE.format('driver = "systemd"\nunit = "typo.service"'), "typo"),
+        ("[check.login]", '[alerts]\nurls_file = "/etc/typo"\n[check.login]', "urls_file"),
         ("10.0.0.100/24", "10.0.0.200/24", "--allow-removal"),
     )
     results = {cause: apply(node, edited(node, old, new)) for old, new, cause in cases}

@@ -104,6 +104,17 @@ def test_nodes_share_the_secrets_and_have_their_own_identity() -> None:
     assert zoo_cfg("n2")["secureClientPortAddress"] == "10.0.0.12"
 
 
+def test_a_joining_node_gets_the_receivers_of_alerts() -> None:
+    run("n1", "init", *CLUSTER)
+    urls, config = "/etc/hamgr/web/alerts", at("n1", files.CONFIG)
+    files.write_file(at("n1", urls), files.File("json://pager/\n", files.PRIVATE))
+    config.write_text(f'{config.read_text()}\n[alerts]\nurls_file = "{urls}"\n')
+    run("n1", "bundle")
+    run("n2", "join", "hamgr.bundle")
+    assert at("n2", urls).read_text() == "json://pager/\n"
+    assert stat.S_IMODE(at("n2", urls).stat().st_mode) == files.PRIVATE
+
+
 def test_only_files_without_secrets_are_readable_by_others() -> None:
     three_nodes()
     public = {path.name for path in snapshot() if stat.S_IMODE(path.stat().st_mode) != 0o600}
