@@ -115,6 +115,8 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
         """Say when changed settings take effect."""
         if old != new:
             yield "the servers reload their configuration and are not restarted"
+        if old.pg_hba != new.pg_hba:
+            yield "only an end_to_end_check notices if the new pg_hba locks the application out"
         if old.limits != new.limits:
             yield "run `hamgr database restart` to apply the limits"
         if old.parameters != new.parameters or (old.backup is None) != (new.backup is None):
