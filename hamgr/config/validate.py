@@ -225,6 +225,20 @@ _CLEANUP_TIME = TimeSpan(15 * SECOND)
 """Covers WatchdogSec and TimeoutAbortSec of hamgr.service, and the start of its cleanup."""
 
 
+def late_starts(config: Config, name: str) -> list[str]:
+    """Describe each service of a group that can start processes after `stop_within` (rule 14.7)."""
+    group = config.group[name]
+    if group.fencing == "required" or not 0 < config.stop_within(name) < _CLEANUP_TIME:
+        return []
+    return [
+        f"{name}/{each.name} can start processes until systemd has ended a frozen agent, so they "
+        f"could run on two nodes; set stop_within to {_CLEANUP_TIME} or more, or set fencing = "
+        '"required"'
+        for each in group.service
+        if each.settings is not None and each.driver_class.survives_kill(each.settings)
+    ]
+
+
 def check_stop_within(config: Config, issues: Issues) -> None:
     """Reject a `stop_within` that a driver cannot meet, and point out a derived one (rule 14.1)."""
     for name, group in config.group.items():
@@ -237,15 +251,8 @@ def check_stop_within(config: Config, issues: Issues) -> None:
                 f"is less than the {TimeSpan(needed)} in which a former primary can still accept "
                 'writes; remove the key, raise it, or set fencing = "required"',
             )
-        is_short = 0 < wait < _CLEANUP_TIME and group.fencing != "required"
-        for each in group.service if is_short else ():
-            if each.settings is not None and each.driver_class.survives_kill(each.settings):
-                issues.refuse(
-                    path,
-                    f"{name}/{each.name} can start processes until systemd has ended a frozen "
-                    f"agent, so they could run on two nodes; set stop_within to {_CLEANUP_TIME} or "
-                    'more, or set fencing = "required"',
-                )
+        for error in late_starts(config, name):
+            issues.refuse(path, error)
         is_declared = all(service.declared_stop_time is not None for service in group.service)
         if wait and group.fencing != "required" and not (is_declared or issues.is_set(path)):
             issues.warn(

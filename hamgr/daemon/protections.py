@@ -6,6 +6,7 @@ from collections.abc import Callable
 from hamgr.adapters.deadman import DeadmanProcess
 from hamgr.adapters.watchdog import KernelWatchdog
 from hamgr.config.schema import Config
+from hamgr.config.validate import late_starts
 from hamgr.drivers.manager import DriverManager
 from hamgr.model.events import ProtectionChanged
 from hamgr.model.types import NEVER, SECOND, Duration, Instant, NodeName
@@ -41,9 +42,10 @@ class ProtectionMonitor:
         if not groups:
             return {}
         limited = {name for name in groups if config.stop_within(name)}
+        late = (error for name in groups for error in late_starts(config, name))
         causes = {
             Protection.DEADMAN: self._deadman_obstacle(),
-            Protection.KILL: self._drivers.kill_obstacle(limited),
+            Protection.KILL: self._drivers.kill_obstacle(limited) or next(late, ""),
             Protection.WATCHDOG: self._watchdog.obstacle(),
         }
         return {protection: cause for protection, cause in causes.items() if cause}

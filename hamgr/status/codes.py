@@ -349,7 +349,7 @@ DESCRIPTIONS = {
     ),
     ProblemCode.KILL_UNAVAILABLE: Description(
         "Each node can kill services that exceed `stop_within`.",
-        "run the agent under hamgr.service, on a system with cgroup v2",
+        "correct the named cause; the agent must run under hamgr.service, with cgroup v2",
     ),
     ProblemCode.PEER_UNPROTECTED: Description(
         "No heartbeat reports a failed deadman, watchdog or kill.",

@@ -14,6 +14,8 @@ from hamgr.drivers.settings import Diagnosis, ServiceKey
 BOOTED = Path("/run/systemd/system")
 """Exists if and only if systemd is the service manager (sd_booted(3))."""
 TIMEOUT_S = 5.0
+ACCEPT_ERROR = "has Accept=yes, and the deadman cannot kill the units of its connections"
+ACCEPT_REMEDY = "use a socket with Accept=no, or move it to a clone group"
 _REVERSE_DEPENDENCIES = ("WantedBy", "RequiredBy", "BoundBy", "UpheldBy")
 _ENABLED = ("enabled", "enabled-runtime")
 
@@ -53,6 +55,13 @@ def query_unit(unit: str) -> UnitFacts:
             if _systemctl("is-enabled", trigger).strip() == "enabled"
         ),
     )
+
+
+def diagnose_instances(service: ServiceKey, unit: str) -> Iterator[Diagnosis]:
+    """Yield an error for a socket that starts a unit for each connection (rule 14.7)."""
+    query = ("show", "--value", "--property=Accept", "--", unit)
+    if unit.endswith(".socket") and _systemctl(*query).strip() == "yes":
+        yield Diagnosis(service, "unit", f"{unit} {ACCEPT_ERROR}", ACCEPT_REMEDY)
 
 
 def diagnose_unit(service: ServiceKey, unit: UnitFacts) -> Iterator[Diagnosis]:

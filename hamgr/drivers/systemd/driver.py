@@ -17,7 +17,13 @@ from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
 from hamgr.drivers.installation import POLL_INTERVAL_S, InstallationWatch
 from hamgr.drivers.settings import Diagnosis, ServiceConfig, ServiceKey
 from hamgr.drivers.systemd import states
-from hamgr.drivers.systemd.diagnostics import diagnose_unit, query_unit
+from hamgr.drivers.systemd.diagnostics import (
+    ACCEPT_ERROR,
+    ACCEPT_REMEDY,
+    diagnose_instances,
+    diagnose_unit,
+    query_unit,
+)
 from hamgr.drivers.systemd.dropin import DIRECTORY, FILE, DropIns
 from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
 from hamgr.drivers.systemd.watched import WatchedUnit
@@ -38,6 +44,7 @@ WATCH_TIMEOUT_S = 10.0
 JOB_MODE = "replace"
 """A new job replaces conflicting ones (org.freedesktop.systemd1(5), StartUnit)."""
 UNIT_INTERFACE = "org.freedesktop.systemd1.Unit"
+SOCKET_INTERFACE = "org.freedesktop.systemd1.Socket"
 _TRIGGERING = (".timer", ".path", ".socket")
 _CHANGING_ACTIONS = ("start", "stop")
 _UNIT_NAME = re.compile(r"[\w.@:\\-]+\.(service|socket|timer|target|path|mount)")
@@ -96,16 +103,20 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
 
     @classmethod
     def missing_prerequisites(cls, services: Sequence[SystemdService]) -> Iterator[Diagnosis]:
-        """Yield the units that systemd cannot load. Silence of systemctl proves nothing."""
+        """Yield the units that hamgr cannot manage. Silence of systemctl proves nothing."""
         for service in services:
             if (unit := query_unit(service.settings.unit)).load_state not in ("", "loaded"):
                 yield from diagnose_unit(service.key, unit)
+            if not service.clone:
+                yield from diagnose_instances(service.key, service.settings.unit)
 
     @classmethod
     def diagnose(cls, services: Sequence[SystemdService]) -> Iterator[Diagnosis]:
         """Check that each unit exists and that systemd does not start it by itself."""
         for service in services:
             yield from diagnose_unit(service.key, query_unit(service.settings.unit))
+            if not service.clone:
+                yield from diagnose_instances(service.key, service.settings.unit)
 
     def __init__(
         self, context: DriverContext, *, address: str = "", directory: Path = DIRECTORY
@@ -172,6 +183,9 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
 
     def kill_obstacle(self) -> str:
         """Return the reason why the control groups of the units are unknown, or ""."""
+        for service in self.services.values():
+            if not service.clone and self._units[service.settings.unit].starts_instances:
+                return f"{service.settings.unit} {ACCEPT_ERROR}; {ACCEPT_REMEDY}"
         return self._cgroup_error
 
     async def start(self) -> None:
@@ -340,6 +354,8 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
         """Update `unit.triggered`, and return those units that are active or have processes."""
         if not unit.name.endswith(_TRIGGERING):
             return []
+        if unit.name.endswith(".socket"):
+            unit.starts_instances = await self._systemd.get(unit.path, SOCKET_INTERFACE, "Accept")
         # A timer whose file has been removed no longer names the unit that it has started.
         names = await self._systemd.get(unit.path, UNIT_INTERFACE, "Triggers")
         triggered, running = [], []

@@ -42,6 +42,8 @@ class WatchedUnit:
         self.slice = ""
         self.triggered: list[WatchedUnit] = []
         """The units that a timer, path or socket unit starts. They have no subscription."""
+        self.starts_instances = False
+        """Whether it is a socket that starts a unit for each connection."""
         self._active = ""
         self._sub = ""
         self._restarts = 0

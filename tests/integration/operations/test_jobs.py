@@ -53,7 +53,9 @@ def configured(installed):
         node.write("/usr/local/lib/endless.py", ENDLESS)
         node.write("/etc/hamgr/job.key", "hunter2\n", 0o600)
         units = "/etc/systemd/system/endless"
-        node.write(f"{units}.timer", "[Timer]\nOnActiveSec=1ms\nAccuracySec=1ms\n")
+        node.write(
+            f"{units}.timer", "[Timer]\nOnActiveSec=1ms\nOnUnitInactiveSec=1s\nAccuracySec=1ms\n"
+        )
         node.write(f"{units}.service", f"[Service]\nExecStart={PROGRAM} timer\nTimeoutStopSec=2\n")
     first = installed.nodes[0]
     first.write("/etc/hamgr/hamgr.toml", first.read("/etc/hamgr/hamgr.toml") + GROUPS)
@@ -106,6 +108,13 @@ def test_a_schedule_repeats_a_job(cluster):
 def test_the_unit_of_a_timer_stops_with_its_group(cluster):
     old = wait_running(cluster.nodes, "timer")
     old.run("hamgr switchover timer --yes")
+    wait_running(cluster.others(old), "timer")
+    assert_no_overlap(cluster, "timer")
+
+
+def test_the_timer_of_a_frozen_agent_is_stopped_before_the_next_holder_starts(cluster):
+    old = wait_running(cluster.nodes, "timer")
+    FAULTS["frozen-agent"](old)
     wait_running(cluster.others(old), "timer")
     assert_no_overlap(cluster, "timer")
 

@@ -7,6 +7,7 @@ from hamgr.drivers.systemd.diagnostics import query_unit
 from hamgr.model.types import ObservedState, ServiceAction
 from tests.integration.systemd.systemd_node import ROOT, SystemdNode
 from tests.integration.systemd.units import Driver, driven, drop_in, install
+from tests.support.drivers import systemd_services
 
 FAKE_AGENT = """[Service]
 Type=simple
@@ -89,3 +90,21 @@ def test_doctor_finds_units_that_start_automatically(node, monkeypatch):
         ("loaded", "static", (), ()),
         ("not-found", "", (), ()),
     ]
+
+
+@pytest.mark.parametrize("accept", [False, True])
+def test_socket_whose_connections_cannot_be_killed_is_refused_and_reported(
+    node, monkeypatch, accept
+):
+    async def scenario(harness: Driver) -> None:
+        harness.units.configure(services)
+        await harness.units.start()
+        assert ("mine.socket" in harness.units.kill_obstacle()) == accept
+        assert any(harness.units.missing_prerequisites(services)) == accept
+
+    monkeypatch.setattr(diagnostics, "BOOTED", node.inside / "run/systemd/system")
+    monkeypatch.setattr(diagnostics, "_systemctl", lambda *argv: node.do("systemctl", *argv))
+    text = f"[Socket]\nListenStream=/run/mine\nAccept={accept}\n"
+    (node.root / "etc/systemd/system/mine.socket").write_text(text)
+    services = systemd_services({("g", "s"): "mine.socket"})
+    driven(node, scenario, "other")

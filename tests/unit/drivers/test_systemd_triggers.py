@@ -2,10 +2,12 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from hamgr.config.load import parse
+from hamgr.daemon.protections import ProtectionMonitor
 from hamgr.drivers.systemd.manager import UnitStatus
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered
@@ -30,6 +32,17 @@ def test_stop_within_must_outlast_a_frozen_agent(unit, setting, is_refused):
     applied = parse(f"{TEXT}{setting}\nservice = [{service}]")
     assert applied.config is not None, "an upgrade must not stop the agent"
     assert (applied.as_proposal().config is None) == is_refused
+    working = Mock(**{"obstacle.return_value": "", "kill_obstacle.return_value": ""})
+    monitor = ProtectionMonitor(
+        "n1",
+        lambda: applied.config,
+        Mock(),
+        deadman=working,
+        watchdog=working,
+        drivers=working,
+        under_systemd=False,
+    )
+    assert bool(monitor.failures()) == is_refused
 
 
 @pytest.mark.parametrize("unit", ["a.timer", "a.socket"])
