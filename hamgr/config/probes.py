@@ -31,12 +31,14 @@ def probe_plan(config: Config) -> ProbePlan:
         for service in group.service
     }
     alerts = config.alerts.urls_file or config.alerts.command
+    hosts = {str(each) for name, node in config.node.items() for each in (name, *node.addresses)}
     return ProbePlan(
         expected=Expectations(
             targets=tuple(each for each in targets if each.name not in disabled),
             disabled=tuple(disabled),
             unprobed_vips=sum(len(group.vips) for group in config.group.values())
             - sum(each.kind is ProbeKind.ARP for each in targets),
+            has_external_zookeeper=any(each.host not in hosts for each in config.cluster.zookeeper),
             databases=tuple(key for key, offer in offers.items() if offer.is_database),
             backups=tuple(key for key, offer in offers.items() if offer.has_backups),
             balancers=tuple(key for key, offer in offers.items() if offer.is_balancer),

@@ -100,6 +100,8 @@ class Expectations(Struct, frozen=True, kw_only=True):
     """The names of the probes that are turned off. They are not among the targets."""
     unprobed_vips: int = 0
     """The number of VIPs beyond the limit of the probes."""
+    has_external_zookeeper: bool = False
+    """A ZooKeeper server has neither the name nor an address of a node."""
     databases: tuple[tuple[GroupName, ServiceName], ...] = ()
     backups: tuple[tuple[GroupName, ServiceName], ...] = ()
     balancers: tuple[tuple[GroupName, ServiceName], ...] = ()

@@ -19,7 +19,7 @@ from hamgr.operations.procedure import (
 )
 from hamgr.status.build import ACKING_STATES, build_status
 from hamgr.status.inputs import StatusInputs
-from hamgr.status.model import ClusterStatus, ProblemCode
+from hamgr.status.model import ProblemCode
 
 SETTLE_S = 20.0
 """How long a start waits for successors, replicas and probes once the groups serve."""
@@ -79,6 +79,8 @@ class RestartGroup(Procedure, frozen=True):
     name = "group restart"
     group: GroupName
     node: NodeName = ""
+    force: bool = False
+    """Restart in place although one fault could make ZooKeeper unusable."""
 
     def check(self, inputs: StatusInputs) -> str:
         """Refuse a group that could not start again."""
@@ -93,6 +95,11 @@ class RestartGroup(Procedure, frozen=True):
         _check_stop(inputs, names)
         _check_start(inputs, names)
         _check_can_return(inputs, names)
+        if not self.force and (risk := _zookeeper_risk(inputs, names)):
+            raise OperationError(
+                f"{self.group} would stay down if ZooKeeper failed during the restart, and {risk}; "
+                "use `hamgr switchover` or `hamgr database restart`, or accept that with --force"
+            )
         warning = f"{', '.join(names)} will be stopped and started again."
         if any(group == self.group for group, _ in inputs.expected.databases):
             warning += " This includes the replicas; `hamgr database restart` has a shorter outage."
@@ -289,8 +296,6 @@ def _check_can_return(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
         if any(service.promotable for service in spec.services):
             absent = (n for n in spec.nodes if is_down(inputs, n) or n in standby_nodes(inputs))
             causes += [f"its member on {node} is not available" for node in absent]
-        if not _zookeeper_has_reserve(inputs, status):
-            causes.append("a start needs ZooKeeper, which would not survive the loss of a server")
         if causes and active[name]:
             raise OperationError(
                 f"{name} might not start again, because {causes[0]}; correct that, or use `hamgr "
@@ -298,11 +303,19 @@ def _check_can_return(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
             )
 
 
-def _zookeeper_has_reserve(inputs: StatusInputs, status: ClusterStatus) -> bool:
-    """Return whether the quorum outlasts one failure, as far as the servers are probed."""
-    servers = sum(target.kind is ProbeKind.ZOOKEEPER for target in inputs.expected.targets)
+def _zookeeper_risk(inputs: StatusInputs, names: Sequence[GroupName]) -> str:
+    """Return how one fault could keep running groups from starting again, or "" (rule 35.6)."""
+    status, expected = build_status(inputs), inputs.expected
+    if not any(row.active for row in status.groups if row.name in names):
+        return ""
+    if expected.has_external_zookeeper:
+        return "one network fault may separate its servers from all nodes"
+    servers = sum(target.kind is ProbeKind.ZOOKEEPER for target in expected.targets)
+    servers += sum(name.startswith(ProbeKind.ZOOKEEPER) for name in expected.disabled)
     serving = sum(each.code is ProblemCode.ZOOKEEPER_SERVER_STOPPED for each in status.met)
-    return not servers or len(status.nodes) == 1 or 2 * (serving - 1) > servers
+    if servers and len(status.nodes) > 1 and 2 * (serving - 1) <= servers:
+        return f"it cannot spare a server, because {serving} of {servers} are known to work"
+    return ""
 
 
 def _stop_obstacle(inputs: StatusInputs, names: Sequence[GroupName], must_confirm: bool) -> str:

@@ -1,6 +1,7 @@
 """Commands that are safe alone, but not together with another command or a fault."""
 
 import asyncio
+import re
 
 import pytest
 from msgspec.structs import replace
@@ -9,6 +10,7 @@ from hamgr.adapters.zookeeper_commands import Membership
 from hamgr.agent.standby import checked_standby
 from hamgr.client.configuration import AppliedConfig
 from hamgr.config.load import parse
+from hamgr.config.probes import probe_plan
 from hamgr.control import ChangeStatus
 from hamgr.engine.inspect import config_state
 from hamgr.model.probes import Expectations, ProbeKind, ProbeStatus, Target
@@ -82,6 +84,22 @@ def test_restart_in_place_needs_a_spare_zookeeper_server(start, servers, serving
     expected = Expectations(targets=targets)
     cluster.amend_status = lambda status: replace(status, expected=expected, probes=probes)
     assert cluster.operate(RestartGroup("crm")).state == state
+
+
+@pytest.mark.parametrize(
+    ("last", "disable", "state"),
+    [("n3", [], "done"), ("10.9.9.9", [], "refused"), ("n3", ["zookeeper"], "refused")],
+)
+def test_restart_in_place_needs_force_with_external_or_unprobed_servers(
+    start, last, disable, state
+):
+    cluster = start(services="s:unit")
+    text = re.sub(r"zookeeper = \[.*?\]", f'zookeeper = ["10.0.0.1", "10.0.0.2", "{last}"]', TEXT)
+    expected = probe_plan(parse(f"{text}\n[probes]\ndisable = {disable}").config).expected
+    probes = tuple(ProbeStatus(name=each.name, passed_ago_s=0) for each in expected.targets)
+    cluster.amend_status = lambda status: replace(status, expected=expected, probes=probes)
+    assert cluster.operate(RestartGroup("crm")).state == state
+    done(cluster, RestartGroup("crm", force=True))
 
 
 @pytest.mark.parametrize("temporary", [True, False])
