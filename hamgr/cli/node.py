@@ -100,9 +100,10 @@ def add(
 
 @node.command(short_help="Take this node out of the cluster.", epilog=_EXIT_HELP)
 @click.option("--check", is_flag=True, help="Only test whether the cluster can do without it.")
+@click.option("--keep-units", is_flag=True, help="Only test that, and put it in standby.")
 @force_option
 @_options
-def leave(check: bool, **options: Any) -> None:
+def leave(check: bool, keep_units: bool, **options: Any) -> None:
     """Hand over this node's groups, then stop and disable its units.
 
     Run this before `remove`, `replace` or `readdress`, unless the machine is dead. The node remains
@@ -111,6 +112,9 @@ def leave(check: bool, **options: Any) -> None:
     with node_changes(**options) as changes:
         if check:
             screen.echo(f"the cluster can do without {changes.check_leave()}")
+            return
+        if keep_units:
+            changes.hand_over()
             return
         changes.leave()
     screen.echo("Next, run `hamgr node remove`, `replace` or `readdress` on another node.")

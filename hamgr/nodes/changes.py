@@ -153,6 +153,17 @@ class NodeChanges:
         self.progress("stopping and disabling the units")
         host.disable_units()
 
+    def hand_over(self) -> None:
+        """Like `leave`, but keep the units. Other nodes count the standby as a stop (11.9).
+
+        Without a running agent, the node already counts as absent.
+        """
+        name = self.check_leave()
+        self.confirm(f"{name} will hand over its groups.")
+        if host.is_active(host.AGENT_UNITS[-1]):
+            self._drain(name)
+            self.progress(f"{name} stays in standby until `hamgr resume {name}`")
+
     def _drain(self, name: NodeName) -> None:
         snapshot = agent.status(self.run_dir).snapshot
         plan = snapshot.plan if snapshot else None

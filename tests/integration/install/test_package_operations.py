@@ -3,7 +3,8 @@
 import pytest
 
 from tests.integration.install import images
-from tests.integration.install.cluster import VIP, install_package
+from tests.integration.install.cluster import VIP, install_package, status
+from tests.integration.install.nodes import wait_for
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -15,6 +16,12 @@ def main_processes(node):
 def release_in_use(node):
     interpreter = node.run("ps -o args= -p $(systemctl show -P MainPID hamgr)").split()[0]
     return interpreter.removesuffix("/bin/python3")
+
+
+def resume(cluster, node):
+    """End the standby of a removal. ZooKeeper may be electing a leader."""
+    holder = cluster.holder()
+    wait_for(lambda: not holder.attempt(f"hamgr resume {node}").returncode, "the resume")
 
 
 def test_rolling_upgrade_under_load_stops_no_service(cluster):
@@ -59,6 +66,20 @@ def test_removal_hands_over_and_reinstallation_rejoins(cluster):
         assert old.attempt("pgrep -fa '[/]usr/lib/hamgr|[Q]uorumPeer|[a]pplication'").stdout == ""
     assert old.read("/var/log/hooks").count("demote") and not (old.root / "usr/lib/hamgr").exists()
     install_package(old)
+    resume(cluster, old)
+
+
+def test_simultaneous_removals_keep_the_majority(cluster):
+    nodes = cluster.others(cluster.holder())
+    with cluster.uninterrupted_load():
+        results = cluster.site.each(lambda node: node.attempt("dpkg --remove hamgr"), nodes)
+        removed = [node for node, each in zip(nodes, results, strict=True) if not each.returncode]
+        for node in removed:
+            install_package(node)
+            resume(cluster, node)
+    cluster.site.each(lambda node: node.run("echo hamgr install | dpkg --set-selections"), nodes)
+    assert len(removed) < 2
+    assert not any(row["standby"] for row in status(cluster.holder())["nodes"])
 
 
 def test_purge_keeps_keys_and_data(cluster):
@@ -70,4 +91,5 @@ def test_purge_keeps_keys_and_data(cluster):
         node.run("test -s /var/lib/hamgr-zookeeper/version-2/currentEpoch")
         install_package(node)
         node.run("hamgr join hamgr.bundle")
+        resume(cluster, node)
         cluster.wait_healthy()
