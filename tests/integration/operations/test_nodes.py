@@ -168,7 +168,6 @@ def test_node_that_a_quorum_needs_cannot_go(cluster: OperatedCluster, writer: Wr
             first.run(f"systemctl start {zookeeper.UNIT}")
 
 
-@pytest.mark.sample
 def test_last_replica_and_last_copy_are_kept(cluster: OperatedCluster, writer: Writer) -> None:
     primary = cluster.holder()
     first, last = cluster.others(primary)
