@@ -191,10 +191,12 @@ def test_api_runs_and_cancels_the_same_operations(cluster: OperatedCluster) -> N
 
 
 def test_drill_is_cleaned_up_although_its_command_is_killed(cluster: OperatedCluster) -> None:
-    target, before = cluster.holder(), servers(cluster)
+    target = cluster.holder()
+    # A new backend briefly has its server's command line, so the end of one match is no fault.
+    before = {*target.processes(cluster.server_pattern)}
     observer = cluster.others(target)[0]
     with killed_afterwards(observer, "hamgr drill kill-service crm --port 5432 --yes"):
-        wait_for(lambda: before - servers(cluster), "the fault")
+        wait_for(lambda: before.isdisjoint(servers(cluster)), "the fault")
     result = json.loads(observer.run("hamgr operation wait --json"))
     assert result["title"] == f"drill cleanup crm {target}"
     rows = [row for group in status(observer)["groups"] for row in group["services"]]
