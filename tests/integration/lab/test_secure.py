@@ -85,7 +85,7 @@ def test_configuration_with_missing_password_file_is_rejected(harness: Harness) 
     file.write_text(text.replace(secured.PASSWORD, "nowhere"))
     result = harness.lab.hamgr("n1", "config", "apply", "--yes", str(file))
     assert result.returncode != 0
-    assert "zookeeper.password_file: " in result.stdout + result.stderr
+    assert "nowhere: " in result.stdout + result.stderr
     assert "No such file or directory" in result.stdout + result.stderr
 
 
