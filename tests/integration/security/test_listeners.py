@@ -218,8 +218,9 @@ def test_filter_survives_a_flush_and_admits_a_node_that_is_about_to_join(cluster
 
 def test_dashboard_on_the_network_needs_a_password(cluster):
     node, password = cluster.site["n1"], "p" * 16
-    node.write("/etc/hamgr/web/password", password, 0o600)
-    node.run("cp -p /etc/hamgr/tls/node.pem /etc/hamgr/web; systemctl restart hamgr-web")
+    for each in cluster.site.nodes:
+        each.write("/etc/hamgr/web/password", password, 0o600)
+        each.run("cp -p /etc/hamgr/tls/node.pem /etc/hamgr/web; systemctl restart hamgr-web")
     context = ssl.create_default_context(cadata=node.read("/etc/hamgr/tls/ca.pem"))
 
     def apply(keys):
