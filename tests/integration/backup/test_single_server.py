@@ -18,6 +18,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.client.backups import new_task
+from hamgr.drivers.postgresql.pgbackrest import settings
 from hamgr.drivers.postgresql.pgbackrest.settings import DAY, LOCK_FILE
 from hamgr.drivers.replicated.messages import Configure, RunTask
 from hamgr.drivers.replicated.system import run
@@ -206,6 +207,28 @@ async def test_backups_work_after_a_restore_to_before_several_promotions(machine
         await machine.wait_recoverable()
         assert await machine.restore(target) == ""
         assert machine.rows() == [1, 3]
+
+
+@pytest.mark.parametrize("has_commits", [True, False])
+@in_event_loop
+async def test_restore_brings_back_a_dropped_database(machine: BackedUp, has_commits: bool) -> None:
+    machine.backup["archive_interval"] = 3600 * SECOND
+    async with machine.backed_up():
+        machine.query("CREATE DATABASE sales", r"\connect sales", "CREATE TABLE s AS SELECT 42")
+        if has_commits:
+            machine.insert(1)
+            machine.query("SELECT pg_switch_wal()")
+        else:  # Unlike the job, this backup is not followed by a commit.
+            [stanza] = os.listdir(machine.repository / "backup")
+            pgbackrest = settings.command(machine.base / "hamgr-db", stanza)
+            await run("runuser", "-u", "postgres", "--", *pgbackrest, "backup", "--start-fast")
+            await asyncio.sleep(1)
+        target = time.time()
+        machine.query("DROP DATABASE sales")
+        machine.insert(2)
+        assert await machine.restore(target) == ""
+        assert machine.query(r"\connect sales", "TABLE s") == ["42"]
+        assert machine.rows() == ([1] if has_commits else [])
 
 
 @in_event_loop

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.postgresql.archive_state import CONFLICT, CREATION, ArchiveState
 from hamgr.drivers.postgresql.pgbackrest.repository import BackupInfo, Repository, Stanza, execute
-from hamgr.drivers.postgresql.programs import parse_lsn
+from hamgr.drivers.postgresql.programs import format_lsn, parse_lsn
 from hamgr.drivers.postgresql.timelines import Lineage, history_name, timeline_of
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.options.times import format_period, format_time
@@ -28,6 +28,7 @@ _SEGMENT = re.compile(r"(?m)\b([0-9A-F]{24})-[0-9a-f]{40}(\.(zst|gz|lz4|bz2))?$"
 _HISTORY = re.compile(r"(?m)^([0-9A-F]{8})\.history$")
 _DIRECTORY = re.compile(r"(?m)^[0-9A-F]{16}$")
 _LAST_COMMIT = '"$0" -r Transaction "$1" | grep "desc: COMMIT" | tail -n 1'
+_LAST_END = '"$0" -r Transaction "$@" | grep -E "desc: (COMMIT|ABORT|PREPARE)" | tail -n 1'
 _COMMIT = re.compile(r"lsn: (\w+/\w+),.*?(\d{4}-\d\d-\d\d [\d:.]+)")
 _COMMITS_MAX = 10000
 
@@ -208,6 +209,24 @@ class Catalog:
         while True:
             with suppress(_DamagedFileError):
                 return await self._chains(state, along)
+
+    async def after_last_transaction(self, chain: Chain, end: int) -> int:
+        """Return an offset within the last record before `end` that ends a transaction.
+
+        The result is not before the end of the backup. A record that spans two files is missed.
+        """
+        start, size = parse_lsn(chain.backup.lsn.stop or ""), self._segment_bytes
+        for offset in range((end - 1) // size * size, start - size, -size):
+            name = chain.lineage.file_at(offset, size)
+            limit = [f"--end={format_lsn(end)}"] if end < offset + size else []
+            with tempfile.TemporaryDirectory(dir=self.repository.directory) as directory:
+                file, program = Path(directory, name), self._programs / "pg_waldump"
+                if not await self.repository.fetch(self.stanza, self.segments[name], file):
+                    raise ServerError(f"the WAL file {name} is damaged; choose an earlier time")
+                line = await execute("sh", "-c", _LAST_END, program, *limit, file)
+            if match := _COMMIT.search(line):
+                return max(start, parse_lsn(match[1]) + 1)
+        return start
 
     def _is_usable(self, name: str) -> bool:
         return name in self.segments and name not in self._damaged

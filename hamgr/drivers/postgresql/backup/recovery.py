@@ -13,7 +13,9 @@ import signal
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, closing, suppress
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.postgresql import volumes
@@ -27,7 +29,7 @@ from hamgr.drivers.postgresql.pgbackrest.repository import (
 )
 from hamgr.drivers.postgresql.programs import LIMITS, ControlData, format_lsn
 from hamgr.drivers.postgresql.session import SUPERUSER_OPTIONS, Session
-from hamgr.drivers.postgresql.timelines import history_name
+from hamgr.drivers.postgresql.timelines import Lineage, history_name, timeline_of
 from hamgr.drivers.postgresql.volumes import MB, WAL
 from hamgr.drivers.replicated.system import ServerError, run
 from hamgr.drivers.units.processes import children, send_signal
@@ -48,6 +50,20 @@ ISOLATED = {
     "huge_pages": "off",  # The reserved pages are meant for the real server.
 }
 _POLL_S = 0.05
+_OUTCOME = (
+    "SELECT pg_walfile_name(pg_current_wal_insert_lsn()), pg_last_xact_replay_timestamp()::text, "
+    "EXISTS (SELECT FROM pg_database WHERE datconnlimit = -2)"
+)
+
+
+class _Outcome(NamedTuple):
+    """The state of a recovered server."""
+
+    timeline: int
+    last_transaction: str | None
+    """The time of the last replayed commit or abort."""
+    has_invalid_database: bool
+    """A DROP DATABASE has begun, but not committed."""
 
 
 class Recovery:
@@ -106,25 +122,22 @@ class Recovery:
         """
 
         async def work() -> None:
-            await self._restore_files(data, links, progress)
-            # PostgreSQL chooses the first timeline for which it finds no history file.
-            taken = range(self.chain.lineage.timeline + 1, used_timeline + 1)
-            placeholders = [data / WAL / history_name(timeline) for timeline in taken]
-            for file in placeholders:
-                file.touch()
-            # A replay of CREATE TABLESPACE would write to the real database's files.
-            (data / "pg_tblspc").chmod(0o500)
-            try:
-                async with self._server(data, progress) as session:
-                    if examine is not None:
-                        await examine(session)
-            finally:
-                (data / "pg_tblspc").chmod(0o700)
-            dropped = [
-                each for each in (data / "pg_tblspc").iterdir() if not any(each.glob("PG_*"))
-            ]
-            for file in (*placeholders, *dropped):
-                file.unlink()
+            recover = partial(self._recover, data, links, progress, used_timeline, examine)
+            first = await recover(self._target_parameters())
+            if self._target is None or not first.has_invalid_database:
+                return
+            # PostgreSQL replays everything up to the first commit after the target, and
+            # DROP DATABASE removes the files before it commits.
+            progress("a database was dropped just after the target; restoring again")
+            end = Lineage.read(data / WAL, first.timeline).starts[-1]
+            offset = await self.catalog.after_last_transaction(self.chain, end)
+            for directory in (data, *links.values()):
+                await run_blocking(partial(shutil.rmtree, directory))
+            stop = {"recovery_target_lsn": format_lsn(offset), "recovery_target_inclusive": "off"}
+            if (await recover(stop)).last_transaction != first.last_transaction:
+                raise ServerError(
+                    "the recovery cannot stop before DROP DATABASE; choose an earlier time"
+                )
 
         task = asyncio.create_task(work())
         try:
@@ -136,6 +149,35 @@ class Recovery:
         finally:
             if task.cancel():
                 await asyncio.wait([task])
+
+    async def _recover(
+        self,
+        data: Path,
+        links: Mapping[str, Path],
+        progress: Progress,
+        used_timeline: int,
+        examine: Callable[[Session], Awaitable[None]] | None,
+        target: Mapping[str, object],
+    ) -> _Outcome:
+        await self._restore_files(data, links, progress)
+        # PostgreSQL chooses the first timeline for which it finds no history file.
+        taken = range(self.chain.lineage.timeline + 1, used_timeline + 1)
+        placeholders = [data / WAL / history_name(timeline) for timeline in taken]
+        for file in placeholders:
+            file.touch()
+        # A replay of CREATE TABLESPACE would write to the real database's files.
+        (data / "pg_tblspc").chmod(0o500)
+        try:
+            async with self._server(data, target, progress) as session:
+                [(name, last, has_invalid)] = await session.query(_OUTCOME, timeout_s=60)
+                if examine is not None:
+                    await examine(session)
+        finally:
+            (data / "pg_tblspc").chmod(0o700)
+        dropped = [each for each in (data / "pg_tblspc").iterdir() if not any(each.glob("PG_*"))]
+        for file in (*placeholders, *dropped):
+            file.unlink()
+        return _Outcome(timeline_of(name), last, has_invalid)
 
     async def _restore_files(
         self, data: Path, links: Mapping[str, Path], progress: Progress
@@ -173,7 +215,6 @@ class Recovery:
 
     def _recovery_parameters(self, data: Path) -> dict[str, object]:
         get = shlex.join([*self.catalog.repository.command, f"--pg1-path={data}", "archive-get"])
-        assert self.chain.last_commit is not None
         return {
             # PostgreSQL takes any status up to 125 for a missing file, and tries older timelines.
             "restore_command": f"{get.replace('%', '%%')} %f %p || exit $(($? == 1 ? 1 : 200))",
@@ -186,15 +227,18 @@ class Recovery:
             "wal_keep_size": "64MB",  # The primary archives the new timeline's first files.
             "max_connections": 10,  # The next start takes this as a minimum.
             "restart_after_crash": "off",
-            **(
-                {"recovery_target_lsn": format_lsn(self.chain.last_commit.offset)}
-                if self._target is None
-                else {"recovery_target_time": format_time(self._target).replace("Z", "+00")}
-            ),
         }
 
+    def _target_parameters(self) -> dict[str, object]:
+        if self._target is not None:
+            return {"recovery_target_time": format_time(self._target).replace("Z", "+00")}
+        assert self.chain.last_commit is not None
+        return {"recovery_target_lsn": format_lsn(self.chain.last_commit.offset)}
+
     @asynccontextmanager
-    async def _server(self, data: Path, progress: Progress) -> AsyncIterator[Session]:
+    async def _server(
+        self, data: Path, target: Mapping[str, object], progress: Progress
+    ) -> AsyncIterator[Session]:
         """Run the recovery, yield a session, and shut the server down."""
         files, count = self._files, 0
 
@@ -207,7 +251,7 @@ class Recovery:
 
         progress("replaying WAL")
         with tempfile.TemporaryDirectory(dir=files.directory) as name:
-            parameters = self.parameters | self._recovery_parameters(data)
+            parameters = {**self.parameters, **self._recovery_parameters(data), **target}
             parameters |= {"unix_socket_directories": name, "port": files.settings.port}
             argv = configure_server(files, Path(name), data, parameters)
             server = asyncio.create_task(execute(*argv, timeout_s=None, on_line=on_line))
