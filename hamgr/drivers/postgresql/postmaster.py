@@ -14,7 +14,14 @@ from hamgr.drivers.postgresql.configuration import REPLICATION_USER, Configurati
 from hamgr.drivers.postgresql.programs import WAL_FILE
 from hamgr.drivers.replicated.system import ServerError, last_lines
 from hamgr.drivers.replicated.unit_client import UnitClient
-from hamgr.drivers.units.processes import children, find_member, members, send_signal, survivors
+from hamgr.drivers.units.processes import (
+    children,
+    find_member,
+    is_dying,
+    members,
+    send_signal,
+    survivors,
+)
 
 CLEAN_STOP_S = 20.0
 """The time after which a fast shutdown becomes an immediate one."""
@@ -65,8 +72,11 @@ class Postmaster:
         return None
 
     def processes(self) -> list[int]:
-        """Return the processes of the unit, and those of a server that version 0.2 started."""
-        return members(self._cgroup) + [
+        """Return the processes of the unit, and those of a server that version 0.2 started.
+
+        A killed `archive_command` is omitted, because it exists for as long as its mount hangs.
+        """
+        return [pid for pid in members(self._cgroup) if not _is_killed_command(pid)] + [
             pid for pid in members(self._former_cgroup) if _is_server(pid, self._layout.data)
         ]
 
@@ -236,6 +246,13 @@ def _is_server(pid: int, data: Path) -> bool:
         return Path(os.readlink(f"/proc/{pid}/exe")).name.startswith("postgres")
     except OSError:
         return False
+
+
+def _is_killed_command(pid: int) -> bool:
+    """Return whether a process runs another program than the server, and can never continue."""
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/comm").read_bytes() != b"postgres\n" and is_dying(pid)
+    return False
 
 
 def _title(pid: int) -> str:

@@ -37,10 +37,11 @@ def survivors(directory: str) -> list[int]:
 
     A killed process exists for as long as it waits for a disk, but never returns from the kernel.
     """
-    return [pid for pid in members(directory) if not _is_dying(pid)]
+    return [pid for pid in members(directory) if not is_dying(pid)]
 
 
-def _is_dying(pid: int) -> bool:
+def is_dying(pid: int) -> bool:
+    """Return whether a process is exiting, or will exit when it returns from the kernel."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     except OSError:

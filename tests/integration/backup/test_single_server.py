@@ -35,6 +35,7 @@ from hamgr.replication.backups import (
     TaskState,
 )
 from hamgr.replication.summary import ARCHIVE_ERROR
+from tests.integration.install.disks import LoopMount
 from tests.integration.postgresql.cluster import DEBIAN_VERSION, WAIT_S, programs
 from tests.integration.postgresql.test_single_server import Machine
 from tests.support import s3
@@ -464,6 +465,24 @@ async def test_gap_of_an_own_archive_command_lasts_until_a_base_backup(machine: 
         address = ("-h", machine.base, "-p", machine.port)
         machine.program("pg_basebackup", *address, "-Nc", "fast", "-D", machine.base / "base")
         await machine.wait(lambda own: ARCHIVE_ERROR not in own.details)
+
+
+@in_event_loop
+async def test_demotion_does_not_wait_for_a_hung_archive(machine: BackedUp) -> None:
+    mount, machine.keys = LoopMount(machine.base / "image", machine.base / "archive"), {}
+    script = f"touch began; cp %p {mount.path}/%f"
+    machine.parameters |= {"archive_mode": "on", "archive_command": script}
+    mount.create(16)
+    try:
+        shutil.chown(mount.path, "postgres")
+        async with machine.running():
+            with mount.frozen():
+                await machine.promote(1)
+                machine.fill_wal(1)
+                await machine.wait(lambda _: (machine.data / "began").exists())
+                assert (await machine.act("demote", 1)).ok
+    finally:
+        mount.unmount()
 
 
 @in_event_loop
