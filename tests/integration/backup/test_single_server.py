@@ -327,6 +327,19 @@ async def test_backups_and_wal_expire_after_the_retention(
 
 
 @in_event_loop
+async def test_deleted_full_backup_is_reported_and_replaced(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        assert await machine.job("backup")
+        [full] = machine.repository.glob("backup/*/*F")
+        shutil.rmtree(full)
+        assert not (await machine.result(TaskKind.LIST)).periods
+        machine.crash()  # A new primary lists the whole repository at once.
+        await machine.promote(2)
+        await machine.take_needed_backup()
+        assert await machine.job("drill")
+
+
+@in_event_loop
 async def test_other_file_with_the_same_name_is_a_gap(machine: BackedUp) -> None:
     async with machine.backed_up():
         with machine.archiving_blocked():

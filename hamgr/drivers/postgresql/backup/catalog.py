@@ -117,6 +117,8 @@ class Catalog:
         self._commits: dict[str, Commit | None] = {}
         self._segment_bytes = 0
         self._damaged: set[str] = set()
+        self._deleted: set[str] = set()
+        """The labels that pgBackRest still lists, although someone has removed their files."""
 
     @classmethod
     async def read(cls, repository: Repository, programs: Path) -> "Catalog":
@@ -134,7 +136,12 @@ class Catalog:
     def backups(self) -> list[BackupInfo]:
         """The backups of the stanza's current major version, oldest first."""
         current = self.stanza.db[-1].id
-        return [each for each in self.stanza.backup if each.database.id == current]
+        return [
+            each
+            for each in self.stanza.backup
+            if each.database.id == current
+            and self._deleted.isdisjoint((each.label, *(each.reference or ())))
+        ]
 
     @property
     def newest_timeline(self) -> int:
@@ -142,8 +149,10 @@ class Catalog:
         return max(*self.timelines, timeline_of(max(self.segments, default="1")))
 
     async def refresh(self, since: str = "") -> None:
-        """List the archive: all of it, or only the WAL files from the one named `since`."""
+        """List the repository: all of it, or only the WAL files from the one named `since`."""
         repository, stanza = self.repository, self.stanza
+        if stanza.backup and not since:
+            self._deleted = {each.label for each in stanza.backup} - await repository.list_backups()
         text = await repository.list_archive(stanza, recurse=not since)
         self.timelines = {1, *(int(name, 16) for name in _HISTORY.findall(text))}
         self._lineages = {1: self._lineages[1]}  # A history file can be overwritten.

@@ -154,6 +154,8 @@ class BackupInfo(Struct):
     info: _Sizes
     lsn: _Span = field(default_factory=_Span)
     error: bool | None = None
+    reference: list[str] | None = None
+    """The labels of the backups that this one needs."""
     tablespace: list[_Tablespace] | None = None
 
 
@@ -202,6 +204,10 @@ class Repository:
         """Return the paths in a directory of the WAL archive, one on each line."""
         path = self.archive_path(stanza, directory)
         return await self._query("repo-ls", *(["--recurse"] if recurse else []), path)
+
+    async def list_backups(self) -> set[str]:
+        """Return the names in the directory of the backups, which include their labels."""
+        return {*(await self._query("repo-ls", f"backup/{self.stanza}")).split()}
 
     async def read_history(self, stanza: Stanza, name: str) -> str:
         """Return the text of an archived history file."""
