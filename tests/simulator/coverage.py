@@ -22,7 +22,8 @@ from hamgr.simulation.faults import KINDS
 from tests.simulator.incidents import INCIDENTS
 from tests.simulator.sources import DECISION_PACKAGES, source_files
 
-RULES = range(1, 34)
+RULES = range(1, 36)
+"""The rules that the engine implements. Later ones are followed by commands and workers."""
 CLAUSE = re.compile(r"(?<=\d)\.\d+")
 CITATION = re.compile(r"\b[Rr]ules? (\d+(?:(?:, | and | to )\d+)*)")
 
