@@ -30,6 +30,7 @@ from hamgr.drivers.balancer.provider import (
     ProviderError,
     Traffic,
 )
+from hamgr.drivers.balancer.request_errors import RequestErrors
 from hamgr.drivers.balancer.settings import HealthCheck, ProxySettings, Role
 from hamgr.drivers.balancer.weights import Weights
 from hamgr.model.types import SECOND, ObservedState
@@ -66,6 +67,7 @@ class Reconciler:
         self._used = _active_endpoints(self._pool)
         """The endpoints that have been active, and whose connections have not been closed since."""
         self._weights = Weights()
+        self._request_errors = RequestErrors()
         self._unchecked: set[str] = set()
         """The backends that have joined the pool, and await their first check by the worker."""
         self._failing: set[str] = set()
@@ -305,6 +307,8 @@ class Reconciler:
             log.error("%s: %s", self.provider.setup.name, problem)
         self._problem, details = problem, self.report.details
         states = {row.name: row.state for row in details.backends}
+        if failing := self._request_errors.failing(details.backends, time.monotonic()):
+            problems.append(f"most requests to {', '.join(failing)} fail; see the backend's log")
         if down := [name for name, state in states.items() if state == BackendState.DOWN]:
             problems.append(f"the health check fails for {', '.join(down)}")
         elif states and not {Health.UP, Health.STARTING}.intersection(states.values()):

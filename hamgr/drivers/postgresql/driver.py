@@ -116,7 +116,7 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
         if old != new:
             yield "the servers reload their configuration and are not restarted"
         if old.pg_hba != new.pg_hba:
-            yield "only an end_to_end_check notices if the new pg_hba locks the application out"
+            yield "without an end_to_end_check, the trial can miss that pg_hba locks a client out"
         if old.limits != new.limits:
             yield "run `hamgr database restart` to apply the limits"
         if old.parameters != new.parameters or (old.backup is None) != (new.backup is None):

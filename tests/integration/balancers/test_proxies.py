@@ -75,6 +75,18 @@ def test_round_robin_spreads_evenly_and_is_counted(balancer, listen, port, proto
     assert all(row.response_time_ms is not None for row in balancer.details.backends)
 
 
+def test_backends_that_pass_their_checks_but_fail_requests_are_reported(balancer, listen, port):
+    def problem_after(path):
+        for _ in NODES:
+            request(listen, path)
+        return balancer.details.problem
+
+    balancer.start(keys(listen, port))
+    assert not problem_after("/")
+    wait_until(lambda: problem_after("/error"), "the errors are reported")
+    wait_until(lambda: not problem_after("/"), "the problem ends")
+
+
 def test_requests_without_a_backend_are_counted(balancer, listen):
     def errors():
         details = balancer.details

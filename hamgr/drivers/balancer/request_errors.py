@@ -1,0 +1,44 @@
+"""Finds the backends that pass their health check, but fail the clients' requests. No I/O."""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from hamgr.ports import BackendState, BackendStatus
+
+ERRORS_MIN = 10
+EXPIRY_S = 30.0
+"""A backend that has failed no request for this long is no longer reported."""
+
+
+class _Sample(NamedTuple):
+    requests: int
+    errors: int
+    streak: int = 0
+    """The errors since the last interval in which most requests succeeded."""
+    failed_at: float = 0.0
+
+
+class RequestErrors:
+    """Compares successive counters of the backends that are up."""
+
+    def __init__(self) -> None:
+        self._samples: dict[str, _Sample] = {}
+
+    def failing(self, backends: Iterable[BackendStatus], now: float) -> list[str]:
+        """Record the counters at `now` (seconds), and return the names of the failing backends."""
+        self._samples = {
+            each.name: self._next(each.name, _Sample(each.requests, each.errors), now)
+            for each in backends
+            if each.state is BackendState.UP
+            if each.requests is not None and each.errors is not None
+        }
+        return [name for name, each in self._samples.items() if each.streak >= ERRORS_MIN]
+
+    def _next(self, name: str, new: _Sample, now: float) -> _Sample:
+        old = self._samples.get(name, new)
+        requests, errors = new.requests - old.requests, new.errors - old.errors
+        failed_at = now if errors else old.failed_at
+        # A reload resets the counters.
+        if min(requests, errors) < 0 or requests > 2 * errors or now - failed_at > EXPIRY_S:
+            return new
+        return new._replace(streak=old.streak + errors, failed_at=failed_at)
