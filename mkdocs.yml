@@ -81,6 +81,7 @@ nav:
       - reference/ports.md
       - reference/protocol.md
       - reference/replication.md
+      - reference/adoption.md
       - reference/self-electing.md
       - reference/glossary.md
       - reference/limitations.md

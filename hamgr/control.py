@@ -97,6 +97,8 @@ class ChangeStatus(Struct, frozen=True, kw_only=True):
     proposal: str = ""
     """The ID of the last proposal that the node has tested."""
     test_error: str = ""
+    test_notes: tuple[str, ...] = ()
+    """What the adoption of running servers would change, while the proposal exists."""
     file_revision: int = 0
     """The last revision to which the node has tried to update its file."""
     file_error: str = ""

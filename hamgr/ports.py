@@ -589,10 +589,10 @@ class Configurator(Protocol):
     def check_proposal(self, proposal: Proposal) -> NodeConfig:
         """Like `check`, but ignore the plan, which the command may change before the commit."""
 
-    async def test(self, config: NodeConfig) -> None:
+    async def test(self, config: NodeConfig) -> tuple[str, ...]:
         """Test a result of `check` with the drivers and the kernel, outside the agent's process.
 
-        Raises ConfigRefusedError or OSError.
+        Returns what an adoption would change. Raises ConfigRefusedError or OSError.
         """
 
     def exclude(self, groups: frozenset[GroupName], reason: str) -> None:

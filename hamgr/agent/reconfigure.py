@@ -284,7 +284,9 @@ class ConfigManager:
             error = "" if is_ahead and not self.change.is_on_trial else await self._update_file()
             self._report(file_revision=record.revision, file_error=error)
         self._report(is_on_trial=record.trial is not None)
-        if record.proposal is not None and record.proposal.id != self.change.proposal:
+        if record.proposal is None:
+            self._report(test_notes=())
+        elif record.proposal.id != self.change.proposal:
             error = await self._test_proposal(record.proposal)
             self._report(proposal=record.proposal.id, test_error=error)
 
@@ -305,7 +307,7 @@ class ConfigManager:
         configurator, self._passed = self._configurator, ("", "")
         try:
             config = await self._in_reader(partial(configurator.check_proposal, proposal))
-            await configurator.test(config)
+            self._report(test_notes=await configurator.test(config))
             await configurator.probe(config)
         except (ConfigRefusedError, OSError) as error:
             return str(error)

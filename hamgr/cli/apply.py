@@ -100,11 +100,8 @@ def diff(
     client = ConfigClient(run_dir, config)
     changes = compared(client, file, read(file), as_json, overwrite)
     changes = risks.checked(run_dir, changes, force=False)
-    if test and changes.result == "differs":
-        try:
-            rehearse(client, changes)
-        except (ChangeRefused, StateUnknown, AgentRefused) as error:
-            changes = replace(changes, result="unusable", errors=(str(error),))
+    if test:
+        changes = _tested(client, changes)
     if as_json:
         screen.echo_json(**_fields(changes))
     else:
@@ -152,6 +149,10 @@ def run_change(
     """Show, confirm and apply a change, print its result, and return the exit status."""
     started, as_json = time.monotonic(), options.as_json
     changes = risks.checked(options.run_dir, changes, force=options.force)
+    can_test = changes.applied.can_verify and changes.applied.record.trial is None
+    if changes.may_adopt and can_test and not options.no_test:
+        with screen.progress("check for running database servers", quiet=as_json):
+            changes = _tested(client, changes)
     if not as_json:
         screen.echo("\n".join(_lines(changes)))
     outcome = OperationResult(state="done" if changes.result == "same" else "unusable")
@@ -179,6 +180,13 @@ def run_change(
             seconds=elapsed_s(started),
         )
     return EXIT_UNUSABLE if changes.result == "unusable" else exit_status(outcome)
+
+
+def _tested(client: ConfigClient, changes: ConfigDiff) -> ConfigDiff:
+    try:
+        return rehearse(client, changes) if changes.result == "differs" else changes
+    except (ChangeRefused, StateUnknown, AgentRefused) as error:
+        return replace(changes, result="unusable", errors=(str(error),))
 
 
 def _confirm(changes: ConfigDiff, options: ChangeOptions) -> None:
@@ -238,6 +246,9 @@ def _lines(changes: ConfigDiff) -> Iterator[str]:
         yield from (f"  {consequence.text}" for consequence in changes.consequences)
     elif not (changes.is_stored or changes.errors):
         yield "effects: nothing stops or restarts"
+    if changes.adoption:
+        yield "adoption of running servers:"
+        yield from (f"  {note}" for note in changes.adoption)
     if changes.rollback_obstacle:
         yield f"there is no automatic rollback, because {changes.rollback_obstacle}"
     for warning in changes.warnings:
@@ -264,6 +275,7 @@ def _fields(changes: ConfigDiff) -> dict[str, Any]:
         "removals": changes.removals,
         "differences": changes.differences,
         "consequences": changes.consequences,
+        "adoption": changes.adoption,
         "errors": changes.errors,
         "warnings": changes.warnings,
         "rejection": applied.rejection,

@@ -17,6 +17,7 @@ from hamgr.client.trial import conclude
 from hamgr.client.trial_rules import new_trial
 from hamgr.config.diff import (
     Difference,
+    adds_database_members,
     differences,
     guarded_removals,
     rollback_obstacle,
@@ -57,6 +58,10 @@ class ConfigDiff(Struct, frozen=True, kw_only=True):
     """The databases and VIPs that the file removes."""
     rollback_obstacle: str = ""
     """Why hamgr would not roll this change back by itself."""
+    may_adopt: bool = False
+    """A node becomes a member of a database, and may already run its server."""
+    adoption: tuple[str, ...] = ()
+    """What would change in such servers. Only `rehearse` finds that out."""
 
     @property
     def document(self) -> str:
@@ -116,6 +121,7 @@ def compare(client: ConfigClient, file: Path, proposed: ParseResult) -> ConfigDi
         errors=tuple(errors),
         warnings=proposed.warnings,
         removals=guarded_removals(old, new) if old and new else (),
+        may_adopt=bool(old and new and adds_database_members(old, new)),
         rollback_obstacle=rollback_obstacle(old, new) if old and new else "",
     )
 
@@ -142,7 +148,7 @@ def apply_diff(
     return OperationResult(state="done", reason="; ".join(remarks), source=source)
 
 
-def rehearse(client: ConfigClient, diff: ConfigDiff) -> None:
+def rehearse(client: ConfigClient, diff: ConfigDiff) -> ConfigDiff:
     """Have the nodes test a usable file. Raises ChangeRefused, AgentRefused or StateUnknown."""
     assert diff.proposed.config is not None, "an invalid file cannot be tested"
     stored = diff.applied.record
@@ -150,7 +156,9 @@ def rehearse(client: ConfigClient, diff: ConfigDiff) -> None:
         raise ChangeRefused("a test needs a local agent of this version; use another node")
     if stored.trial is not None:
         raise ChangeRefused(f"revision {stored.revision} is still on trial; try again later")
-    client.amend(propose(client, stored, diff.document, diff.proposed.config.node), proposal=None)
+    record, notes = propose(client, stored, diff.document, diff.proposed.config.node)
+    applied = replace(diff.applied, record=client.amend(record, proposal=None))
+    return replace(diff, applied=applied, adoption=notes)
 
 
 def _ensemble_errors(old: Config, new: Config, revision: int) -> Iterator[str]:
@@ -260,7 +268,7 @@ class _Rollout:
             trial = replace(stored.trial, is_rollback=True)
         elif applied.can_verify and options.test:
             self._progress("testing the change on all running nodes")
-            stored = propose(self._client, stored, document, self._new.node)
+            stored, _ = propose(self._client, stored, document, self._new.node)
         self._remove_voters()
         if applied.can_verify and trial is None:
             trial = self._survey()

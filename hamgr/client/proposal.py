@@ -8,7 +8,7 @@ from hamgr.client.agent import AgentRefused
 from hamgr.client.configuration import ChangeRefused, ConfigClient, StateUnknown
 from hamgr.client.operations import current_operator, new_request_id
 from hamgr.config.revisions import pack
-from hamgr.control import AgentStatus
+from hamgr.control import AgentStatus, ChangeStatus
 from hamgr.model.records import ConfigRecord, Proposal
 from hamgr.model.types import NodeName
 from hamgr.ports import CONFIG_TEST_TIMEOUT_S
@@ -33,17 +33,21 @@ def absence(agent: AgentStatus | None) -> str:
 
 def propose(
     client: ConfigClient, applied: ConfigRecord, document: str, nodes: Collection[NodeName]
-) -> ConfigRecord:
+) -> tuple[ConfigRecord, tuple[str, ...]]:
     """Store a proposal, and return the stored record once all of `nodes` that can have passed it.
 
+    Also returns the nodes' notes on adoptions.
     Raises ChangeRefused with each node's errors, AgentRefused or StateUnknown.
     """
     proposal = Proposal(id=new_request_id(), by=current_operator(), packed=pack(document))
     record = client.amend(applied, proposal=proposal)
+    notes: dict[str, list[NodeName]] = {}
     try:
         failed: dict[str, list[NodeName]] = {}
-        for node, error in sorted(_results(client, proposal, nodes).items()):
-            if error:
+        for node, result in sorted(_results(client, proposal, nodes).items()):
+            for note in result.test_notes:
+                notes.setdefault(note, []).append(node)
+            if error := result.test_error:
                 failed.setdefault(error, []).append(node)
         if failed:
             causes = (f"on {', '.join(names)}: {error}" for error, names in failed.items())
@@ -52,13 +56,14 @@ def propose(
         with suppress(ChangeRefused, StateUnknown, AgentRefused):
             client.amend(record, proposal=None)
         raise
-    return record
+    return record, tuple(f"on {', '.join(names)}: {note}" for note, names in notes.items())
 
 
 def _results(
     client: ConfigClient, proposal: Proposal, nodes: Collection[NodeName]
-) -> dict[NodeName, str]:
-    began, results, seen_at = time.monotonic(), dict[NodeName, str](), dict[NodeName, float]()
+) -> dict[NodeName, ChangeStatus]:
+    began, seen_at = time.monotonic(), dict[NodeName, float]()
+    results: dict[NodeName, ChangeStatus] = {}
     while True:
         applied, agents = client.read_from_agent(), client.inputs().agents
         if (stored := applied.record.proposal) != proposal:
@@ -73,9 +78,11 @@ def _results(
             elif not absence(agent) and (change := agent.process.config_change):
                 seen_at[node] = waited_s
                 if change.proposal == proposal.id:
-                    results[node] = change.test_error
+                    results[node] = change
         pending = [n for n, at in seen_at.items() if n not in results and waited_s - at < SILENCE_S]
         # A node may first have to finish the test of a proposal that this one has replaced.
         if not pending or waited_s > 2 * CONFIG_TEST_TIMEOUT_S + SILENCE_S:
-            return results | dict.fromkeys(pending, f"there is no result after {waited_s:.0f} s")
+            return results | dict.fromkeys(
+                pending, ChangeStatus(test_error=f"there is no result after {waited_s:.0f} s")
+            )
         time.sleep(POLL_S)

@@ -64,6 +64,12 @@ def guarded_removals(old: Config, new: Config) -> tuple[str, ...]:
     )
 
 
+def adds_database_members(old: Config, new: Config) -> bool:
+    """Return whether `new` adds a database, or a node to one."""
+    before = _databases(old)
+    return any(nodes - before.get(name, set()) for name, nodes in _databases(new).items())
+
+
 def rollback_obstacle(old: Config, new: Config) -> str:
     """Return why only an operator may go back from `new` to `old`, or "" (rule 36.4)."""
     before, after = _databases(old), _databases(new)

@@ -11,8 +11,8 @@ from hamgr.model.types import NodeName
 from hamgr.ports import CONFIG_TEST_TIMEOUT_S
 
 
-async def run_test(run_dir: Path, node: NodeName, old: str, new: str) -> list[str]:
-    """Return why this node could not change from one text to another. Raises OSError.
+async def run_test(run_dir: Path, node: NodeName, old: str, new: str) -> config_test.Findings:
+    """Test the change of this node from one text to another. Raises OSError.
 
     Calls must not overlap.
     """
@@ -25,8 +25,8 @@ async def run_test(run_dir: Path, node: NodeName, old: str, new: str) -> list[st
             config_test.__name__, str(directory), timeout_s=CONFIG_TEST_TIMEOUT_S
         )
         if not result.ok:
-            return [f"the test did not finish: {result.reason}"]
-        return json.decode((directory / config_test.RESULT).read_bytes(), type=list[str])
+            return config_test.Findings([f"the test did not finish: {result.reason}"])
+        return json.decode((directory / config_test.RESULT).read_bytes(), type=config_test.Findings)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
 

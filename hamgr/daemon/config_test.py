@@ -9,12 +9,12 @@ import os
 import pwd
 import socket
 import sys
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import DecodeError, json
 from msgspec.structs import replace
@@ -29,22 +29,30 @@ from hamgr.config.schema import Config
 from hamgr.config.specs import service_configs
 from hamgr.drivers import registry
 from hamgr.drivers.replicated.system import change_user
-from hamgr.drivers.settings import ServiceConfig
+from hamgr.drivers.settings import Diagnosis, ServiceConfig
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, read_secret
 
 REQUEST = "request"
 """A JSON list of the node's name, the text in use, and the new text."""
 RESULT = "result"
-"""A JSON list of the errors."""
+"""The `Findings` as JSON."""
 _OUTPUT_BYTES_MAX = 1 << 20
 
 Service = ServiceConfig[Any]
 
 
-def find_errors(old: Config, new: Config, node: NodeName, directory: Path) -> Iterator[str]:
-    """Yield why `node` could not run what `new` changes. Errors that `old` has too are omitted."""
-    yield from _network_errors(old, new, node)
+class Findings(NamedTuple):
+    """The result of a test."""
+
+    errors: list[str]
+    notes: Sequence[str] = ()
+    """What an adoption would change."""
+
+
+def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findings:
+    """Test what `new` changes on `node`. Errors that `old` has too are omitted."""
+    all_errors, notes = list(_network_errors(old, new, node)), list[str]()
     before = {each.key: each for each in service_configs(old) if node in each.nodes}
     ports = {registry.resolve(each.driver).offer(each.settings).port for each in before.values()}
     for index, service in enumerate(service_configs(new)):
@@ -54,13 +62,26 @@ def find_errors(old: Config, new: Config, node: NodeName, directory: Path) -> It
         if former is not None and former.driver != service.driver:
             former = None  # A placeholder stood in for the driver.
         driver = registry.resolve(service.driver)
-        test = partial(_driver_errors, service, former, directory / str(index))
+        adopt = partial(driver.test_adoption, service, node, _secrets(service))
+        test = partial(_test_driver, service, former, directory / str(index), adopt)
+        found = _run_as(driver.test_user(service.settings), test)
         errors = (
             *_secret_errors(service, former),
             *_listener_errors(service, new, ports),
-            *_run_as(driver.test_user(service.settings), test),
+            *found.errors,
         )
-        yield from (f"{'/'.join(service.key)}: {error}" for error in errors)
+        name = "/".join(service.key)
+        all_errors += (f"{name}: {error}" for error in errors)
+        notes += (f"{name}: {note}" for note in found.notes)
+    return Findings(all_errors, notes)
+
+
+def _secrets(service: Service) -> dict[str, str]:
+    values = {}
+    for key, file in service.secrets.items():
+        with suppress(SecretFileError):
+            values[key] = read_secret(file)
+    return values
 
 
 def _tested(service: Service) -> object:
@@ -118,23 +139,32 @@ def _listener_errors(service: Service, config: Config, own_ports: set[int]) -> I
             yield f"cannot listen on {address}, which is neither a VIP nor an address of this node"
 
 
-def _driver_errors(service: Service, former: Service | None, directory: Path) -> Iterator[str]:
+def _test_driver(
+    service: Service,
+    former: Service | None,
+    directory: Path,
+    adopt: Callable[[], Iterable[Diagnosis]],
+) -> Findings:
     driver = registry.resolve(service.driver)
     found = list(driver.missing_prerequisites([service]))
     if not found:
         found = list(driver.test_settings(service, former.settings if former else None, directory))
+        found += adopt() if former is None else ()
     elif former is not None:
         known = list(driver.missing_prerequisites([former]))
         found = [each for each in found if each not in known]
-    return (f"{each.key}: {each.message}; {each.remedy}" for each in found if each.is_error)
+    return Findings(
+        [f"{each.key}: {each.message}; {each.remedy}" for each in found if each.is_error],
+        [each.message for each in found if not each.is_error],
+    )
 
 
-def _run_as(user: str, test: Callable[[], Iterable[str]]) -> list[str]:
+def _run_as(user: str, test: Callable[[], Findings]) -> Findings:
     """Run a test in a child, as `user` unless that is empty. The child's answer is not trusted."""
     try:
         account = pwd.getpwnam(user) if user else None
     except KeyError:
-        return [f"user {user} does not exist; install the server, or set `user`"]
+        return Findings([f"user {user} does not exist; install the server, or set `user`"])
     reader, writer = os.pipe()
     if (child := os.fork()) == 0:
         try:
@@ -147,26 +177,26 @@ def _run_as(user: str, test: Callable[[], Iterable[str]]) -> list[str]:
         output = answer.read(_OUTPUT_BYTES_MAX)
     os.waitpid(child, 0)
     try:
-        return json.decode(output, type=list[str])
+        return json.decode(output, type=Findings)
     except DecodeError:
-        return ["the driver's test ended without a result"]
+        return Findings(["the driver's test ended without a result"])
 
 
-def _guarded(account: pwd.struct_passwd | None, test: Callable[[], Iterable[str]]) -> list[str]:
+def _guarded(account: pwd.struct_passwd | None, test: Callable[[], Findings]) -> Findings:
     try:
         os.chdir("/")
         if account is not None:
             change_user(account)
-        return list(test())
+        return test()
     except Exception as error:  # third-party code can raise anything
-        return [f"the driver cannot test the settings: {error}"]
+        return Findings([f"the driver cannot test the settings: {error}"])
 
 
 def _main(directory: Path) -> None:
     node, *texts = json.decode((directory / REQUEST).read_bytes(), type=list[str])
     old, new = (parse(text, placeholders=True).config for text in texts)
     assert old is not None and new is not None, "the agent has validated both"
-    (directory / RESULT).write_bytes(json.encode(list(find_errors(old, new, node, directory))))
+    (directory / RESULT).write_bytes(json.encode(examine(old, new, node, directory)))
 
 
 if __name__ == "__main__":

@@ -85,6 +85,9 @@ from hamgr.ports import (
 )
 from hamgr.provision.zookeeper import FILTER_FAILED
 
+_TEST_ERROR_CHARS_MAX = 4000
+"""This leaves room for all obstacles to an adoption, with their remedies."""
+
 
 class Adapters:
     """The I/O components of one agent (network, ZooKeeper, VIPs, services) and their configuration.
@@ -248,14 +251,20 @@ class Adapters:
             raise ConfigRefusedError(RefusalCode.UNUSABLE_FILE, join_lines(errors))
         return new
 
-    async def test(self, config: NodeConfig) -> None:
+    async def test(self, config: NodeConfig) -> tuple[str, ...]:
         """Test the changed groups of this node. Raises ConfigRefusedError or OSError."""
         assert isinstance(config, LoadedConfig)
         changed, groups = changed_groups(self.config, config.config), config.config.group
         if not any(self._node in groups[name].nodes for name in changed & groups.keys()):
-            return
-        if errors := await run_test(self._run_dir, self._node, self._text, config.record.document):
-            raise ConfigRefusedError(RefusalCode.SYSTEM_ERROR, join_lines(errors), changed)
+            return ()
+        errors, notes = await run_test(
+            self._run_dir, self._node, self._text, config.record.document
+        )
+        if errors:
+            raise ConfigRefusedError(
+                RefusalCode.SYSTEM_ERROR, " / ".join(errors)[:_TEST_ERROR_CHARS_MAX], changed
+            )
+        return tuple(notes)
 
     def exclude(self, groups: frozenset[GroupName], reason: str) -> None:
         """Make this node ineligible for these groups, and no longer for any others."""

@@ -286,6 +286,17 @@ class Driver(ABC, Generic[SettingsT]):
         return ()
 
     @classmethod
+    def test_adoption(
+        cls, service: ServiceConfig[SettingsT], node: NodeName, secrets: Mapping[str, str]
+    ) -> Iterable[Diagnosis]:
+        """Compare a server that already runs with the one that a new service would start.
+
+        This runs like `test_settings`. An error refuses the revision, and the messages of the
+        other results appear in its preview. `secrets` has the values that could be read.
+        """
+        return ()
+
+    @classmethod
     def test_user(cls, settings: SettingsT) -> str:
         """Return the user as whom a node tests new settings, or "" for the agent's privileges."""
         return ""

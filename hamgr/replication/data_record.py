@@ -52,6 +52,11 @@ class RecordKeeper:
         return self._comparison is not None and not self._comparison.is_contained
 
     @property
+    def is_verified(self) -> bool:
+        """Whether the local data contained the record at the last comparison."""
+        return self._comparison is not None and self._comparison.is_contained
+
+    @property
     def is_unverified(self) -> bool:
         """Whether the data may have been replaced since it was last compared."""
         return self._was_stopped and bool(self.record.position.text)

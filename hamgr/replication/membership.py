@@ -7,6 +7,7 @@ first start or after a total outage. docs/reference/self-electing.md has the rul
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from enum import StrEnum, auto
+from itertools import takewhile
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -17,6 +18,7 @@ from hamgr.model.types import SECOND, Duration, Instant, NodeName, majority
 from hamgr.replication import transactions
 from hamgr.replication.data_record import Comparison, DataRecord, RecordKeeper
 from hamgr.replication.model import State
+from hamgr.replication.stall import StallMonitor
 from hamgr.replication.summary import MemberSummary, Summary
 
 REPORT_TTL: Duration = 3 * SECOND
@@ -29,6 +31,10 @@ FORCE_TTL: Duration = 120 * SECOND
 """How long an operator's permission to bootstrap without some members lasts."""
 RETRY = RetryPolicy(SECOND, 30 * SECOND)
 """Bounds of the pause before an action is repeated. It doubles until the member works (M8)."""
+TURN_AFTER: Duration = 5 * SECOND
+"""How long it must be a member's turn before it restarts (M14). This exceeds REPORT_TTL."""
+ADMIT_AFTER: Duration = 30 * SECOND
+"""How long an isolated member leaves it to others to give an intact member its majority (M15)."""
 _SHOWN_MAX = 300
 _BEHIND = (
     "this member lacks data that the database has committed, so it cannot be the primary; see "
@@ -54,6 +60,8 @@ class Phase(StrEnum):
     """The server belongs to a group, but is catching up or has lost the majority."""
     REPLICA = auto()
     PRIMARY = auto()
+    ISOLATED = auto()
+    """The server has no network, so that its data is compared before it can be elected (M15)."""
 
 
 WORKING = (Phase.REPLICA, Phase.PRIMARY)
@@ -70,9 +78,18 @@ class Action(StrEnum):
     LEAVE = auto()
     SET_ASIDE = auto()
     """Keep the stopped server's data under another name, so that the member is cloned again."""
+    ADMIT = auto()
+    """Restart an isolated server with its network."""
 
 
-_INTERRUPTIBLE = (Action.START, Action.BOOTSTRAP, Action.CLONE, Action.JOIN, Action.LEAVE)
+_INTERRUPTIBLE = (
+    Action.START,
+    Action.BOOTSTRAP,
+    Action.CLONE,
+    Action.JOIN,
+    Action.LEAVE,
+    Action.ADMIT,
+)
 
 
 class Observation(Struct, frozen=True, kw_only=True, array_like=True):
@@ -91,6 +108,12 @@ class Observation(Struct, frozen=True, kw_only=True, array_like=True):
     """What a joining member needs to verify the group, in the driver's format. It is public."""
     transport: str = ""
     """How the members of the group communicate, in the driver's terms."""
+    is_silent: bool = False
+    """The phase is unknown because a query has timed out."""
+    is_outside_unit: bool = False
+    """hamgr has not started the server."""
+    donor_problem: str = ""
+    """Why the member's data cannot be copied, and the remedy."""
 
 
 class Report(Struct, frozen=True, kw_only=True, array_like=True):
@@ -112,6 +135,13 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     """The data lacks the recorded position, and no primary can supply it (M10)."""
     progress: tuple[int, ...] = ()
     """`DataPosition.progress` of the member's data."""
+    is_verified: bool = False
+    """The data contained the recorded position at its last comparison."""
+    is_disk_suspect: bool = False
+    is_moving: bool = False
+    """The server was the primary, and has been killed because of its disk (M12)."""
+    may_restart: bool = True
+    """False while a server outside hamgr's unit has not passed the adoption check (M14)."""
 
     @property
     def is_valid_primary(self) -> bool:
@@ -131,6 +161,8 @@ class Step(NamedTuple):
     source: Report | None = None
     absent: tuple[NodeName, ...] = ()
     """For BOOTSTRAP, the members that do not report. Their servers may still be in a group."""
+    is_isolated: bool = False
+    """For START, the database must not be able to elect the server (M15)."""
 
 
 class Choice(NamedTuple):
@@ -193,7 +225,9 @@ def _choose_join(own: Report, working: Sequence[Report]) -> Choice:
     sources = [peer for peer in working if peer.server.transactions]
     if not sources:
         return Choice(problem="waiting for the group's first transaction")
-    source = min(sources, key=lambda peer: peer.server.phase is Phase.PRIMARY)  # Spare the primary.
+    source = min(  # Spare the primary.
+        sources, key=lambda p: (bool(p.server.donor_problem), p.server.phase is Phase.PRIMARY)
+    )
     return Choice(Step(Action.JOIN if own.server.transactions else Action.CLONE, source))
 
 
@@ -205,6 +239,10 @@ class Member:
         self.members = members
         self.voters: Sequence[NodeName] = ()
         self.keeper = RecordKeeper()
+        self.stall = StallMonitor()
+        self.is_adoptable = False
+        """The server that runs outside hamgr's unit has passed the adoption check."""
+        self._turn_since = self._needed_since = now
         self.wanted: bool | None = None
         """Whether the server should run. None until the agent has said so."""
         self.paused = False
@@ -253,6 +291,19 @@ class Member:
         """Take note of a peer's report."""
         self._peers[report.node] = report, now
         self.keeper.recall(report.record)
+        if report.is_moving:
+            self.stall.flush.primary_moves()
+
+    def supervise(self, now: Instant) -> str:
+        """Return why the caller must kill the server now, or "" (M12). Call this twice a second."""
+        stall = self.stall
+        can_spare = bool(self.wanted) and not self.paused and self._can_spare(self.peers(now))
+        reason = stall.advance(now, can_spare=can_spare)
+        self.report = replace(self.report, is_moving=bool(reason) and stall.flush.should_move)
+        if reason:
+            stall.is_in_group = stall.is_primary = False
+            self.observe(Observation())  # The next observation may wait for the disk.
+        return reason
 
     def peers(self, now: Instant) -> dict[NodeName, Report]:
         """Return the reports of the other members that are reachable."""
@@ -264,9 +315,13 @@ class Member:
 
     def observe(self, server: Observation, comparison: Comparison | None = None) -> None:
         """Record the state of the server, and the comparison of its data if that was possible."""
-        self.keeper.observe(comparison, is_stopped=server.phase is Phase.STOPPED)
+        is_stopped = server.phase is Phase.STOPPED and self.report.action is not Action.ADMIT
+        self.keeper.observe(comparison, is_stopped=is_stopped)
+        self.stall.is_silent = server.is_silent
         self._has_committed = comparison is not None and server.phase is Phase.PRIMARY
         if server.phase is not Phase.UNKNOWN:
+            self.stall.is_in_group = server.phase in (*WORKING, Phase.RECOVERING)
+            self.stall.is_primary = server.phase is Phase.PRIMARY
             self._exit = server.problem if server.phase is Phase.STOPPED else ""
         elif self._exit:
             problems = (server.problem, f"before this start, {self._exit}")
@@ -286,12 +341,20 @@ class Member:
             record=keeper.record,
             is_behind=self._is_behind(now),
             progress=keeper.position.progress,
+            is_verified=keeper.is_verified,
+            is_disk_suspect=self.stall.flush.is_suspect,
+            may_restart=self.is_adoptable or not self.report.server.is_outside_unit,
         )
+        if not self._is_next_to_restart(peers):
+            self._turn_since = now
+        if own.server.phase is not Phase.ISOLATED or not _intact(peers):
+            self._needed_since = now
         if own.action is Action.JOIN and _awaits_bootstrap(peers) and not self.paused:
             self.operation = self.operation or Action.STOP
         is_seeking = self.wanted and not (self.paused or self.operation) and own.is_idle_outside
         self.choice = choose(self.members, own, peers) if is_seeking else Choice()
-        if self.choice.founder == own.node and not (own.forced or self._knows_record(now)):
+        needs_record = self.choice.founder == own.node or own.server.phase is Phase.ISOLATED
+        if needs_record and not (own.forced or self._knows_record(now)):
             problem = f"{', '.join(self.absent_voters(now))} may know of newer data"
             self.choice = Choice(problem=problem, needs_operator=True)
         self._negotiate(peers, now)
@@ -299,7 +362,7 @@ class Member:
         if step is not None and step.action is Action.BOOTSTRAP and own.forced:
             keeper.accept_loss()
         obstacle = self.choice.problem or (_BEHIND if own.is_behind else self._error)
-        problems = (self._foreign(peers), own.server.problem, obstacle)
+        problems = (self._foreign(peers), self.stall.flush.problem, own.server.problem, obstacle)
         self.report = replace(self.report, problem="; ".join(filter(None, problems)))
         if step is not None:
             self.report = replace(self.report, action=step.action, proposal="", consent="")
@@ -322,7 +385,8 @@ class Member:
         """Return the promotion score and its reason. Only a working member can be the primary."""
         server = self.report.server
         is_primary = server.phase is Phase.PRIMARY
-        is_usable = is_primary or (server.phase is Phase.REPLICA and not server.is_disk_full)
+        can_write = not (server.is_disk_full or self.stall.flush.is_stalled)
+        is_usable = is_primary or (server.phase is Phase.REPLICA and can_write)
         is_usable = is_usable and not (self._is_behind(now) or self.keeper.is_unverified)
         if is_usable and not self._foreign(self.peers(now)):
             return int(is_primary), ""
@@ -330,8 +394,8 @@ class Member:
 
     def accept_loss(self, now: Instant) -> str:
         """Let this member be the primary although it may lack data. Return the refusal."""
-        is_working = self.report.server.phase in WORKING
-        if is_working and self.keeper.lacks_data and not self._has_primary(now):
+        is_electable = self.report.server.phase in (*WORKING, Phase.ISOLATED)
+        if is_electable and self.keeper.lacks_data and not self._has_primary(now):
             self.keeper.accept_loss()
             return ""
         if not self.choice.needs_operator:
@@ -346,6 +410,13 @@ class Member:
         """Have the data set aside and cloned again. Return the refusal, or ""."""
         if not self._has_primary(now):
             return "no other member is a primary, so there is no data to copy"
+        peers = self.peers(now)
+        donors = [peer for peer in peers.values() if peer.server.phase in WORKING]
+        if all(donor.server.donor_problem for donor in donors):
+            return f"{donors[0].node} cannot be copied: {donors[0].server.donor_problem}"
+        is_voting = self.report.server.phase is Phase.REPLICA and not self._foreign(peers)
+        if is_voting and len(self.members) > 2 and not self._can_spare(peers):
+            return "the database needs this member for its majority; repair the others first"
         self.operation = Action.SET_ASIDE
         return ""
 
@@ -389,14 +460,61 @@ class Member:
         phase = self.report.server.phase
         if self.report.server.is_disk_full:
             return Step(Action.STOP) if self._is_replaceable(peers) else None
-        if phase in (Phase.STOPPED, Phase.FAILED):
-            return Step(Action.START if phase is Phase.STOPPED else Action.LEAVE)
+        if phase in (Phase.STOPPED, Phase.FAILED, Phase.ISOLATED, *WORKING):
+            return self._process_step(peers, now)
         if self.report.proposal:
             has_data = self.keeper.is_current or self.report.forced
             absent = tuple(n for n in self.members if n != self.report.node and n not in peers)
             step = Step(Action.BOOTSTRAP, absent=absent)
             return step if has_data and self._has_consent(peers) else None
         return None if self._is_bound(peers, now) else self.choice.step
+
+    def _process_step(self, peers: Mapping[NodeName, Report], now: Instant) -> Step | None:
+        """Return the step that starts or stops a server which should run."""
+        own = self.report
+        if own.is_disk_suspect or not own.may_restart:
+            return None
+        if own.server.phase is Phase.STOPPED:
+            return Step(Action.START, is_isolated=not self._may_have_network(peers, now))
+        if own.server.phase is Phase.ISOLATED:
+            is_due = self._may_have_network(peers, now) or self._is_vote_needed(peers, now)
+            return Step(Action.ADMIT) if is_due else None
+        if own.server.phase is Phase.FAILED:
+            return Step(Action.LEAVE)
+        return Step(Action.STOP) if now - self._turn_since >= TURN_AFTER else None
+
+    def _may_have_network(self, peers: Mapping[NodeName, Report], now: Instant) -> bool:
+        """Return whether the server cannot be elected without the recorded position (M15)."""
+        if self._has_primary(now) or _intact(peers) >= majority(self.members):
+            return True
+        return self.keeper.is_current and (self.report.forced or self._knows_record(now))
+
+    def _is_vote_needed(self, peers: Mapping[NodeName, Report], now: Instant) -> bool:
+        """Return whether the member is among the minority that may vote while behind (M15)."""
+        earlier = list(takewhile(lambda node: node != self.report.node, self.members))
+        ahead = sum(
+            peer.is_behind
+            and (node in earlier or bool(peer.action) or peer.server.phase is not Phase.ISOLATED)
+            for node, peer in peers.items()
+        )
+        has_place = self.report.is_behind and ahead + 1 < majority(self.members)
+        return bool(_intact(peers)) and (has_place or now - self._needed_since >= ADMIT_AFTER)
+
+    def _is_next_to_restart(self, peers: Mapping[NodeName, Report]) -> bool:
+        """Return whether all members work, and this one is the next to enter its unit (M14)."""
+        reports = {**peers, self.report.node: self.report}
+        ready = [
+            report
+            for node in self.members
+            if (report := reports.get(node)) and _is_sound(report) and report.may_restart
+        ]
+        waiting = [report for report in ready if report.server.is_outside_unit]
+        first = min(waiting, key=lambda r: r.server.phase is Phase.PRIMARY, default=None)
+        return len(ready) == len(self.members) and first is self.report
+
+    def _can_spare(self, peers: Mapping[NodeName, Report]) -> bool:
+        """Return whether a majority of the members works without this one."""
+        return sum(map(_is_sound, peers.values())) >= majority(self.members)
 
     def _is_replaceable(self, peers: Mapping[NodeName, Report]) -> bool:
         """Return whether the group is better off without this member and its full disk (M7)."""
@@ -437,6 +555,17 @@ class Member:
         return ""
 
 
+def _is_sound(report: Report) -> bool:
+    """Return whether a member works, can write, and is not being stopped."""
+    has_disk = not (report.is_disk_suspect or report.server.is_disk_full)
+    return report.server.phase in WORKING and has_disk and report.action is None
+
+
+def _intact(peers: Mapping[NodeName, Report]) -> int:
+    """Return the number of working peers that have the recorded position."""
+    return sum(peer.is_verified and peer.server.phase in WORKING for peer in peers.values())
+
+
 def _awaits_bootstrap(peers: Mapping[NodeName, Report]) -> bool:
     """Return whether the peers have left the group, so that a join can only time out (M9)."""
     in_group = any(peer.server.phase in (*WORKING, Phase.RECOVERING) for peer in peers.values())
@@ -448,7 +577,9 @@ def display_state(report: Report) -> State:
     if report.action is Action.CLONE:
         return State.CLONING
     return {
-        Phase.STOPPED: State.STARTING if report.action is Action.START else State.STOPPED,
+        Phase.STOPPED: State.STARTING
+        if report.action in (Action.START, Action.ADMIT)
+        else State.STOPPED,
         Phase.UNKNOWN: State.STARTING,
         Phase.REPLICA: State.STREAMING,
         Phase.PRIMARY: State.PRIMARY,

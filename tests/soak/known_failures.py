@@ -4,12 +4,10 @@ The soak test prints them, and leaves them out unless --kinds or --all-kinds ask
 also in docs/reference/limitations.md. Remove an entry in the commit that fixes it.
 """
 
-_NOT_DETECTED = "commits wait, and no failover occurs"
-
 KNOWN_FAILURES: dict[str, dict[str, str]] = {
     "crm": {},
     "postgresql": {},
-    "mysql": {"hung-data-disk": _NOT_DETECTED},
+    "mysql": {},
     "mongodb": {},
 }
 """What goes wrong, by driver and kind of fault."""

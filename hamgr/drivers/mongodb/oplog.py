@@ -12,8 +12,12 @@ from hamgr.replication.data_record import DataPosition
 def position(system: str, hello: Mapping[str, Any]) -> DataPosition:
     """Return a primary's majority commit point or a secondary's last entry, given its `hello`."""
     name = "majorityOpTime" if hello["isWritablePrimary"] else "opTime"
-    optime = hello.get("lastWrite", {}).get(name)
-    if not optime or optime["t"] <= 0:
+    return position_at(system, hello.get("lastWrite", {}).get(name))
+
+
+def position_at(system: str, optime: Mapping[str, Any] | None) -> DataPosition:
+    """Return the position of an optime or an entry of the oplog."""
+    if not optime or optime.get("t", 0) <= 0:
         return DataPosition()
     progress = int(optime["t"]), optime["ts"].time, optime["ts"].inc
     return DataPosition(progress, " ".join(map(str, (system, *progress))))

@@ -11,9 +11,11 @@ import base64
 import hmac
 import json
 import socket
+import tempfile
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
@@ -23,7 +25,8 @@ from msgspec import convert
 from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.uri_parser import parse_host
 
-from hamgr.drivers.mongodb import oplog, parameters
+from hamgr.drivers.adoption.survey import Survey
+from hamgr.drivers.mongodb import adoption, config_file, oplog
 from hamgr.drivers.mongodb.settings import MongodbSettings
 from hamgr.drivers.mongodb.tls import ACCEPTING, VERIFYING, MemberTls
 from hamgr.drivers.replicated.identity import authority_secrets
@@ -218,6 +221,9 @@ class MongodbServer(Server):
         """Return the state of the running server, even if authentication fails."""
         if self.has_argument(self._examine_argument):
             return self._examine()
+        if self.has_argument(self._isolate_argument):
+            command(self._local(host=self._isolated_socket), "hello")
+            return Observation(phase=Phase.ISOLATED, transactions=SET_DATA)
         hello = self._hello = command(self._local(), "hello")
         is_managed = self.has_argument(self._key_argument)
         is_working = hello["isWritablePrimary"] or hello.get("secondary")
@@ -269,6 +275,8 @@ class MongodbServer(Server):
         wanted = record.position
         if seen.phase is Phase.OUTSIDE:
             return None if seen.transactions == SET_DATA else Comparison(record, not wanted.text)
+        if seen.phase is Phase.ISOLATED:
+            return self._compare_isolated(record)
         client, pid = self._privileged(), self.pid()
         if self._contained[0] != pid or not self._system:
             settings = command(client, "replSetGetConfig")["config"]["settings"]
@@ -282,6 +290,30 @@ class MongodbServer(Server):
         position = oplog.position(self._system, self._hello)
         self._contained = pid, {position, wanted} if is_contained else set()
         return Comparison(record, is_contained, position)
+
+    def _compare_isolated(self, record: DataRecord) -> Comparison:
+        local, wanted = self._local(host=self._isolated_socket).local, record.position
+        with _translated("reading the oplog"):
+            stored = local["system.replset"].find_one()
+            # An interrupted initial sync begins again, and its oplog proves nothing.
+            if not stored or local["replset.minvalid"].find_one({"doingInitialSync": True}):
+                return Comparison(record, not wanted.text)
+            system = str(stored.get("settings", {}).get("replicaSetId", ""))
+            last = local["oplog.rs"].find_one({}, ("ts", "t"), sort=[("$natural", -1)])
+            is_contained = not wanted.text or oplog.contains(local["oplog.rs"], system, wanted)
+        return Comparison(record, is_contained, oplog.position_at(system, last))
+
+    def prove_commit(self) -> None:
+        """Have a majority flush an entry of the oplog that changes no data."""
+        concern = {"w": "majority", "j": True, "wtimeout": int(QUERY_S * 800)}
+        note = {"hamgr": self.config.node}
+        reply = command(self._privileged(), "appendOplogNote", data=note, writeConcern=concern)
+        if error := reply.get("writeConcernError"):
+            raise ServerError(f"{error.get('errmsg')}; check the other members")
+
+    def volumes(self) -> list[Path]:
+        """Return the data directory and the journal, which may be a link to another volume."""
+        return [self.data, self.data / "journal"]
 
     def abstain(self, must_abstain: bool) -> None:
         """Keep the member out of elections. It still votes, and copies a newer member's oplog."""
@@ -325,21 +357,79 @@ class MongodbServer(Server):
     def _key_argument(self) -> str:
         return f"--keyFile={self._private}/key"
 
+    @property
+    def _isolated_socket(self) -> str:
+        return f"{self._private}/isolated.sock"
+
+    @property
+    def _isolate_argument(self) -> str:
+        return f"--bind_ip={self._isolated_socket}"
+
     async def start(self) -> None:
         """Start the server as a member, or for the examination of its data."""
         is_initialized, key = self.is_initialized(), self._key()
         make_directory(self._private)
         if not is_initialized:
             self._record_origin(_EMPTY)
-        settings, self._system = self.settings, ""
-        arguments = parameters.arguments(settings)
-        arguments += [f"--dbpath={self.data}", f"--port={settings.port}"]
+        self._system = ""
         if is_initialized and not self._origin:
-            await self.launch(
-                [*arguments, "--nounixsocket", self._examine_argument, *_NO_BACKGROUND_WRITES]
-            )
+            await self._launch_privately(self._examine_argument)
             return
         (self._private / "key").write_text(key)
+        if self.settings.tls is None:
+            self._loaded = self._tls.renew(self.config, authority_secrets(self.config))
+            self._tls.set_mode(
+                self._tls.mode or (ACCEPTING if self._origin == _MEMBER else VERIFYING)
+            )
+        await self.launch(self._member_arguments(self._private))
+
+    async def start_isolated(self) -> None:
+        """Start a member without its address. It recovers, but does not find itself in the set."""
+        if self.is_initialized() and self._origin == _MEMBER:
+            name = f"--replSet={self.settings.replica_set}"
+            await self._launch_privately(self._isolate_argument, name)
+        else:
+            await self.start()
+
+    async def _launch_privately(self, *arguments: str) -> None:
+        common = self._arguments(self._private, config_file.storage_only(self.settings))
+        await self.launch([*common, "--nounixsocket", *arguments, *_NO_BACKGROUND_WRITES])
+
+    async def survey(self) -> Survey:
+        """Compare the running server with the one that `start` would run."""
+        with self._connect(self._loopback, "", QUERY_S) as client:
+            try:
+                command(client, "hello")
+            except ServerError as error:
+                raise ServerError(
+                    f"{error}; set port and tls as the server has them, and let it listen on "
+                    "127.0.0.1"
+                ) from None
+            with suppress(ServerError):
+                command(client, "getCmdLineOpts")
+                return Survey(obstacles=[adoption.NO_AUTHENTICATION])
+        with (
+            self._connect(self._loopback, self.password, QUERY_S) as client,
+            tempfile.TemporaryDirectory() as directory,
+        ):
+            arguments = self._member_arguments(Path(directory))
+            return adoption.survey(self.settings, arguments, self._key(), partial(command, client))
+
+    def _arguments(self, directory: Path, options: Document) -> list[str]:
+        """Return the arguments of every start. `options` are written to a file in `directory`."""
+        arguments = [
+            f"--{name}" if value is True else f"--{name}={value}"
+            for name, value in self.settings.parameters.items()
+            if value is not False
+        ]
+        if options:
+            (directory / "mongod.conf").write_text(json.dumps(options))
+            arguments.append(f"--config={directory}/mongod.conf")
+        return [*arguments, f"--dbpath={self.data}", f"--port={self.settings.port}"]
+
+    def _member_arguments(self, directory: Path) -> list[str]:
+        settings, options = self.settings, config_file.read(self.settings)
+        arguments = self._arguments(directory, options)
         arguments += [f"--replSet={settings.replica_set}", self._key_argument, "--bind_ip_all"]
         # By default, a member waits 15 seconds for its clients before it shuts down.
         arguments.append("--setParameter=shutdownTimeoutMillisForSignaledShutdown=1000")
@@ -348,20 +438,17 @@ class MongodbServer(Server):
         # Otherwise any local user could create the first account.
         arguments.append("--setParameter=enableLocalhostAuthBypass=false")
         if settings.tls is None:
-            self._loaded = self._tls.renew(self.config, authority_secrets(self.config))
-            self._tls.set_mode(
-                self._tls.mode or (ACCEPTING if self._origin == _MEMBER else VERIFYING)
-            )
             arguments += [*self._tls.arguments(), f"--unixSocketPrefix={self._private}"]
         else:
             arguments += [
                 "--nounixsocket",
                 "--tlsMode=requireTLS",
-                "--tlsAllowConnectionsWithoutCertificates",
                 f"--tlsCAFile={settings.tls.ca_file}",
                 f"--tlsCertificateKeyFile={settings.tls.pem_file}",
             ]
-        await self.launch(arguments)
+            if "net.tls.CAFile" not in options:  # Otherwise the file decides this.
+                arguments.append("--tlsAllowConnectionsWithoutCertificates")
+        return arguments
 
     def renew_certificates(self) -> None:
         """Load new certificates, and begin to verify the members once all of them have one."""

@@ -5,6 +5,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from hamgr.model.types import SECOND
+from hamgr.options.constraints import Range
 from hamgr.options.values import Scalar, TimeSpan
 
 MANAGED_OPTIONS = frozenset(
@@ -43,6 +44,9 @@ class MongodbSettings(Struct, frozen=True, kw_only=True):
     election_timeout: TimeSpan = TimeSpan(2 * SECOND)
     """Time without the primary after which the members elect another. It applies when hamgr
     initiates the replica set. MongoDB's own default is 10 seconds."""
+    flush_timeout: Annotated[TimeSpan, Range(TimeSpan(6 * SECOND))] = TimeSpan(8 * SECOND)
+    """Time after which a server that [cannot write to its disk](self-electing.md#hung-servers) is
+    killed. Raise it if your storage pauses for longer, as in a path failover."""
     parameters: dict[str, Scalar] = {}
     """Command-line options of the server, such as `wiredTigerCacheSizeGB`. Write `true` for an
     option without a value. They apply when a server starts."""
@@ -60,9 +64,12 @@ class MongodbSettings(Struct, frozen=True, kw_only=True):
     """The server's program."""
     data_directory: str = "/var/lib/mongodb"
     """Data directory. It must exist and belong to `user`."""
+    config_file: str = ""
+    """A configuration file for the server, such as `"/etc/mongod.conf"`. By default it has none."""
 
     @property
     def files(self) -> dict[str, str]:
         """The files that the server must be able to read, by key."""
         names = Tls.__struct_fields__ if self.tls else ()
-        return {f"tls.{name}": getattr(self.tls, name) for name in names}
+        files = {f"tls.{name}": getattr(self.tls, name) for name in names}
+        return files | ({"config_file": self.config_file} if self.config_file else {})

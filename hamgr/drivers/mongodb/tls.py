@@ -45,7 +45,7 @@ class MemberTls(Identity):
     def arguments(self) -> list[str]:
         """Return the server's options."""
         return [
-            f"--tlsMode={self.mode}",
+            f"--tlsMode={self.mode or ACCEPTING}",
             self.marker,
             f"--tlsCertificateKeyFile={self.pem_file}",
             "--tlsAllowConnectionsWithoutCertificates",

@@ -19,6 +19,8 @@ from pymysql.constants import ER
 from pymysql.converters import escape_string
 
 from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.drivers.adoption.survey import Survey
+from hamgr.drivers.mysql import adoption, options
 from hamgr.drivers.mysql import settings as keys
 from hamgr.drivers.mysql.settings import MysqlSettings
 from hamgr.drivers.mysql.tls import GroupTls
@@ -28,7 +30,6 @@ from hamgr.drivers.self_electing.server import QUERY_S, STOP_S, SWITCHOVER_S, Se
 from hamgr.drivers.self_electing.settings import DATABASE_USER
 from hamgr.files import sync_directory, sync_tree
 from hamgr.model.types import NodeName
-from hamgr.options.values import Scalar
 from hamgr.replication import transactions
 from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
 from hamgr.replication.membership import Observation, Phase, Report
@@ -41,8 +42,6 @@ LEAVE_S = 15.0
 ER_CLONE_RESTART = 3707
 """The clone is complete, and the server exits because nothing supervises it."""
 CR_SERVER_LOST = 2013
-_MARKER = "--group_replication_start_on_boot=OFF"
-"""The argument by which a server that hamgr has started is recognized."""
 _UNSAFE_IF_PERSISTED = {
     "group_replication_bootstrap_group": "ON",
     "super_read_only": "OFF",
@@ -95,10 +94,26 @@ _HAS_DATA = """
 SELECT COUNT(*) FROM information_schema.schemata
 WHERE schema_name NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')
 """
+_HEARTBEAT_TABLE = """
+CREATE TABLE IF NOT EXISTS hamgr.heartbeat (node varbinary(255) PRIMARY KEY, beats bigint NOT NULL)
+ENGINE = InnoDB
+"""
+_HEARTBEAT = "INSERT INTO hamgr.heartbeat VALUES (%s, 1) ON DUPLICATE KEY UPDATE beats = beats + 1"
+_LOGS = "SELECT @@log_bin_basename, @@relay_log_basename, @@innodb_log_group_home_dir"
+_HAS_CLONE = """
+SELECT COUNT(*) FROM information_schema.plugins
+WHERE plugin_name = 'clone' AND plugin_status = 'ACTIVE'
+"""
+_NO_CLONE = "it lacks the clone plugin; run INSTALL PLUGIN clone SONAME 'mysql_clone.so' there"
 _QUEUE = """
 SELECT count_transactions_remote_in_applier_queue, count_transactions_local_proposed
 FROM performance_schema.replication_group_member_stats WHERE member_id = @@server_uuid
 """
+
+
+def read_settings(configure: Configure) -> MysqlSettings:
+    """Return the settings in a configuration."""
+    return convert(configure.settings, MysqlSettings, dec_hook=lambda kind, value: kind(value))
 
 
 def user_script(password: str) -> str:
@@ -181,13 +196,15 @@ class MysqlServer(Server):
     lock_file = "ibdata1"
     log_name = "mysqld.log"
     _observer: Session | None = None
+    _log_directories: tuple[Path, ...] = ()
+    _donor_problem = ""
     _executed = ""
     """`gtid_executed` at the last observation."""
 
     def configure(self, configure: Configure) -> None:
         """Use a new configuration."""
         super().configure(configure)
-        self.settings = convert(configure.settings, MysqlSettings)
+        self.settings = read_settings(configure)
 
     @staticmethod
     def error_in(line: str) -> str:
@@ -236,7 +253,7 @@ class MysqlServer(Server):
             if not known and session.value(_HAS_DATA):
                 known = f"unlogged-{uuid}:1"  # The data was written without GTIDs.
             is_ready = (own is None or own.state == "OFFLINE") and is_read_only
-            is_ready = is_ready and self.has_argument(_MARKER)
+            is_ready = is_ready and self.has_argument(options.MARKER)
             return Observation(
                 phase=Phase.OUTSIDE if is_ready else Phase.FAILED, transactions=known
             )
@@ -250,6 +267,7 @@ class MysqlServer(Server):
             problem=problem,
             credential=self._tls(session).credential(),
             transport=session.value(_STACK),
+            donor_problem=self._donor_problem,
         )
 
     def compare(self, seen: Observation, record: DataRecord) -> Comparison:
@@ -268,36 +286,39 @@ class MysqlServer(Server):
         """Create the data directory if it is empty, and start the server read-only."""
         await self._initialize()
         self._check_persisted()
-        config, settings = self.config, self.settings
-        options: dict[str, Scalar] = {
-            "plugin_load_add": "group_replication.so;mysql_clone.so",
-            "server_id": keys.server_id(config.node),
-            "report_host": config.addresses[config.node][0],
-            "pid_file": f"{self.data}/mysqld.pid",
-            **keys.DEFAULT_OPTIONS,
-        }
-        managed: dict[str, Scalar] = {
-            "datadir": str(self.data),
-            "port": settings.port,
-            "socket": settings.socket_path,
-            "gtid_mode": True,
-            "enforce_gtid_consistency": True,
-            "super_read_only": True,
-            "group_replication_bootstrap_group": False,
-            "group_replication_single_primary_mode": not settings.multi_primary,
-            "group_replication_enforce_update_everywhere_checks": settings.multi_primary,
-            **keys.tls_options(settings.tls),
-        }
+        arguments = await run_blocking(lambda: options.arguments(self.settings, self.config))
         # The process that the lock file names may exist again after a reboot.
         with suppress(FileNotFoundError):
-            (self.data / f"{settings.socket_path}.lock").unlink()
-        arguments = (*keys.arguments(options), *keys.arguments(settings.parameters))
-        await self.launch([*self._defaults(), *arguments, *keys.arguments(managed), _MARKER])
+            (self.data / f"{self.settings.socket_path}.lock").unlink()
+        await self.launch(arguments)
 
-    def _defaults(self) -> list[str]:
-        """Return the first arguments. An option file must not divert the log from the journal."""
-        file = self.settings.config_file
-        return [f"--defaults-file={file}", "--skip-log-error"] if file else ["--no-defaults"]
+    async def survey(self) -> Survey:
+        """Compare the running server with the one that `start` would run."""
+        if not Path(self.settings.socket_path).is_socket():  # noqa: ASYNC240
+            raise ServerError(
+                f"the server has no socket {self.settings.socket_path}; set socket to the result "
+                "of SELECT @@socket"
+            )
+        self.is_initialized()
+        self._check_persisted()
+        with self._session(LEAVE_S) as session:
+            return adoption.survey(self.settings, self.config, session.query)
+
+    def prove_commit(self) -> None:
+        """Update this member's own row, which cannot conflict in a multi-primary group."""
+        # After a timeout of the client, each waiting commit would keep its connection.
+        with self._session(None) as session:
+            try:
+                session.query(_HEARTBEAT, self.config.node)
+            except StatementError as error:
+                if error.number not in (ER.BAD_DB_ERROR, ER.NO_SUCH_TABLE):
+                    raise
+                session.query("CREATE DATABASE IF NOT EXISTS hamgr")
+                session.query(_HEARTBEAT_TABLE)
+
+    def volumes(self) -> list[Path]:
+        """Return the data directory and the directories of the logs."""
+        return [self.data, *self._log_directories]
 
     def _group_port(self, stack: str) -> int:
         return self.settings.port if stack == _MYSQL else self.settings.group_port
@@ -337,7 +358,7 @@ class MysqlServer(Server):
             try:
                 await run(
                     self.settings.program,
-                    *self._defaults(),
+                    *options.first_arguments(self.settings),
                     *keys.arguments(loose),
                     "--initialize-insecure",
                     f"--datadir={new}",
@@ -454,7 +475,7 @@ class MysqlServer(Server):
                 session.query("STOP GROUP_REPLICATION")
                 session.query("SET GLOBAL super_read_only = ON")
 
-        if self.has_argument(_MARKER):
+        if self.has_argument(options.MARKER):
             with suppress(StatementError):
                 await run_blocking(stop_replication)
                 return
@@ -473,12 +494,12 @@ class MysqlServer(Server):
             session.query("SELECT group_replication_set_as_primary(%s, %s)", uuid, int(QUERY_S))
 
     def maintain(self) -> None:
-        """Admit new members, and give a new group its first transaction."""
+        """Admit new members, and find out where the logs are and whether a clone would work."""
         with self._session(QUERY_S) as session:
             self._set_peer_options(session)
-            if session.value("SELECT @@gtid_executed = '' AND NOT @@super_read_only"):
-                # This changes nothing, but distinguishes a clone of the group from an empty server.
-                session.query(f"ALTER USER {DATABASE_USER}@localhost ACCOUNT UNLOCK")
+            [(binary, relay, redo)] = session.query(_LOGS)
+            self._log_directories = Path(binary).parent, Path(relay).parent, self.data / redo
+            self._donor_problem = "" if session.value(_HAS_CLONE) else _NO_CLONE
 
     def measure(self) -> dict[str, str]:
         """Return the lag, the number of transactions, and the server's problems."""

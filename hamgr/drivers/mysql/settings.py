@@ -5,7 +5,9 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from hamgr.options.values import Scalar
+from hamgr.model.types import SECOND
+from hamgr.options.constraints import Range
+from hamgr.options.values import Scalar, TimeSpan
 
 MANAGED_OPTIONS = frozenset(
     {
@@ -31,10 +33,7 @@ MANAGED_OPTIONS = frozenset(
 
 DEFAULT_OPTIONS: dict[str, Scalar] = {
     "bind_address": "*",
-    "skip_name_resolve": True,
-    "loose_mysqlx": False,
-    "log_bin": "binlog",
-    "relay_log": "relay-bin",
+    "max_connect_errors": 2**32 - 1,
     "group_replication_recovery_get_public_key": True,
     "group_replication_recovery_reconnect_interval": 2,
     "group_replication_member_expel_timeout": 0,
@@ -61,6 +60,9 @@ class MysqlSettings(Struct, frozen=True, kw_only=True):
 
     multi_primary: bool = False
     """Let every member accept writes. The group must have `mode = "clone"`."""
+    flush_timeout: Annotated[TimeSpan, Range(TimeSpan(6 * SECOND))] = TimeSpan(8 * SECOND)
+    """Time after which a server that [cannot write to its disk](self-electing.md#hung-servers) is
+    killed. Raise it if your storage pauses for longer, as in a path failover."""
     parameters: dict[str, Scalar] = {}
     """Server options. They override `config_file`, and apply when a server starts."""
     limits: dict[str, int] = {}

@@ -46,7 +46,7 @@ class GroupTls:
 
     def prepare_bootstrap(self) -> None:
         """Use the CA of the current cluster key, unless the operator has set a certificate."""
-        if not self._has_own_certificate():
+        if not self.has_own_certificate():
             self._install(authority_secrets(self._config)[0])
 
     def prepare_join(self, credential: str) -> bool:
@@ -56,7 +56,7 @@ class GroupTls:
                 self._query("SHUTDOWN")
                 raise ServerError("restarting, because the group has no certificates from hamgr")
             return False
-        if self._has_own_certificate():
+        if self.has_own_certificate():
             raise ServerError(
                 f"the server has its own certificate, but the group uses hamgr's; {_MANUAL}"
             )
@@ -71,7 +71,7 @@ class GroupTls:
         )
         if is_verified:
             return ""
-        first = "name the certificate in the table tls, " if self._has_own_certificate() else ""
+        first = "name the certificate in the table tls, " if self.has_own_certificate() else ""
         return (
             "the members do not verify each other, so a local user can obtain hamgr's password; "
             f"{first}stop all servers and start them again ({_MANUAL})"
@@ -90,7 +90,8 @@ class GroupTls:
         rows = self._query("SELECT @@group_replication_recovery_ssl_ca")
         return rows == [(str(self._identity.ca_file),)]
 
-    def _has_own_certificate(self) -> bool:
+    def has_own_certificate(self) -> bool:
+        """Return whether the operator has given the server a certificate."""
         [(file,)] = self._query("SELECT @@ssl_cert")
         if not file or file == str(self._identity.pem_file):
             return False

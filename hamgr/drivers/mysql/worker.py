@@ -1,7 +1,5 @@
 """The entry point of the driver's worker process."""
 
-from msgspec import convert
-
 from hamgr.drivers.mysql.settings import MysqlSettings
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.self_electing.server import Server
@@ -13,6 +11,6 @@ class MysqlHandler(SelfElectingHandler):
 
     def load(self, configure: Configure) -> tuple[MysqlSettings, type[Server]]:
         """Return the settings and the class of the server. Raises ImportError."""
-        from hamgr.drivers.mysql.server import MysqlServer
+        from hamgr.drivers.mysql.server import MysqlServer, read_settings
 
-        return convert(configure.settings, MysqlSettings), MysqlServer
+        return read_settings(configure), MysqlServer

@@ -189,10 +189,10 @@ class Configuration:
         program = self.layout.bin / "postgres"
         await run(program, "-C", "port", "-D", "/", "--config-file=/dev/null", *options)
 
-    async def read(self, name: str) -> str:
+    async def read(self, name: str, *options: str) -> str:
         """Return a parameter's value in the written files. Raises ServerError if they are wrong."""
         program, data = self.layout.bin / "postgres", self.layout.data
-        output = await run(program, "-C", name, "-D", data, f"--config-file={self.file}")
+        output = await run(program, "-C", name, "-D", data, f"--config-file={self.file}", *options)
         return "".join(output.splitlines()[-1:])
 
     def avoid(self, addresses: frozenset[str]) -> None:
@@ -270,6 +270,13 @@ class Configuration:
             return tls_files.find(self.layout, self._parameters)
         named = {"ssl_cert_file": tls.cert_file, "ssl_key_file": tls.key_file}
         return [Path(tls.ca_file), *tls_files.find(self.layout, {**named, **self._parameters})]
+
+    async def preview(self, directory: Path) -> None:
+        """Change to `directory`, and write only the main file. Raises ServerError, OSError."""
+        self.directory, self.file = directory, directory / self.file.name
+        self.has_linked_wal = False
+        await self.check_parameters()
+        _update(self.file, self._main_file())
 
     def _main_file(self) -> str:
         layout, settings, tls = self.layout, self.settings, self.settings.tls

@@ -10,7 +10,16 @@ from functools import partial
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.drivers.postgresql import listeners, programs, reserves, tls_files, volumes, wal
+from hamgr.drivers.adoption.survey import Survey
+from hamgr.drivers.postgresql import (
+    adoption,
+    listeners,
+    programs,
+    reserves,
+    tls_files,
+    volumes,
+    wal,
+)
 from hamgr.drivers.postgresql.backup import scratch
 from hamgr.drivers.postgresql.backup.monitor import BackupMonitor
 from hamgr.drivers.postgresql.backup.tasks import PostgresBackups
@@ -184,6 +193,15 @@ class PostgresServer:
     async def check_clone(self, source: NodeName) -> None:
         """Raise ServerError or OSError if a clone does not fit, or could not be installed."""
         await self._repairs.check_clone(source)
+
+    def outside_pid(self) -> int:
+        """Return the ID of a postmaster that hamgr did not start, or 0."""
+        process = self._postmaster.find()
+        return process.pid if process and not process.is_managed else 0
+
+    async def survey(self) -> Survey:
+        """Compare the running server with the one that hamgr would start."""
+        return await adoption.survey(Configuration(self._layout, self._files.service))
 
     # Observation
 

@@ -1,10 +1,18 @@
 """Tests that the file systems of a database complete writes (rule R12)."""
 
+import asyncio
 import errno
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
+
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.model.types import SECOND
+from hamgr.replication.flush import CHECK_INTERVAL, FlushMonitor
+
+_Work = Coroutine[Any, Any, str]
 
 _BLOCK_BYTES = 4096
 _REPORTED_ELSEWHERE = (errno.ENOENT, errno.ENOTDIR, errno.ENOSPC, errno.EDQUOT)
@@ -19,6 +27,26 @@ class DiskCheck:
         self._files = files
         self._device: int | None = None
         """The device for which `run` is waiting."""
+
+    async def repeat(
+        self,
+        flush: FlushMonitor,
+        is_in_use: Callable[[], bool],
+        through: Callable[[_Work], _Work] = lambda work: work,
+    ) -> None:
+        """Run one check at a time, by way of `through`, and give the results to `flush`."""
+        error = ""
+        while True:
+            # The data of a stopped server is left alone, so that it can be replaced or unmounted.
+            work = run_blocking(self.run) if is_in_use() or error else asyncio.sleep(0, "")
+            task, before = asyncio.create_task(through(work)), None
+            while not (await asyncio.wait([task], timeout=CHECK_INTERVAL / SECOND))[0]:
+                writes = self.completed_writes()
+                if before is not None and writes is not None and writes > before:
+                    flush.device_progressed()
+                before = writes
+            flush.checked(error := task.result())
+            await asyncio.sleep(CHECK_INTERVAL / SECOND)
 
     def run(self) -> str:
         """Return the error, or "". This blocks for as long as a disk hangs."""

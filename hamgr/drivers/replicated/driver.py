@@ -5,8 +5,9 @@ import contextlib
 import hmac
 import logging
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
+from pkgutil import resolve_name
 from typing import Any, ClassVar
 
 from msgspec import json
@@ -19,7 +20,7 @@ from hamgr.drivers.base import ActionResult, DriverContext
 from hamgr.drivers.replicated.client_hold import ClientHold
 from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, RunTask, Status
 from hamgr.drivers.replicated.unit_worker import UnitWorker
-from hamgr.drivers.settings import ACTIONS, Monitor, ServiceConfig, ServiceKey, SettingsT
+from hamgr.drivers.settings import ACTIONS, Diagnosis, Monitor, ServiceConfig, ServiceKey, SettingsT
 from hamgr.drivers.units.definition import Unit
 from hamgr.drivers.units.driver import UnitDriver, worker_stop_time_s
 from hamgr.drivers.units.processes import members, survivors
@@ -78,6 +79,40 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
     @abstractmethod
     def worker_settings(cls, settings: SettingsT) -> dict[str, Any]:
         """Return the settings in a form that msgspec can encode."""
+
+    @classmethod
+    def test_adoption(
+        cls, service: ServiceConfig[SettingsT], node: NodeName, secrets: Mapping[str, str]
+    ) -> Iterable[Diagnosis]:
+        """Open the server as a worker would, but without a unit or peers, and examine it."""
+        from hamgr.drivers.replicated.adoption import examine  # The agent does not need it.
+
+        if service.secrets.keys() - secrets.keys():
+            message = "a secret cannot be read yet, so a running server is checked only afterwards"
+            return [Diagnosis(service.key, "secrets", message, "", is_error=False)]
+        configure = Configure(
+            cluster="",
+            name=".".join(service.key),
+            node=node,
+            policy=cls.policy(service),
+            addresses=dict(service.addresses),
+            port=cls.report_port(service.settings),
+            keys=(bytes(32),),
+            state_file="",
+            cgroup="",
+            paused=True,
+            settings=cls.worker_settings(service.settings),
+            secrets=dict(secrets),
+        )
+        handler = resolve_name(cls.handler)(lambda event: None)
+        verdict = examine(handler.open_server(configure), configure.port)
+        return [
+            *(Diagnosis(service.key, *obstacle) for obstacle in verdict.obstacles),
+            *(
+                Diagnosis(service.key, "driver", each, "", is_error=False)
+                for each in verdict.changes
+            ),
+        ]
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)

@@ -22,7 +22,6 @@ from hamgr.model.types import HANDOVER_ACTIONS, SECOND, NodeName, ObservedState,
 from hamgr.replication import actions
 from hamgr.replication.actions import Result
 from hamgr.replication.election import is_superseded
-from hamgr.replication.flush import CHECK_INTERVAL
 from hamgr.replication.local import REPORT_INTERVAL, without_offsets
 from hamgr.replication.member import SAVE_INTERVAL, Member
 from hamgr.replication.model import Action, Data, Observation, Report, State, Stop, Stored, describe
@@ -272,19 +271,8 @@ class Runtime(BaseRuntime[Report, Server]):
 
     async def _check_disk(self, check: DiskCheck) -> None:
         """Run one disk check at a time. It also hangs if the server's thread is blocked."""
-        member, error = self._member, ""
-        while True:
-            # The data of a stopped server is left alone, so that it can be replaced or unmounted.
-            is_due = member.local.seen.running or bool(error)
-            work = run_blocking(check.run) if is_due else asyncio.sleep(0, "")
-            task, before = asyncio.create_task(self._thread.run(work)), None
-            while not (await asyncio.wait([task], timeout=CHECK_INTERVAL / SECOND))[0]:
-                writes = check.completed_writes()
-                if before is not None and writes is not None and writes > before:
-                    member.flush.device_progressed()
-                before = writes
-            member.flush.checked(error := task.result())
-            await asyncio.sleep(CHECK_INTERVAL / SECOND)
+        member = self._member
+        await check.repeat(member.flush, lambda: member.local.seen.running, self._thread.run)
 
     async def _supervise(self, server: Server) -> None:
         """Do the work that must not wait for an observation or an action."""

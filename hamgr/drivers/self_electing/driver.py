@@ -62,9 +62,13 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
             yield from shared.diagnose(service, cls.vendor_unit)
 
     @classmethod
-    def policy(cls, service: ServiceConfig[SettingsT]) -> Policy:
+    def policy(cls, service: ServiceConfig[Any]) -> Policy:
         """Return the members and the voters, which only remember the position of the data."""
-        return Policy(members=service.nodes, voters=service.voters)
+        return Policy(
+            members=service.nodes,
+            voters=service.voters,
+            flush_timeout=int(service.settings.flush_timeout),
+        )
 
     @classmethod
     def report_port(cls, settings: Any) -> int:

@@ -3,6 +3,7 @@
 import asyncio
 import fcntl
 import os
+import shutil
 import signal
 import struct
 import time
@@ -12,12 +13,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import ClassVar
 
+from hamgr.drivers.adoption.survey import Survey
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.replicated.unit_client import UnitClient, log_command
 from hamgr.drivers.self_electing.settings import KEPT_PREFIX, ServerSettings
-from hamgr.drivers.units.processes import main_process
-from hamgr.files import sync_directory
+from hamgr.drivers.units.processes import main_process, members, send_signal
+from hamgr.files import sync_directory, write_file
 from hamgr.model.types import NodeName
 from hamgr.replication.data_record import Comparison, DataRecord
 from hamgr.replication.membership import Observation, Report
@@ -28,6 +30,7 @@ QUERY_S = 5.0
 """The timeout of a query that needs no other member."""
 SWITCHOVER_S = 15.0
 """The time that the primary gets to finish its transactions and hand over."""
+_ADOPTED = ".hamgr-adopted"
 _CAUSE_MAX = 400
 _FLOCK = struct.Struct("hhqqi4x")
 """struct flock of Linux on 64-bit machines (fcntl(2))."""
@@ -48,6 +51,7 @@ class Server(ABC):
 
     def __init__(self, configure: Configure, unit: UnitClient) -> None:
         self._unit = unit
+        self._outside_pid = 0
         self._exit_error: str | None = ""
         """The result of `exit_error`, or None while the server is expected to run."""
         self.configure(configure)
@@ -73,6 +77,22 @@ class Server(ABC):
     @abstractmethod
     async def start(self) -> None:
         """Create the data directory if it is empty, and start the server outside its group."""
+
+    async def start_isolated(self) -> None:
+        """Like `start`. A server that could then be elected must enter Phase.ISOLATED (M15)."""
+        await self.start()
+
+    @abstractmethod
+    async def survey(self) -> Survey:
+        """Describe a server that hamgr did not start. This changes nothing, and may block."""
+
+    @abstractmethod
+    def prove_commit(self) -> None:
+        """Commit a replicated write on the primary, as a client would (rule M13)."""
+
+    def volumes(self) -> list[Path]:
+        """Return the directories to which a commit writes (rule M12)."""
+        return [self.data]
 
     @abstractmethod
     def bootstrap(self, absent: Collection[NodeName]) -> None:
@@ -134,6 +154,27 @@ class Server(ABC):
             return 0
         return max(int(pid), 0) if kind != fcntl.F_UNLCK else 0
 
+    def outside_pid(self) -> int:
+        """Return `pid` if hamgr did not start the server, or else 0."""
+        own = members(self.config.cgroup) + members(self.config.former_cgroup)
+        pid = 0 if own else self.pid()
+        self._outside_pid = 0 if pid in members(self.config.cgroup) else pid
+        return self._outside_pid
+
+    def is_adopted(self) -> bool:
+        """Return whether the data has worked in a server that hamgr started."""
+        return os.path.exists(self.data / _ADOPTED)
+
+    def record_adoption(self) -> None:
+        """Note that the running server works, if hamgr has started it."""
+        if not (self._outside_pid or self.is_adopted()):
+            write_file(self.data / _ADOPTED, b"")
+
+    def kill(self) -> None:
+        """Kill the server without waiting, and without any disk access."""
+        own = members(self.config.cgroup) + members(self.config.former_cgroup)
+        send_signal(own or filter(None, [self._outside_pid]), signal.SIGKILL)
+
     def has_argument(self, argument: str) -> bool:
         """Return whether the running server was started with this argument."""
         with suppress(OSError):
@@ -190,6 +231,20 @@ class Server(ABC):
                 "data_directory, or empty the directory"
             )
         return False
+
+    def check_space_for_copy(self) -> None:
+        """Raise ServerError unless the disk has room for a second copy of the data (rule M16)."""
+        needed = 0
+        for entry in self.entries():
+            for path in (entry, *entry.rglob("*")):
+                with suppress(FileNotFoundError):
+                    needed += path.lstat().st_blocks * 512
+        if needed > (free := shutil.disk_usage(self.data).free):
+            raise ServerError(
+                f"the old data is kept, so a new copy needs about {needed >> 20} MB, but "
+                f"{self.data} has {free >> 20} MB free; free some space, or put the node in "
+                "standby and empty the directory"
+            )
 
     def set_aside(self) -> None:
         """Move the stopped server's data into a hidden subdirectory."""

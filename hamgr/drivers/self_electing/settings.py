@@ -19,6 +19,7 @@ DATABASE_USER = "hamgr"
 KEPT_PREFIX = ".hamgr-kept-"
 """How the names of the directories with data that `hamgr database reinit` has set aside begin."""
 MEMBERS_MAX = 7
+RESTART_NOTE = "hamgr restarts the running server; members restart in turn, the primary last"
 
 
 class ServerSettings(Protocol):

@@ -15,12 +15,15 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.drivers.adoption.survey import Verdict
+from hamgr.drivers.replicated.adoption import examine
+from hamgr.drivers.replicated.disk_check import DiskCheck
 from hamgr.drivers.replicated.messages import Configure, Operation, Status
 from hamgr.drivers.replicated.runtime import BaseRuntime, RuntimeHandler
 from hamgr.drivers.replicated.store import SlotFile
 from hamgr.drivers.replicated.system import ServerError, change_user
 from hamgr.drivers.self_electing.evidence import Evidence
-from hamgr.drivers.self_electing.server import Server
+from hamgr.drivers.self_electing.server import QUERY_S, Server
 from hamgr.drivers.self_electing.settings import ServerSettings, prerequisites
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
@@ -46,6 +49,10 @@ POLL_S = 0.1
 """The time between observations. It adds to the time until the VIP follows an election."""
 REPORT_S = 0.5
 MAINTAIN_S = 1.0
+ADOPTION_CHECK_S = 15.0
+SILENT_S = 1.5
+"""An observation that fails after this time has timed out. A refusal comes at once."""
+DISK_CHECK_FILE = ".hamgr-disk-check"
 FREE_BYTES_MIN = 1 << 20
 FREE_BYTES_TO_START = 32 << 20
 """The free space needed to start a server. A server frees its temporary files when it stops, so a
@@ -106,7 +113,7 @@ class Runtime(BaseRuntime[Report, Server]):
         self._evidence = Evidence()
         self._sent: Report | None = None
         self._logged: tuple[object, str] = (None, "")
-        self._save_error = ""
+        self._save_error = self._adoption_error = ""
         self._spawn(self._report_periodically())
         if file is None:
             self._note_unsaved(f"{open_error}; repair the state directory, and restart hamgr")
@@ -118,6 +125,7 @@ class Runtime(BaseRuntime[Report, Server]):
         """Apply a configuration, and open the server if that is possible."""
         self._member.members, self._member.paused = configure.policy.members, configure.paused
         self._member.voters = configure.policy.voters
+        self._member.stall.timeout = configure.policy.flush_timeout
         if configure.should_run and self._member.wanted is None:
             self._member.wanted = True
         super().configure(configure)
@@ -128,7 +136,9 @@ class Runtime(BaseRuntime[Report, Server]):
             self._is_observed = False
             self._spawn(self._watch(server))
             self._spawn(self._maintain(server))
-            self._spawn(self._evidence.prove_flushes(server.data, self._is_primary))
+            self._spawn(self._evidence.prove_commits(server.prove_commit, self._may_write))
+            self._spawn(self._supervise(server))
+            self._spawn(self._check_adoption(server))
         else:
             self._is_observed, problem = True, self._unavailable if is_member else ""
             self._member.observe(Observation(phase=Phase.STOPPED, problem=problem))
@@ -157,6 +167,9 @@ class Runtime(BaseRuntime[Report, Server]):
 
     def _is_primary(self) -> bool:
         return self._member.report.is_valid_primary
+
+    def _may_write(self) -> bool:
+        return self._member.score(time.monotonic_ns())[0] > 0
 
     async def _promote(self, server: Server, switchover: bool) -> Result:
         error = ""
@@ -216,7 +229,9 @@ class Runtime(BaseRuntime[Report, Server]):
         if operation is Operation.ACCEPT_LOSS:
             refusal = member.accept_loss(now)
         elif operation is Operation.REINITIALIZE:
-            refusal = member.reinitialize(now)
+            refusal = await _lack_of_space(self._server) or member.reinitialize(time.monotonic_ns())
+        elif not member.report.may_restart:
+            refusal = self._adoption_error or "the adoption check is running; try again"
         else:
             member.operation = member.operation or Action.STOP
         if not refusal:
@@ -236,6 +251,42 @@ class Runtime(BaseRuntime[Report, Server]):
                     await run_blocking(partial(server.abstain, must_abstain))
                     may_be_abstaining = must_abstain
             await asyncio.sleep(POLL_S)
+
+    async def _supervise(self, server: Server) -> None:
+        """Kill a hung server. This waits for no observation, action or disk."""
+        stall = self._member.stall
+        check = DiskCheck(lambda: [path / DISK_CHECK_FILE for path in server.volumes()])
+        self._spawn(check.repeat(stall.flush, lambda: stall.is_in_group))
+        while True:
+            stall.flush.observed(self._evidence.last_flush or None, is_waiting=False)
+            if reason := self._member.supervise(time.monotonic_ns()):
+                log.warning("%s: killing the server, because %s", self._config.name, reason)
+                server.kill()
+                self._publish()
+            await asyncio.sleep(REPORT_S / 2)
+
+    async def _check_adoption(self, server: Server) -> None:
+        """Repeat the check of `config apply`, which may be outdated or may have been skipped."""
+        member = self._member
+
+        def is_due() -> bool:
+            return member.report.server.is_outside_unit and not member.paused
+
+        while True:
+            if not is_due():
+                member.is_adoptable, self._adoption_error = False, ""
+                await self._until(lambda: is_due() or None)
+            # A vendor's unit that starts a member's data at boot must not keep it from its group.
+            verdict = Verdict()
+            if not await run_blocking(server.is_adopted):
+                verdict = await run_blocking(partial(examine, server, server.settings.port))
+            member.is_adoptable = not verdict.obstacles
+            causes = (f"{each.message}; {each.remedy}" for each in verdict.obstacles)
+            self._adoption_error = "hamgr has not started this server, and " + next(
+                (f"cannot restart it: {cause}" for cause in causes),
+                "restarts it in turn when all members work",
+            )
+            await self._wait(lambda: not is_due(), ADOPTION_CHECK_S)
 
     async def _save_record(self, file: SlotFile[DataRecord]) -> None:
         """Save the record in a thread, so that a slow or failing disk does not stop a primary."""
@@ -280,6 +331,7 @@ class Runtime(BaseRuntime[Report, Server]):
                 try:
                     if phase in WORKING and not self._member.paused:
                         await run_blocking(server.maintain)
+                        await run_blocking(server.record_adoption)
                     details = await run_blocking(server.measure)
                 except (ServerError, OSError) as error:
                     details = {ERROR: str(error)}
@@ -354,7 +406,7 @@ class Runtime(BaseRuntime[Report, Server]):
 
     def _details(self) -> dict[str, str]:
         details = dict(self._measured)
-        if error := self._evidence.error():
+        if error := self._evidence.error() or self._adoption_error:
             details[ERROR] = error
         if self._save_error:
             details.setdefault(ERROR, self._save_error)
@@ -378,7 +430,7 @@ class Runtime(BaseRuntime[Report, Server]):
 def _compare(server: Server, record: DataRecord) -> tuple[Observation, Comparison | None]:
     """Observe the server, and compare its data with a record that is older than the observation."""
     seen = _observe(server)
-    if seen.phase not in (*WORKING, Phase.OUTSIDE):
+    if seen.phase not in (*WORKING, Phase.OUTSIDE, Phase.ISOLATED):
         return seen, None
     try:
         return seen, server.compare(seen, record)
@@ -387,9 +439,11 @@ def _compare(server: Server, record: DataRecord) -> tuple[Observation, Compariso
 
 
 def _observe(server: Server) -> Observation:
+    began, is_outside = time.monotonic(), False
     try:
+        is_outside = bool(server.outside_pid())
         if is_running := bool(server.pid()):
-            observation = server.observe()
+            observation = replace(server.observe(), is_outside_unit=is_outside)
         else:
             observation = Observation(phase=Phase.STOPPED)
         required = FREE_BYTES_MIN if is_running else FREE_BYTES_TO_START
@@ -397,10 +451,19 @@ def _observe(server: Server) -> Observation:
             problem = f"the disk of {server.data} is full; free some space"
             return replace(observation, is_disk_full=True, problem=problem)
     except (ServerError, OSError) as error:
-        return Observation(
-            phase=Phase.UNKNOWN if server.pid() else Phase.STOPPED, problem=str(error)
-        )
+        if not server.pid():
+            return Observation(phase=Phase.STOPPED, problem=str(error))
+        is_silent = time.monotonic() - began >= SILENT_S
+        return Observation(problem=str(error), is_silent=is_silent, is_outside_unit=is_outside)
     return observation
+
+
+async def _lack_of_space(server: Server) -> str:
+    try:
+        await asyncio.wait_for(run_blocking(server.check_space_for_copy), QUERY_S)
+    except (ServerError, OSError) as error:
+        return str(error) or f"the disk of {server.data} does not answer; check the storage"
+    return ""
 
 
 async def _perform(server: Server, step: Step) -> str:
@@ -408,6 +471,9 @@ async def _perform(server: Server, step: Step) -> str:
     try:
         match step:
             case Step(Action.START):
+                await (server.start_isolated() if step.is_isolated else server.start())
+            case Step(Action.ADMIT):
+                await server.stop()
                 await server.start()
             case Step(Action.STOP):
                 await server.stop()

@@ -11,6 +11,7 @@ from pathlib import Path
 import pymongo
 import pytest
 
+from hamgr.drivers.mongodb.adoption import NO_AUTHENTICATION
 from hamgr.drivers.replicated.messages import Operate, Operation
 from hamgr.drivers.units.jobs import journal_command
 from hamgr.replication.summary import TRANSACTIONS
@@ -32,10 +33,14 @@ class TestSingleMember(SingleMember):
 @pytest.mark.timeout(900)
 def test_adopts_standalone_data_and_refuses_another_replica_set(machine: Machine):
     def insert():
-        with machine.database.connect("127.0.0.1", machine.port, username=None, password=None) as c:
+        with machine.database.connect("127.0.0.1", machine.port) as c:
             return c.crm.ledger.insert_one({"writer": "test", "number": 7})
 
     async def scenario():
+        with machine.database.connect("127.0.0.1", machine.port, username=None, password=None) as c:
+            await machine.wait(
+                lambda: c.admin.command("createUser", "hamgr", pwd=PASSWORD, roles=["root"])
+            )
         await machine.wait(insert)
         async with machine.running():
             await machine.act("monitor")
@@ -61,7 +66,7 @@ def test_adopts_standalone_data_and_refuses_another_replica_set(machine: Machine
             assert machine.rows() == {7}
 
     machine.members = ("n1", "n2")
-    options = [f"--dbpath={machine.data}", f"--port={machine.port}", "--nounixsocket"]
+    options = [f"--dbpath={machine.data}", f"--port={machine.port}", "--nounixsocket", "--auth"]
     server = subprocess.Popen(
         [machine.database.program, *options], user=SYSTEM_USER, stdout=subprocess.DEVNULL
     )
@@ -154,6 +159,38 @@ def test_examination_creates_no_collection(machine: Machine):
     with pymongo.MongoClient(f"mongodb://{address}") as client:
         asyncio.run(machine.wait(lambda: client.admin.command("serverStatus")["uptime"] >= 5))
         assert "system.sessions" not in client.config.list_collection_names()
+
+
+@pytest.mark.timeout(900)
+def test_set_without_authentication_is_reported_and_not_restarted(machine: Machine):
+    async def scenario():
+        async with set_initiated_by_hand(machine), machine.running():
+            await machine.act("start")
+            await machine.wait(lambda: NO_AUTHENTICATION.remedy in machine.problem)
+            assert await machine.worker.call(Operate(Operation.RESTART, "n1"), str, 30)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.timeout(900)
+def test_member_that_the_vendors_unit_starts_standalone_is_restarted(machine: Machine):
+    async def work():
+        async with machine.running():
+            await machine.act("start")
+            await machine.wait(lambda: TRANSACTIONS in machine.member.details)
+            await machine.act("stop")
+
+    asyncio.run(work())
+    options = [f"--dbpath={machine.data}", f"--port={machine.port}", "--nounixsocket"]
+    server = subprocess.Popen(
+        [machine.database.program, *options], user=SYSTEM_USER, stdout=subprocess.DEVNULL
+    )
+    try:
+        asyncio.run(machine.wait(lambda: machine.rows() == set()))
+        asyncio.run(work())
+    finally:
+        server.kill()
+        server.wait()
 
 
 @pytest.mark.timeout(900)

@@ -4,6 +4,7 @@ import asyncio
 import socket
 import subprocess
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
@@ -85,8 +86,51 @@ def test_adopts_a_running_standalone_server_once_the_missing_member_is_given_up(
     machine.database.prepare(machine.data)
     options = {f"loose_{name}": value for name, value in Mysql.parameters.items()}
     options |= {"user": SYSTEM_USER, "datadir": machine.data, "socket": machine.data / "mysql.sock"}
-    options |= {"skip_networking": True, "mysqlx": False}
+    options |= {"port": machine.port, "bind_address": "127.0.0.1", "mysqlx": False}
     server = subprocess.Popen([machine.database.program, "--no-defaults", *arguments(options)])
+    try:
+        asyncio.run(scenario())
+    finally:
+        server.kill()
+        server.wait()
+
+
+@pytest.mark.timeout(900)
+def test_adopted_member_is_restarted_with_its_own_options_and_can_be_cloned(machine: Machine):
+    async def scenario():
+        await machine.wait(lambda: as_root(machine.data, "SELECT 1"))
+        bootstrap = "SET GLOBAL group_replication_bootstrap_group = ON"
+        before = as_root(machine.data, bootstrap, "START GROUP_REPLICATION", kept)
+        await machine.insert(1)
+        async with machine.running():
+            await machine.act("start")
+            await machine.wait(lambda: server.poll() is not None)
+            await machine.insert(2)
+            assert machine.rows() == {1, 2} and as_root(machine.data, kept) == before
+            assert as_root(machine.data, "SELECT @@clone_valid_donor_list")
+
+    kept = "SELECT @@log_bin_basename, @@relay_log_basename, @@skip_name_resolve"
+    machine.data.rmdir()
+    machine.database.prepare(machine.data)
+    options = machine.settings["parameters"] | {
+        "datadir": machine.data,
+        "socket": machine.data / "mysql.sock",
+        "port": machine.port,
+        "mysqlx": False,
+        "log_bin": "crm-bin",
+        "gtid_mode": True,
+        "enforce_gtid_consistency": True,
+        "plugin_load_add": "group_replication.so",
+        "group_replication_start_on_boot": False,
+        "group_replication_group_name": uuid4(),
+        "group_replication_local_address": f"127.0.0.1:{machine.settings['group_port']}",
+    }
+    file = machine.data.parent / "my.cnf"
+    file.write_text("[mysqld]\n" + "".join(f"{each[2:]}\n" for each in arguments(options)))
+    machine.settings["config_file"] = str(file)
+    server = subprocess.Popen(
+        [machine.database.program, f"--defaults-file={file}"], user=SYSTEM_USER
+    )
     try:
         asyncio.run(scenario())
     finally:

@@ -60,6 +60,15 @@ class Mongodb(Product):
             return {row["number"] for row in found}
 
     @contextmanager
+    def writes_blocked(self, data: Path, port: int) -> Iterator[None]:
+        with self.connect("127.0.0.1", port) as client:
+            client.admin.command("fsync", lock=True)
+            try:
+                yield
+            finally:
+                client.admin.command("fsyncUnlock")
+
+    @contextmanager
     def writing(self, address: str, port: int) -> Iterator[Insert]:
         socket.create_connection((address, port), timeout=0.05).close()
         login = {"username": CLIENT_USER, "password": CLIENT_PASSWORD}

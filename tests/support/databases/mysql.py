@@ -102,6 +102,12 @@ class Mysql(Product):
         return {number for (number,) in as_root(data, query)}
 
     @contextmanager
+    def writes_blocked(self, data: Path, port: int) -> Iterator[None]:
+        with root_session(data) as cursor:
+            cursor.execute("FLUSH TABLES WITH READ LOCK")
+            yield
+
+    @contextmanager
     def writing(self, address: str, port: int) -> Iterator[Insert]:
         connection = pymysql.connect(
             user=CLIENT_USER,

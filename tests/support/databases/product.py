@@ -68,6 +68,10 @@ class Product(ABC):
         """Return the numbers from `first` on that the local server has of a writer."""
 
     @abstractmethod
+    def writes_blocked(self, data: Path, port: int) -> AbstractContextManager[None]:
+        """Hold a lock on the local server that keeps every client from writing."""
+
+    @abstractmethod
     def writing(self, address: str, port: int) -> AbstractContextManager[Insert]:
         """Connect as the client, and wait until the server is writable."""
 

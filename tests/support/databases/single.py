@@ -228,7 +228,7 @@ class SingleMember:
             async with machine.running():
                 await machine.act("start")
                 await machine.wait(lambda: machine.statuses[-1].summary.obstacle)
-                await machine.wait(lambda: machine.member.state != "primary")
+                assert all(s.summary.members[0].state != "primary" for s in machine.statuses)
                 assert all(status.score < 0 for status in machine.statuses)
                 assert not await machine.worker.call(Operate(Operation.ACCEPT_LOSS, "n1"), str, 30)
                 await machine.wait_primary()
@@ -243,6 +243,22 @@ class SingleMember:
         shutil.rmtree(machine.data)
         snapshot.rename(machine.data)
         asyncio.run(recover())
+
+    def test_blocked_commits_end_the_proof(self, machine: Machine) -> None:
+        async def scenario() -> None:
+            async with machine.running():
+                await machine.act("start")
+                await machine.insert(1)
+                await machine.wait(lambda: machine.statuses[-1].last_flush)
+                with machine.database.writes_blocked(machine.data, machine.port):
+                    await machine.wait(lambda: time.time() - machine.statuses[-1].last_flush > 6)
+                    await machine.wait(lambda: machine.problem)
+                    proven = machine.statuses[-1].last_flush
+                await machine.wait(lambda: machine.statuses[-1].last_flush > proven)
+
+        machine.data.rmdir()
+        machine.database.prepare(machine.data)
+        asyncio.run(scenario())
 
     def test_leaves_a_foreign_directory_alone(self, machine: Machine) -> None:
         async def scenario() -> None:

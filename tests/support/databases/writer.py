@@ -11,10 +11,11 @@ from tests.support.databases.product import Product, product
 
 def main(database: Product, address: str, record: Path, per_second: float) -> None:
     numbers = itertools.count(1)
+    host, _, port = address.partition(":")
     with open(record, "a", buffering=1) as output:
         while True:
             try:
-                with database.writing(address, database.port) as insert:
+                with database.writing(host, int(port or database.port)) as insert:
                     for number in numbers:
                         sent = time.monotonic_ns()
                         term = insert(record.name, number)

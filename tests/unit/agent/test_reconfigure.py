@@ -74,10 +74,11 @@ class Harness:
     def check_proposal(self, proposal: Proposal) -> NodeConfig:
         return node_config(config(0, proposal.packed), has_former=True)
 
-    async def test(self, config: NodeConfig) -> None:
+    async def test(self, config: NodeConfig) -> tuple[str, ...]:
         self.tested.append(config.record.document)
         if error := self.test_errors.get(config.record.document):
             raise ConfigRefusedError(RefusalCode.SYSTEM_ERROR, error, ["crm"])
+        return ()
 
     def exclude(self, groups: frozenset[str], reason: str) -> None:
         self.excluded = groups

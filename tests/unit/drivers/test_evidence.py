@@ -1,4 +1,4 @@
-"""The crashes and the flush proof of a self-electing database's member."""
+"""The crashes and the commit proof of a self-electing database's member."""
 
 import asyncio
 
@@ -12,10 +12,10 @@ def test_each_exit_of_a_working_server_counts_once():
     assert len(evidence.crash_times()) == 2
 
 
-def test_only_a_successful_flush_is_a_proof(tmp_path):
+def test_only_a_successful_commit_is_a_proof(tmp_path):
     async def first_result(directory):
         evidence = Evidence()
-        task = asyncio.create_task(evidence.prove_flushes(directory, lambda: True))
+        task = asyncio.create_task(evidence.prove_commits((directory / "row").touch, lambda: True))
         while not (evidence.last_flush or evidence.error()):
             await asyncio.wait([task], timeout=0.01)
         return evidence

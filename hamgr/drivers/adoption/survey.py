@@ -1,0 +1,70 @@
+"""Compares a running server with the one that hamgr would start. This module knows no database."""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+_SECRET = re.compile(r"password$|passphrase|secret|conninfo|sst_auth|_pwd$|command$", re.IGNORECASE)
+"""Settings whose values may contain a password."""
+_VALUE_MAX = 120
+
+
+class Obstacle(NamedTuple):
+    """A reason to refuse the adoption."""
+
+    key: str
+    """The configuration key concerned, relative to the service's table."""
+    message: str
+    remedy: str
+
+
+class Essential(NamedTuple):
+    """A setting whose change would lock clients out, or keep the server from working."""
+
+    key: str
+    consequence: str
+    """Continues "..., so"."""
+    remedy: str
+
+
+class Survey(NamedTuple):
+    """What a driver has found out about a server that hamgr did not start."""
+
+    running: Mapping[str, str] = {}
+    intended: Mapping[str, str] = {}
+    """The settings after a start by hamgr, spelled as in `running`. A missing one is not set."""
+    essential: Mapping[str, Essential] = {}
+    obstacles: Sequence[Obstacle] = ()
+    notes: Sequence[str] = ()
+    """Further sentences for the preview."""
+
+
+class Verdict(NamedTuple):
+    """The result of the check on one node."""
+
+    obstacles: tuple[Obstacle, ...] = ()
+    changes: tuple[str, ...] = ()
+    """The sentences of the preview."""
+
+
+def judge(survey: Survey) -> Verdict:
+    """Return each difference as an obstacle if its setting is essential, or else as a change."""
+    obstacles, changes = list(survey.obstacles), list(survey.notes)
+    for name, difference in _differences(survey):
+        if rule := survey.essential.get(name):
+            message = f"{name} would change{difference}, so {rule.consequence}"
+            obstacles.append(Obstacle(rule.key, message, rule.remedy))
+        else:
+            changes.append(f"{name} changes{difference}")
+    return Verdict(tuple(obstacles), tuple(changes))
+
+
+def _differences(survey: Survey) -> Iterator[tuple[str, str]]:
+    for name in sorted({*survey.running, *survey.intended}):
+        old, new = survey.running.get(name, ""), survey.intended.get(name, "")
+        if old != new:
+            yield name, "" if _SECRET.search(name) else f" from {_shown(old)} to {_shown(new)}"
+
+
+def _shown(value: str) -> str:
+    return repr(value[:_VALUE_MAX]) if value else "unset"

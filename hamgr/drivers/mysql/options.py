@@ -1,0 +1,80 @@
+"""The command line of a MySQL server. Functions block, and raise ServerError or OSError."""
+
+import re
+import socket
+from collections.abc import Mapping
+from pathlib import Path
+
+from hamgr.drivers.mysql import settings as keys
+from hamgr.drivers.mysql.settings import MysqlSettings
+from hamgr.drivers.replicated.adoption import output
+from hamgr.drivers.replicated.messages import Configure
+from hamgr.options.values import Scalar
+
+MARKER = "--group_replication_start_on_boot=OFF"
+"""The argument by which a server that hamgr has started is recognized."""
+PLUGINS = ("--plugin_load_add=group_replication.so", "--plugin_load_add=mysql_clone.so")
+"""In a single list, a plugin that is already loaded would keep the next from being loaded."""
+_LOG_NAMES = {"log_bin": "binlog", "relay_log": "relay-bin"}
+
+
+def first_arguments(settings: MysqlSettings) -> list[str]:
+    """Return the choice of the option file, which must not divert the log from the journal."""
+    file = settings.config_file
+    return [f"--defaults-file={file}", "--skip-log-error"] if file else ["--no-defaults"]
+
+
+def arguments(settings: MysqlSettings, config: Configure) -> list[str]:
+    """Return all arguments of a member's server."""
+    data = Path(settings.data_directory)
+    defaults: dict[str, Scalar] = {
+        "server_id": keys.server_id(config.node),
+        "report_host": config.addresses[config.node][0],
+        "pid_file": f"{data}/mysqld.pid",
+        **keys.DEFAULT_OPTIONS,
+    }
+    in_file, text = {}, ""
+    if settings.config_file:
+        text = output(settings.program, first_arguments(settings)[0], "--print-defaults")
+        found = re.findall(r"(?:^|\s)--(?:loose[-_])?([\w-]+)=?(\S*)", text)
+        in_file = {name.replace("-", "_"): value for name, value in found}
+    else:
+        defaults |= {"skip_name_resolve": True, "loose_mysqlx": False}
+    for name in in_file.keys() & {"report_host", "group_replication_member_expel_timeout"}:
+        del defaults[name]
+    defaults |= {option: _log_name(data, option, in_file) for option in _LOG_NAMES}
+    managed: dict[str, Scalar] = {
+        "datadir": str(data),
+        "port": settings.port,
+        "socket": settings.socket_path,
+        "gtid_mode": True,
+        "enforce_gtid_consistency": True,
+        "super_read_only": True,
+        "group_replication_bootstrap_group": False,
+        "group_replication_single_primary_mode": not settings.multi_primary,
+        "group_replication_enforce_update_everywhere_checks": settings.multi_primary,
+        **keys.tls_options(settings.tls),
+    }
+    options = (*keys.arguments(defaults), *keys.arguments(settings.parameters))
+    plugins = [each for each in PLUGINS if each.partition("=")[2] not in text]
+    return [*first_arguments(settings), *plugins, *options, *keys.arguments(managed), MARKER]
+
+
+def _log_name(data: Path, option: str, in_file: Mapping[str, str]) -> str:
+    """Return the name that a log had last, because crash recovery needs its files."""
+
+    def last_use(name: str) -> float:
+        indexes = (data / name).parent.glob(f"{Path(name).stem}*.index")
+        return max((index.stat().st_mtime for index in indexes), default=0)
+
+    host = socket.gethostname().partition(".")[0]
+    by_host = f"{host}-bin" if option == "log_bin" else f"{host}-relay-bin"
+    return max(filter(None, (in_file.get(option), _LOG_NAMES[option], by_host)), key=last_use)
+
+
+def parse_help(text: str) -> dict[str, str]:
+    """Return the options in the output of `mysqld --verbose --help`, spelled as variables."""
+    table = re.split(r"(?m)^-{10,} -+\n", text)[-1].partition("\n\n")[0]
+    spellings = {"TRUE": "ON", "FALSE": "OFF", "(No default value)": ""}
+    rows = (line.partition(" ") for line in table.splitlines())
+    return {name.replace("-", "_"): spellings.get(v.strip(), v.strip()) for name, _, v in rows}

@@ -1,0 +1,179 @@
+"""Adopts servers that run under their vendor's unit on installed nodes, and judges from clients."""
+
+import os
+import signal
+import subprocess
+import time
+from abc import abstractmethod
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import ClassVar, TypeVar
+
+import pytest
+
+from tests.integration.install.cluster import NODES, install_package, problem_codes
+from tests.integration.install.nodes import Node, wait_for
+from tests.integration.postgresql.writer import Writer
+from tests.soak.database import Database, running
+
+A = TypeVar("A", bound="Adopted")
+
+FILE = "/etc/hamgr/hamgr.toml"
+BALANCED = "10.0.0.101:5000"
+BALANCER = """
+[group.lb]
+nodes = ["n1", "n2", "n3"]
+vips = ["10.0.0.101/24"]
+[[group.lb.service]]
+name = "writes"
+driver = "haproxy"
+protocol = "tcp"
+listen = "0.0.0.0:5000"
+backends = {{ group = "crm", port = {port}, role = "primary" }}
+"""
+_OTHER_GROUP = '[group.other]\nnodes = ["n1", "n2", "n3"]\nvips = ["10.0.0.102/24"]\n'
+
+
+class Adopted(Database):
+    """A cluster without a database service, beside a database whose primary is n1."""
+
+    vendor_unit: ClassVar[str]
+
+    @abstractmethod
+    def set_up_by_hand(self) -> None:
+        """Start the database, with the writers' account and table."""
+
+    def install(self) -> None:
+        self.site.each(install_package)
+        self.site.each(self.prepare)
+        self.create(NODES + _OTHER_GROUP)
+        self.set_up_by_hand()
+        self.site.each(Node.flush)
+        self.original = [self.write(node.address, 2) for node in self.nodes]
+        """Together they are a client that knows all nodes, and is older than the adoption."""
+        self.clients = [self.original]
+        self.wait_written()
+        self.wait_online()
+
+    def apply(self, groups: str) -> subprocess.CompletedProcess[str]:
+        """Add groups to the configuration."""
+        node = self.nodes[0]
+        node.write("/etc/hamgr/new.toml", node.read(FILE) + groups, 0o600)
+        return node.attempt("hamgr config apply /etc/hamgr/new.toml --yes 2>&1")
+
+    def server_pids(self) -> list[list[int]]:
+        return [node.processes(self.server_pattern) for node in self.nodes]
+
+    def assert_refused(self, groups: str, *causes: str) -> None:
+        """Check that the groups are refused for these causes, and that no server was touched."""
+        before, result = self.server_pids(), self.apply(groups)
+        assert result.returncode and all(c in result.stdout for c in causes), result.stdout
+        assert self.server_pids() == before and not self.member(self.nodes[0])
+
+    def wait_replicating(self) -> None:
+        """Wait until all members work in hamgr's units."""
+
+        def works(node: Node) -> bool:
+            with suppress(OSError):
+                pids = node.processes(self.server_pattern)
+                if any("hamgr-server" in Path(f"/proc/{p}/cgroup").read_text() for p in pids):
+                    return self.member(node).get("state") in ("primary", "streaming")
+            return False
+
+        wait_for(lambda: all(map(works, self.nodes)), "all members to work in their units", 600)
+
+    def wait_written(self) -> None:
+        """Wait for a new commit of each client."""
+        now = time.monotonic_ns()
+
+        def has_written(client: list[Writer]) -> bool:
+            return any(writer.has_written_since(now) for writer in client)
+
+        wait_for(lambda: all(map(has_written, self.clients)), "a commit of each client")
+
+    def assert_nothing_lost(self, primary: Node | None = None) -> None:
+        self.wait_written()
+        commits = [c for client in self.clients for writer in client for c in writer.commits()]
+        assert not self.missing(primary or self.holder(), commits)
+
+    def assert_survives_power_cut(self) -> None:
+        """Cut the power of all nodes. The unchanged clients must then work, and miss nothing."""
+        self.site.power_off()
+        self.site.heal()
+        self.wait_replicating()
+        self.assert_nothing_lost()
+        self.wait_healthy()
+
+
+@contextmanager
+def before_adoption(kind: type[A]) -> Iterator[A]:
+    """Yield the cluster, and save its journals in $HAMGR_TEST_LOGS if that is set."""
+    with running(kind) as cluster:
+        try:
+            yield cluster
+        finally:
+            if target := os.environ.get("HAMGR_TEST_LOGS"):
+                for node in cluster.nodes:
+                    Path(target, f"{kind.__name__}-{node}.log").write_text(node.journal("--all"))
+
+
+def succeeds(node: Node, script: str) -> None:
+    """Repeat a script until it succeeds."""
+    wait_for(lambda: not node.attempt(script).returncode, f"`{script}` on {node}")
+
+
+def adopt_behind_balancer(cluster: Adopted, port: int) -> str:
+    """Adopt a self-electing database, add a client of its balancer, and return the preview."""
+    unit = cluster.vendor_unit
+    cluster.site.each(lambda node: node.run(f"systemctl disable {unit}; systemctl mask {unit}"))
+    cluster.site.each(Node.flush)
+    result = cluster.apply(cluster.configuration() + BALANCER.format(port=port))
+    assert not result.returncode, result.stdout
+    cluster.clients.append([cluster.write(BALANCED, 5)])
+    cluster.wait_replicating()
+    cluster.assert_nothing_lost()
+    return result.stdout
+
+
+@pytest.mark.timeout(1800)
+class AdoptedMembers:
+    """Subclasses provide the fixture `cluster`, after `adopt_behind_balancer`."""
+
+    @pytest.fixture(autouse=True)
+    def _recovers(self, cluster: Adopted) -> Iterator[None]:
+        with cluster.single_holder():
+            yield
+            cluster.site.heal()
+            cluster.wait_replicating()
+            cluster.assert_nothing_lost()
+
+    def test_primary_with_a_hung_disk_is_replaced(self, cluster: Adopted) -> None:
+        former = cluster.holder()
+        former.disks[cluster.data_volume].hang()
+        assert problem_codes(cluster.holder(other_than=former))
+        cluster.assert_nothing_lost()
+
+    def test_hung_primary_is_replaced_and_restarted(self, cluster: Adopted) -> None:
+        former = cluster.holder()
+        former.signal(former.processes(cluster.server_pattern), signal.SIGSTOP)
+        cluster.holder(other_than=former)
+        cluster.assert_nothing_lost()
+
+    def test_restored_majority_accepts_no_write_on_any_address(self, cluster: Adopted) -> None:
+        intact, [writer] = cluster.holder(), cluster.clients[-1]
+        restored = cluster.others(intact)
+        for node in restored:
+            node.disks[cluster.data_volume].take_snapshot()
+        enough = len(writer.commits()) + 25
+        wait_for(lambda: len(writer.commits()) > enough, "five seconds of commits")
+        cluster.site.power_off()
+        since = time.monotonic_ns()
+        for node in restored:
+            node.restore_snapshot(cluster.data_volume)
+            node.power_on()
+        wait_for(lambda: all(cluster.summary(n).get("obstacle") for n in restored), "the refusal")
+        assert not any(each.has_written_since(since) for each in (*cluster.original, writer))
+
+    def test_original_client_works_after_a_power_cut_of_all_nodes(self, cluster: Adopted) -> None:
+        cluster.assert_survives_power_cut()

@@ -1,0 +1,46 @@
+"""The parts of the adoption check that need no server."""
+
+import os
+import socket
+from unittest.mock import Mock
+
+import pytest
+
+from hamgr.drivers.adoption.survey import Essential, Survey, Verdict, judge
+from hamgr.drivers.replicated.adoption import examine, unit_obstacles
+
+
+def test_only_an_essential_difference_refuses_and_no_secret_is_shown():
+    running = {"port": "1", "cache": "2", "same": "3", "keyFilePassword": "hidden"}
+    rules = dict.fromkeys(("port", "same"), Essential("port", "", ""))
+    verdict = judge(Survey(running, {"port": "4", "cache": "5", "same": "3"}, rules))
+    assert [obstacle.key for obstacle in verdict.obstacles] == ["port"]
+    assert len(verdict.changes) == 2 and "hidden" not in repr(verdict)
+
+
+@pytest.mark.parametrize(
+    ("state", "restart", "main", "count"),
+    [
+        ("enabled", "on-failure", 7, 2),
+        ("disabled", "on-failure", 7, 1),
+        ("masked", "no", 7, 0),
+        ("disabled", "no", 6, 1),
+        ("disabled", "on-failure", 0, 0),
+    ],
+)
+def test_unit_must_be_unable_to_start_the_server(state, restart, main, count):
+    properties = {"UnitFileState": state, "Restart": restart, "MainPID": str(main)}
+    assert len(list(unit_obstacles("a.service", properties, 7))) == count
+
+
+def test_server_of_another_directory_on_the_port_is_refused():
+    stopped = Mock(outside_pid=lambda: 0)
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        assert examine(stopped, port).obstacles
+    assert examine(stopped, port) == Verdict()
+
+
+def test_server_that_cannot_be_surveyed_is_refused():
+    server = Mock(outside_pid=os.getpid, survey=Mock(side_effect=OSError("unreadable")))
+    assert examine(server, 1).obstacles

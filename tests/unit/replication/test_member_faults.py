@@ -1,0 +1,150 @@
+"""Simulates three members with hung, adopted and restored servers (rules M12 to M16)."""
+
+import random
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.model.types import SECOND
+from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
+from hamgr.replication.membership import WORKING, Action, Member, Observation, Phase
+
+NODES = ("n1", "n2", "n3")
+RECORD = DataRecord(0, DataPosition((5,), "5"))
+PRIMARY, REPLICA, STOPPED = (Observation(phase=Phase(p)) for p in ("primary", "replica", "stopped"))
+
+
+class Group:
+    """A database that elects whichever member a majority allows. Reports are lost at random."""
+
+    def __init__(self, seed=0, **fields):
+        self.random, self.now = random.Random(seed), 0
+        self.members = {node: Member(node, NODES, node, 0) for node in NODES}
+        self.servers = {n: replace(PRIMARY if n == "n1" else REPLICA, **fields) for n in NODES}
+        self.hung_disks, self.restored, self.elected = set(), set(), set()
+        self.killed, self.stopped, self.steps, self.fewest = [], [], {}, 3
+        for member in self.members.values():
+            member.wanted, member.voters, member.is_adoptable = True, NODES, True
+            member.keeper.recall(RECORD)
+
+    def run(self, seconds):
+        for _ in range(4 * seconds):
+            self.now += SECOND // 4
+            for node, member in self.members.items():
+                self._step(node, member)
+                for peer in self.members.values():
+                    if peer is not member and self.random.random() < 0.9:
+                        peer.receive(member.report, self.now)
+            self._elect()
+        return self
+
+    def _elect(self):
+        working = [node for node in NODES if self.servers[node].phase in WORKING]
+        self.fewest = min(self.fewest, len(working))
+        if any(server.phase is Phase.PRIMARY for server in self.servers.values()):
+            self.restored -= set(working)
+        elif len(working) >= 2 and self.random.random() < 0.2:
+            stale = [node for node in working if node in self.restored]
+            winner = stale[0] if len(stale) >= 2 else min(set(working) - self.restored)
+            self.servers[winner] = replace(self.servers[winner], phase=Phase.PRIMARY)
+            self.elected.add(winner)
+
+    def _step(self, node, member):
+        if node in self.steps and self.random.random() < 0.3:
+            step = self.steps.pop(node)
+            self.servers[node] = Observation(phase=Phase.ISOLATED) if step.is_isolated else REPLICA
+            if step.action is Action.STOP:
+                self.servers[node] = STOPPED
+                self.stopped.append(node)
+            member.completed("", self.servers[node], self.now)
+        is_intact = node not in self.restored
+        member.observe(self.servers[node], Comparison(RECORD, is_intact, RECORD.position))
+        if node not in self.hung_disks:
+            member.stall.flush.checked("")
+        if member.supervise(self.now):
+            self.servers[node] = STOPPED
+            self.killed.append(node)
+        if step := member.decide(self.now):
+            self.steps[node] = step
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+def test_server_with_a_hung_disk_is_killed_and_starts_when_the_disk_works(node):
+    group = Group().run(5)
+    group.hung_disks = {node}
+    assert not group.run(6).killed and group.members[node].report.problem
+    assert group.run(4).killed == [node]
+    assert group.run(20).servers[node] == STOPPED
+    group.hung_disks.clear()
+    assert group.run(10).servers[node] == REPLICA
+
+
+@pytest.mark.parametrize(("is_silent", "killed"), [(True, ["n2"]), (False, [])])
+def test_silent_server_is_killed_but_not_one_that_refuses_hamgr(is_silent, killed):
+    group = Group().run(1)
+    group.servers["n2"] = Observation(is_silent=is_silent)
+    assert not group.run(30).killed
+    assert group.run(5).killed == killed
+
+
+def test_nothing_is_killed_in_maintenance():
+    group = Group()
+    group.hung_disks, group.members["n1"].paused = {"n1"}, True
+    assert not group.run(20).killed
+
+
+def shared_disk_fault_kills_nothing(seed):
+    group = Group(seed).run(5)
+    group.hung_disks = set(NODES)
+    group.run(12)
+    for node in group.random.sample(NODES, 3):
+        group.hung_disks.remove(node)
+        group.run(1)
+    return not group.run(5).killed
+
+
+def adopted_members_restart_in_turn(seed):
+    group = Group(seed, is_outside_unit=True).run(45)
+    return group.stopped == ["n2", "n3", "n1"] and group.fewest == 2
+
+
+def only_the_intact_member_is_elected(seed):
+    group = Group(seed)
+    intact = group.random.choice(NODES)
+    group.servers, group.restored = dict.fromkeys(NODES, STOPPED), set(NODES) - {intact}
+    group.members[intact].wanted = False
+    group.run(5).members[intact].wanted = True
+    return group.run(25).elected == {intact} and not group.restored
+
+
+@pytest.mark.parametrize(
+    ("scenario", "rule"),
+    [
+        (shared_disk_fault_kills_nothing, "_can_spare"),
+        (adopted_members_restart_in_turn, "_is_next_to_restart"),
+        (only_the_intact_member_is_elected, "_may_have_network"),
+        (only_the_intact_member_is_elected, "_is_vote_needed"),
+    ],
+)
+def test_scenario_holds_and_fails_without_its_rule(scenario, rule):
+    assert all(map(scenario, range(8)))
+    with patch.object(Member, rule, return_value=True):
+        assert not all(map(scenario, range(8)))
+
+
+def test_no_member_restarts_while_one_fails_the_adoption_check():
+    group = Group(is_outside_unit=True)
+    group.members["n3"].is_adoptable = False
+    assert not group.run(20).stopped
+
+
+def test_reinit_needs_a_donor_and_a_majority():
+    def refusal(group):
+        return group.run(2).members["n2"].reinitialize(group.now)
+
+    assert not refusal(Group())
+    assert "no plugin" in refusal(Group(donor_problem="no plugin"))
+    group = Group()
+    group.servers["n3"] = Observation()
+    assert refusal(group)
