@@ -159,9 +159,9 @@ web-bench: $(VENV) ## compare the role endpoints with Patroni's; RUNS=3 (needs r
 	@.ci/setup --suites postgresql bench
 	@$(BIN)/python -m tests.bench.roles --runs $(RUNS) $(BENCH)
 
-database-bench: $(VENV) ## time how the VIP follows an election; DATABASE=mysql RUNS=5 (needs root)
+database-bench: $(VENV) ## time the failover of DATABASE=mariadb, mysql or mongodb; RUNS=5 (needs root)
 	@.ci/setup --suites $(DATABASE)
-	@$(BIN)/python -m tests.bench.following $(DATABASE) --runs $(RUNS) $(BENCH)
+	@$(BIN)/python -m tests.bench.$(if $(filter mariadb,$(DATABASE)),galera,following $(DATABASE)) --runs $(RUNS) $(BENCH)
 
 balancer-bench: $(VENV) ## measure the load balancer drivers in RUNS=3 runs (needs root)
 	@.ci/setup --suites balancers bench

@@ -71,6 +71,7 @@ nav:
           - reference/drivers/systemd.md
           - reference/drivers/ocf.md
           - reference/drivers/postgresql.md
+          - reference/drivers/mariadb.md
           - reference/drivers/mysql.md
           - reference/drivers/mongodb.md
           - reference/drivers/balancers.md

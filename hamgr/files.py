@@ -8,7 +8,7 @@ except with `durable=False` for a file in memory.
 import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -76,9 +76,12 @@ def sync_directory(path: Path) -> None:
     _sync(str(path), os.O_DIRECTORY)
 
 
-def sync_tree(path: Path) -> None:
-    """Make a directory and everything in it durable. Symbolic links in it are not followed."""
-    for entry in list(os.scandir(path)):
+def sync_tree(path: Path, skipped: Container[str] = ()) -> None:
+    """Make a directory and everything in it durable. Symbolic links in it are not followed.
+
+    `skipped` has names in the directory itself, such as a lost+found that only root can read.
+    """
+    for entry in [each for each in os.scandir(path) if each.name not in skipped]:
         with suppress(FileNotFoundError):
             if entry.is_dir(follow_symlinks=False):
                 sync_tree(Path(entry))

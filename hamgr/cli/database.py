@@ -117,7 +117,7 @@ def reinit(group: str, node: str, **options: Any) -> None:
 def restart(group: str, node: str, pending: bool, **options: Any) -> None:
     """Restart the replicas one at a time, and then the primary.
 
-    A PostgreSQL primary keeps its role; MySQL and MongoDB elect another. Clients lose their
+    A PostgreSQL primary keeps its role; the other databases change it. Clients lose their
     connections. The cluster continues if the command is interrupted.
     """
     if node and pending:

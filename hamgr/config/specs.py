@@ -206,6 +206,7 @@ def _service_spec(service: Service) -> ServiceSpec:
         actions=service.actions,
         promotable=service.promotable,
         self_electing=service.driver_class.self_electing,
+        elects_on_request=service.driver_class.elects_on_request,
         has_status=service.driver_class.has_status,
         start_timeout=int(service.start_timeout),
         stop_timeout=int(service.stop_timeout),

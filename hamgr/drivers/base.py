@@ -170,6 +170,8 @@ class Driver(ABC, Generic[SettingsT]):
     """Whether a service elects its primary itself, so that its group follows (rule 30).
     The driver passes `primary_term` to `report_score` whenever it changes. `promote` only confirms
     the role, unless `RunService.switchover` is set, and `demote` leaves the server as it is."""
+    elects_on_request: ClassVar[bool] = False
+    """Whether a self-electing service gets a primary only through a switchover (rule 30.10)."""
     suspendable: ClassVar[bool] = False
     """Whether `demote` honors `RunService.suspend`, which needs a `stop_time` of 0 (rule 32)."""
     reports_lag: ClassVar[bool] = False

@@ -28,6 +28,7 @@ BUILTIN = {
     "ocf": "hamgr.drivers.ocf.driver:OcfDriver",
     "postgresql": "hamgr.drivers.postgresql.driver:PostgresqlDriver",
     "mysql": "hamgr.drivers.mysql.driver:MysqlDriver",
+    "mariadb": "hamgr.drivers.mariadb.driver:MariadbDriver",
     "mongodb": "hamgr.drivers.mongodb.driver:MongodbDriver",
     "haproxy": "hamgr.drivers.balancer.driver:HaproxyDriver",
     "nginx": "hamgr.drivers.balancer.driver:NginxDriver",

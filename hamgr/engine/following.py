@@ -31,6 +31,8 @@ SWITCHOVER_DELAY: Duration = 4 * SECOND
 The value lies between the usual election times of MongoDB and MySQL. A request at the moment of an
 election would overrule it.
 """
+REQUEST_DELAY: Duration = SECOND // 2
+"""The pause between requests to a database that has no primary, and elects none by itself."""
 
 
 def elected_node(terms: Iterable[tuple[NodeName, int]]) -> NodeName:
@@ -112,8 +114,12 @@ class PrimaryFollower:
             return self._local.promote_elected(service, switchover=False)
         if service.score < 0:
             return []
-        self._switchover_at = min(self._switchover_at, now + SWITCHOVER_DELAY)
-        is_urgent = not self._has_tried and (self._is_requested or self._is_misplaced(view, now))
+        is_vacant = service.spec.elects_on_request and not self.elected  # 30.10
+        delay = REQUEST_DELAY if is_vacant else SWITCHOVER_DELAY
+        self._switchover_at = min(self._switchover_at, now + delay)
+        is_urgent = not self._has_tried and (
+            is_vacant or self._is_requested or self._is_misplaced(view, now)
+        )
         if not is_urgent and now < self._switchover_at:
             return []
         self._has_tried, self._switchover_at = True, NEVER

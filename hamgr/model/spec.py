@@ -40,6 +40,8 @@ class ServiceSpec(Struct, frozen=True, kw_only=True):
     """The service runs as a replica on all the group's nodes, and is promoted on the active one."""
     self_electing: bool = False
     """The service is a database that elects its primaries itself (rule 30)."""
+    elects_on_request: bool = False
+    """That database gets a primary only when a holder asks for the role (rule 30.10)."""
     has_status: bool = False
     """The driver can report whether the service is stopped."""
     start_timeout: Duration = 30 * SECOND

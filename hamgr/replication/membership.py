@@ -35,6 +35,8 @@ TURN_AFTER: Duration = 5 * SECOND
 """How long it must be a member's turn before it restarts (M14). This exceeds REPORT_TTL."""
 ADMIT_AFTER: Duration = 30 * SECOND
 """How long an isolated member leaves it to others to give an intact member its majority (M15)."""
+JOIN_STAGGER: Duration = SECOND // 2
+"""How much longer each member waits for its turn to join than the one before it (M21)."""
 _SHOWN_MAX = 300
 _BEHIND = (
     "this member lacks data that the database has committed, so it cannot be the primary; see "
@@ -82,14 +84,8 @@ class Action(StrEnum):
     """Restart an isolated server with its network."""
 
 
-_INTERRUPTIBLE = (
-    Action.START,
-    Action.BOOTSTRAP,
-    Action.CLONE,
-    Action.JOIN,
-    Action.LEAVE,
-    Action.ADMIT,
-)
+_ENTERING = (Action.BOOTSTRAP, Action.CLONE, Action.JOIN)
+_INTERRUPTIBLE = (Action.START, *_ENTERING, Action.LEAVE, Action.ADMIT)
 
 
 class Observation(Struct, frozen=True, kw_only=True, array_like=True):
@@ -114,6 +110,14 @@ class Observation(Struct, frozen=True, kw_only=True, array_like=True):
     """hamgr has not started the server."""
     donor_problem: str = ""
     """Why the member's data cannot be copied, and the remedy."""
+    component: tuple[NodeName, ...] = ()
+    """The members of the last group in the server's data, if the database records them (M17)."""
+    has_arbitrator: bool = False
+    """The server's group has a further vote on a node without data."""
+    is_cloning: bool = False
+    """The database copies all data to this server, which it may decide during a JOIN."""
+    size_mb: int = 0
+    """The size of a copy of the data, if it is known."""
 
 
 class Report(Struct, frozen=True, kw_only=True, array_like=True):
@@ -163,6 +167,8 @@ class Step(NamedTuple):
     """For BOOTSTRAP, the members that do not report. Their servers may still be in a group."""
     is_isolated: bool = False
     """For START, the database must not be able to elect the server (M15)."""
+    is_forced: bool = False
+    """For BOOTSTRAP, other members may have transactions that this one lacks (M18)."""
 
 
 class Choice(NamedTuple):
@@ -179,6 +185,8 @@ class Choice(NamedTuple):
 def choose(members: Sequence[NodeName], own: Report, peers: Mapping[NodeName, Report]) -> Choice:
     """Return the next step of a member outside the group, given the reachable peers' reports."""
     if working := [peer for peer in peers.values() if peer.server.phase in WORKING]:
+        if sum(peer.server.is_cloning for peer in peers.values()) >= len(working):
+            return Choice(problem="waiting until another member's copy is complete")
         return _choose_join(own, working)
     reports = {**peers, own.node: own}
     present = [
@@ -191,6 +199,8 @@ def choose(members: Sequence[NodeName], own: Report, peers: Mapping[NodeName, Re
     if forced := [report.node for report in present if report.forced]:
         return Choice(founder=forced[0])
     if missing := [node for node in members if all(each.node != node for each in present)]:
+        if founder := _founder_of_last_group(present):
+            return Choice(founder=founder)
         problem = f"{', '.join(missing)} may have newer transactions, but the server is not running"
         return Choice(problem=problem, needs_operator=True)
     if all(report.is_behind for report in present):
@@ -199,6 +209,16 @@ def choose(members: Sequence[NodeName], own: Report, peers: Mapping[NodeName, Re
         return Choice(founder=founder)
     problem = "no member has all the data of the others"
     return Choice(problem=problem, needs_operator=True)
+
+
+def _founder_of_last_group(present: Sequence[Report]) -> NodeName:
+    """Return the most complete member if all of its last group are present with data (M17)."""
+    name = most_complete(present)
+    with_data = {report.node: report for report in present if report.server.transactions}
+    if name not in with_data or with_data[name].is_behind:
+        return ""
+    component = set(with_data[name].server.component)
+    return name if name in component and component <= with_data.keys() else ""
 
 
 def most_complete(reports: Sequence[Report]) -> NodeName:
@@ -242,7 +262,9 @@ class Member:
         self.stall = StallMonitor()
         self.is_adoptable = False
         """The server that runs outside hamgr's unit has passed the adoption check."""
-        self._turn_since = self._needed_since = now
+        self.joins_in_turn = False
+        """The database can lose its majority if two members connect at the same moment."""
+        self._turn_since = self._needed_since = self._joinable_since = now
         self.wanted: bool | None = None
         """Whether the server should run. None until the agent has said so."""
         self.paused = False
@@ -282,6 +304,11 @@ class Member:
         running = [r for r in reports if r.server.phase is not Phase.STOPPED or r.action]
         return bool(running) and all(report.is_behind for report in running)
 
+    def is_peer_connecting(self, now: Instant) -> bool:
+        """Return whether another member enters the group, and is not yet being copied (M21)."""
+        peers = self.peers(now).values()
+        return any(peer.action in _ENTERING and not peer.server.is_cloning for peer in peers)
+
     def absent_voters(self, now: Instant) -> list[NodeName]:
         """Return the voters that do not report."""
         present = {node for node, (_, at) in self._peers.items() if now - at < REPORT_TTL}
@@ -315,6 +342,8 @@ class Member:
 
     def observe(self, server: Observation, comparison: Comparison | None = None) -> None:
         """Record the state of the server, and the comparison of its data if that was possible."""
+        if server.phase is Phase.STOPPED and self.report.action in _ENTERING:
+            server = replace(server, phase=Phase.UNKNOWN)  # It restarts, and is not absent.
         is_stopped = server.phase is Phase.STOPPED and self.report.action is not Action.ADMIT
         self.keeper.observe(comparison, is_stopped=is_stopped)
         self.stall.is_silent = server.is_silent
@@ -358,6 +387,8 @@ class Member:
             problem = f"{', '.join(self.absent_voters(now))} may know of newer data"
             self.choice = Choice(problem=problem, needs_operator=True)
         self._negotiate(peers, now)
+        if self.choice.step is None or self._is_bound(peers, now) or self.is_peer_connecting(now):
+            self._joinable_since = now
         step = None if own.action or self.paused else self._next_step(peers, now)
         if step is not None and step.action is Action.BOOTSTRAP and own.forced:
             keeper.accept_loss()
@@ -465,9 +496,14 @@ class Member:
         if self.report.proposal:
             has_data = self.keeper.is_current or self.report.forced
             absent = tuple(n for n in self.members if n != self.report.node and n not in peers)
-            step = Step(Action.BOOTSTRAP, absent=absent)
+            step = Step(Action.BOOTSTRAP, absent=absent, is_forced=self.report.forced)
             return step if has_data and self._has_consent(peers) else None
-        return None if self._is_bound(peers, now) else self.choice.step
+        return None if self._is_bound(peers, now) or self._awaits_turn(now) else self.choice.step
+
+    def _awaits_turn(self, now: Instant) -> bool:
+        """Return whether another member may be about to join (M21)."""
+        earlier = list(takewhile(lambda node: node != self.report.node, self.members))
+        return self.joins_in_turn and now - self._joinable_since <= len(earlier) * JOIN_STAGGER
 
     def _process_step(self, peers: Mapping[NodeName, Report], now: Instant) -> Step | None:
         """Return the step that starts or stops a server which should run."""
@@ -514,7 +550,8 @@ class Member:
 
     def _can_spare(self, peers: Mapping[NodeName, Report]) -> bool:
         """Return whether a majority of the members works without this one."""
-        return sum(map(_is_sound, peers.values())) >= majority(self.members)
+        sound = [peer.server for peer in peers.values() if _is_sound(peer)]
+        return len(sound) + any(each.has_arbitrator for each in sound) >= majority(self.members)
 
     def _is_replaceable(self, peers: Mapping[NodeName, Report]) -> bool:
         """Return whether the group is better off without this member and its full disk (M7)."""
@@ -524,16 +561,12 @@ class Member:
         )
         if phase is Phase.PRIMARY:
             return others > 0
-        return phase is Phase.REPLICA and 2 * others > len(self.members)
+        return phase is Phase.REPLICA and self._can_spare(peers)
 
     def _has_consent(self, peers: Mapping[NodeName, Report]) -> bool:
-        """Return whether all other members consent; after `accept-loss`, all running ones (M3)."""
-        own = self.report
-        running = [node for node, peer in peers.items() if peer.server.phase is not Phase.STOPPED]
-        return all(
-            node == own.node or (node in peers and peers[node].consent == own.proposal)
-            for node in (running if own.forced else self.members)
-        )
+        """Return whether all running members consent. `choose` has judged the others (M3)."""
+        running = (peer for peer in peers.values() if peer.server.phase is not Phase.STOPPED)
+        return all(peer.consent == self.report.proposal for peer in running)
 
     def _is_bound(self, peers: Mapping[NodeName, Report], now: Instant) -> bool:
         """Return whether a consent could still let another member bootstrap (M4)."""
@@ -574,7 +607,7 @@ def _awaits_bootstrap(peers: Mapping[NodeName, Report]) -> bool:
 
 def display_state(report: Report) -> State:
     """Return a member's state as shown to operators."""
-    if report.action is Action.CLONE:
+    if report.action is Action.CLONE or report.server.is_cloning:
         return State.CLONING
     return {
         Phase.STOPPED: State.STARTING

@@ -31,6 +31,7 @@ from tests.soak.crm import Crm
 from tests.soak.database import Database, Options, running
 from tests.soak.faults import CRM_KINDS, KINDS, Fault, sequence, single
 from tests.soak.known_failures import KNOWN_FAILURES, REPORTED_ONLY
+from tests.soak.mariadb import Mariadb
 from tests.soak.postgresql import Postgresql
 from tests.soak.run import FINDINGS, Miss, Run
 from tests.soak.self_electing import Mongodb, Mysql
@@ -38,6 +39,7 @@ from tests.soak.self_electing import Mongodb, Mysql
 DATABASES: dict[str, type[Database]] = {
     "crm": Crm,
     "postgresql": Postgresql,
+    "mariadb": Mariadb,
     "mysql": Mysql,
     "mongodb": Mongodb,
 }

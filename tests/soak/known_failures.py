@@ -6,6 +6,7 @@ also in docs/reference/limitations.md. Remove an entry in the commit that fixes 
 
 KNOWN_FAILURES: dict[str, dict[str, str]] = {
     "crm": {},
+    "mariadb": {},
     "postgresql": {},
     "mysql": {},
     "mongodb": {},

@@ -33,7 +33,7 @@ from hamgr.drivers.replicated.identity import authority_secrets
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.replicated.unit_client import UnitClient
-from hamgr.drivers.self_electing.server import QUERY_S, SWITCHOVER_S, Server
+from hamgr.drivers.self_electing.server import QUERY_S, SWITCHOVER_S, OnlineJoinServer
 from hamgr.drivers.self_electing.settings import DATABASE_USER
 from hamgr.files import make_directory, write_file
 from hamgr.model.types import MILLISECOND, NodeName
@@ -93,7 +93,7 @@ def _translated(activity: str) -> Iterator[None]:
         raise ServerError(f"{activity} failed: {str(error).partition(' (')[0]}") from None
 
 
-class MongodbServer(Server):
+class MongodbServer(OnlineJoinServer):
     """A member of a replica set."""
 
     settings: MongodbSettings

@@ -36,7 +36,7 @@ class MysqlDriver(SelfElectingDriver[MysqlSettings]):
             port=settings.port,
             limits={"open_files": 10000} | settings.limits,
             working_directory=settings.data_directory,
-            runtime_directory=os.path.dirname(settings.socket),
+            runtime_directories=(os.path.dirname(settings.socket),),
         )
 
     @classmethod

@@ -26,7 +26,7 @@ from hamgr.drivers.mysql.settings import MysqlSettings
 from hamgr.drivers.mysql.tls import GroupTls
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.system import ServerError, run
-from hamgr.drivers.self_electing.server import QUERY_S, STOP_S, SWITCHOVER_S, Server
+from hamgr.drivers.self_electing.server import QUERY_S, STOP_S, SWITCHOVER_S, OnlineJoinServer
 from hamgr.drivers.self_electing.settings import DATABASE_USER
 from hamgr.files import sync_directory, sync_tree
 from hamgr.model.types import NodeName
@@ -189,7 +189,7 @@ def _translated() -> Iterator[None]:
         raise StatementError(number, message) from None
 
 
-class MysqlServer(Server):
+class MysqlServer(OnlineJoinServer):
     """A member of a replication group."""
 
     settings: MysqlSettings

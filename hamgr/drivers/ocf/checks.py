@@ -29,7 +29,7 @@ _COMMON_PARAMETERS = frozenset({"trace_ra", "trace_dir", "trace_file", "OCF_CHEC
 """Parameters that ocf-shellfuncs reads for every resource agent. No metadata lists them."""
 _SAFE_DRIVERS = {
     **dict.fromkeys(("pgsql", "pgsqlms"), 'driver = "postgresql"'),
-    **dict.fromkeys(("mysql", "mariadb"), 'MySQL with driver = "mysql"'),
+    **dict.fromkeys(("mysql", "mariadb"), 'driver = "mariadb" or driver = "mysql"'),
 }
 """The replacement for each type of resource agent that can lose data if it is promotable."""
 

@@ -40,6 +40,11 @@ class Configure(Struct, frozen=True, kw_only=True, tag=True):
     should_run: bool = False
     """The agent has started or monitored the self-electing service, and not stopped it since."""
 
+    def endpoint(self, node: NodeName, port: int) -> str:
+        """Return "address:port" with the first address of a node."""
+        address = self.addresses[node][0]
+        return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
 
 class Act(Struct, frozen=True, tag=True):
     """Perform a service action. The result is a `replication.actions.Result`."""

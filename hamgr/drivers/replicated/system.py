@@ -5,7 +5,7 @@ import os
 import pwd
 import resource
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from hamgr.drivers.units.processes import children, send_signal
@@ -21,6 +21,7 @@ async def run(
     *argv: object,
     on_output: Callable[[str], None] = lambda text: None,
     on_start: Callable[[int], None] = lambda pid: None,
+    descriptors: Sequence[int] = (),
 ) -> str:
     """Run a program in the C locale and return the end of its output. Raises ServerError.
 
@@ -32,6 +33,7 @@ async def run(
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
         env={**os.environ, "LC_ALL": "C"},
+        pass_fds=descriptors,
     )
     assert process.stdout is not None
     on_start(process.pid)

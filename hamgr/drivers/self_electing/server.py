@@ -10,9 +10,11 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
+from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.adoption.survey import Survey
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.system import ServerError
@@ -22,7 +24,7 @@ from hamgr.drivers.units.processes import main_process, members, send_signal
 from hamgr.files import sync_directory, write_file
 from hamgr.model.types import NodeName
 from hamgr.replication.data_record import Comparison, DataRecord
-from hamgr.replication.membership import Observation, Report
+from hamgr.replication.membership import Action, Observation, Report, Step
 
 STOP_S = 20.0
 """The time after which a server that is shutting down is killed."""
@@ -95,16 +97,8 @@ class Server(ABC):
         return [self.data]
 
     @abstractmethod
-    def bootstrap(self, absent: Collection[NodeName]) -> None:
-        """Form a group that consists of this member. The `absent` members have not consented."""
-
-    @abstractmethod
-    def clone(self, source: Report) -> None:
-        """Give the empty server a copy of the data of `source`."""
-
-    @abstractmethod
-    def join(self, source: Report) -> None:
-        """Join the group of `source`. The server must refuse if that would discard its data."""
+    async def enter(self, step: Step) -> None:
+        """Perform a BOOTSTRAP, or a CLONE or JOIN with its `source`."""
 
     @abstractmethod
     async def leave(self) -> None:
@@ -139,8 +133,7 @@ class Server(ABC):
 
     def endpoint(self, node: NodeName, port: int) -> str:
         """Return "address:port" with the first address of a node."""
-        address = self.config.addresses[node][0]
-        return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+        return self.config.endpoint(node, port)
 
     def pid(self) -> int:
         """Return the ID of the server's process, even if hamgr did not start it, or 0."""
@@ -257,3 +250,27 @@ class Server(ABC):
                 sync_directory(self.data)
         sync_directory(kept)
         sync_directory(self.data)
+
+
+class OnlineJoinServer(Server):
+    """A server that enters its group through statements, without a restart."""
+
+    async def enter(self, step: Step) -> None:
+        """Call the method for the step in a thread."""
+        if step.source is None:
+            await run_blocking(partial(self.bootstrap, step.absent))
+        else:
+            method = self.clone if step.action is Action.CLONE else self.join
+            await run_blocking(partial(method, step.source))
+
+    @abstractmethod
+    def bootstrap(self, absent: Collection[NodeName]) -> None:
+        """Form a group that consists of this member. The `absent` members have not consented."""
+
+    @abstractmethod
+    def clone(self, source: Report) -> None:
+        """Give the empty server a copy of the data of `source`."""
+
+    @abstractmethod
+    def join(self, source: Report) -> None:
+        """Join the group of `source`. The server must refuse if that would discard its data."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from hamgr.drivers.replicated.system import permits
-from hamgr.drivers.settings import Diagnosis, ServiceConfig
+from hamgr.drivers.settings import Diagnosis, ServiceConfig, ServiceKey
 from hamgr.drivers.units.definition import validate_limits
 from hamgr.options.issues import Issues
 from hamgr.options.values import Scalar
@@ -55,10 +55,12 @@ def validate(
     issues: Issues,
     managed: Collection[str],
     secrets: Collection[str],
+    arbitrated: Collection[ServiceKey] = (),
 ) -> None:
     """Report the errors in the shared keys.
 
     `managed` has the server options that hamgr sets, and `secrets` the names of allowed secrets.
+    The `arbitrated` services have a further vote on a node without data.
     """
     seen: dict[object, str] = {}
     for service in services:
@@ -67,9 +69,9 @@ def validate(
         for key in ("port", "data_directory"):
             if (other := seen.setdefault(getattr(settings, key), name)) != name:
                 issues.error((*path, key), f"is also used by {other}; choose another value")
-        _validate_values(service, issues)
+        _validate_values(service, issues, has_arbitrator=service.key in arbitrated)
         validate_limits(service, issues)
-        if "password" not in service.secrets:
+        if "password" in secrets and "password" not in service.secrets:
             issues.error(
                 (*path, "secrets"),
                 f'names no password for the database account "{DATABASE_USER}"; write '
@@ -85,12 +87,12 @@ def validate(
                 issues.error(here, "is set by hamgr; remove it")
 
 
-def _validate_values(service: ServiceConfig[Any], issues: Issues) -> None:
+def _validate_values(service: ServiceConfig[Any], issues: Issues, *, has_arbitrator: bool) -> None:
     settings: ServerSettings = service.settings
     path, count = service.path, len(service.nodes)
     if count > MEMBERS_MAX:
         issues.error((*path, "driver"), f"allows at most {MEMBERS_MAX} nodes; remove some")
-    elif count < 3:
+    elif count + has_arbitrator < 3:
         issues.warn(
             (*path, "driver"),
             "the database needs a majority of its members, so it survives no failure with fewer "

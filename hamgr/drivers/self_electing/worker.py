@@ -481,11 +481,8 @@ async def _perform(server: Server, step: Step) -> str:
                 await server.leave()
             case Step(Action.SET_ASIDE):
                 await run_blocking(server.set_aside)
-            case Step(Action.BOOTSTRAP):
-                await run_blocking(partial(server.bootstrap, step.absent))
-            case Step(action, Report() as source):
-                method = server.clone if action is Action.CLONE else server.join
-                await run_blocking(partial(method, source))
+            case _:
+                await server.enter(step)
     except (ServerError, OSError) as error:
         return str(error) or repr(error)
     return ""

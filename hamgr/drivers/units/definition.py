@@ -40,8 +40,8 @@ class Profile(Struct, frozen=True, kw_only=True):
     abort_signal: int = SIGTERM
     """The signal for all processes when the agent stops the server without the worker."""
     working_directory: str = "/"
-    runtime_directory: str = ""
-    """A directory that is created for `user` if it is missing and below /run."""
+    runtime_directories: tuple[str, ...] = ()
+    """Directories that are created for `user` if they are missing and below /run."""
     environment: tuple[str, ...] = ()
     oom_score_adjust: int = 0
 

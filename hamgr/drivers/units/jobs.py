@@ -139,8 +139,8 @@ def _properties(unit: Unit, permit: Path) -> dict[str, Variant]:
         if key in limits:
             values[name] = ("t", limits[key])
     # systemd would change the owner of an existing directory, which other programs may use.
-    below_run = re.fullmatch(r"(?:/var)?/run/(.+)", profile.runtime_directory)
-    if below_run and not os.path.exists(f"/run/{below_run[1]}"):
-        values["RuntimeDirectory"] = ("as", [below_run[1]])
+    below_run = (re.fullmatch(r"(?:/var)?/run/(.+)", path) for path in profile.runtime_directories)
+    if missing := [each[1] for each in below_run if each and not os.path.exists(f"/run/{each[1]}")]:
+        values["RuntimeDirectory"] = ("as", missing)
         values["RuntimeDirectoryPreserve"] = ("s", "yes")
     return {name: Variant(*value) for name, value in values.items()}

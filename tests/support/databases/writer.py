@@ -3,13 +3,27 @@
 import itertools
 import sys
 import time
+from contextlib import AbstractContextManager
 from pathlib import Path
+from typing import Protocol
 
 from hamgr.model.types import SECOND
-from tests.support.databases.product import Product, product
+from tests.support.databases.product import Insert, product
 
 
-def main(database: Product, address: str, record: Path, per_second: float) -> None:
+class Client(Protocol):
+    """The part of a `Product` that writes."""
+
+    @property
+    def port(self) -> int: ...
+
+    @property
+    def errors(self) -> tuple[type[Exception], ...]: ...
+
+    def writing(self, address: str, port: int) -> AbstractContextManager[Insert]: ...
+
+
+def main(database: Client, address: str, record: Path, per_second: float) -> None:
     numbers = itertools.count(1)
     host, _, port = address.partition(":")
     with open(record, "a", buffering=1) as output:

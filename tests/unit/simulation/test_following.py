@@ -75,6 +75,30 @@ def test_lasting_loss_of_the_lease_moves_the_primary():
     assert at < 13 * SECOND
 
 
+class RequestedWorld(FollowingWorld):
+    """A world whose driver declares that the database elects only on request (30.10)."""
+
+    def configuration(self):
+        spec = super().configuration()
+        services = tuple(replace(s, elects_on_request=True) for s in spec.groups[0].services)
+        return replace(spec, groups=(replace(spec.groups[0], services=services),))
+
+
+@pytest.mark.parametrize(("kind", "is_quick"), [(RequestedWorld, True), (FollowingWorld, False)])
+def test_holder_waits_for_no_election_that_the_database_does_not_hold(kind, is_quick):
+    world = kind(replace(scripted(1, fault("crash", "holder")), fault_period=6 * SECOND))
+    database, elect = world.database, world.database.elect
+
+    def promote(node, switchover):
+        if switchover and database.has_majority(node):
+            elect(node)
+            database._report()
+        return node in database.terms
+
+    database.elect, database.promote = lambda *_: None, promote
+    assert (run(world)[0][0] < 9 * SECOND) == is_quick
+
+
 def test_primary_comes_to_the_holder_without_zookeeper():
     world = quiet_world(fault("zk_down", ""), seconds=8)
     world.at(7, lambda: world.database.elect("n3"))

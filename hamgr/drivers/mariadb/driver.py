@@ -1,0 +1,99 @@
+"""The driver class, which connects the MariaDB modules to the agent and the CLI."""
+
+import os
+import re
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+from hamgr.drivers.mariadb import checks, options
+from hamgr.drivers.mariadb.settings import MariadbSettings, arbitrator_node
+from hamgr.drivers.self_electing import settings as shared
+from hamgr.drivers.self_electing.driver import SelfElectingDriver
+from hamgr.drivers.settings import Diagnosis, Offer, ServiceConfig
+from hamgr.drivers.units.definition import Profile
+from hamgr.options.issues import Issues
+
+_NODE_NAME_MAX = 31
+"""Galera truncates longer names."""
+
+Service = ServiceConfig[MariadbSettings]
+
+
+class MariadbDriver(SelfElectingDriver[MariadbSettings]):
+    """Runs the members of a Galera cluster."""
+
+    settings_type = MariadbSettings
+    immutable_keys = ("port", "group_port", "user", "data_directory", "socket")
+    elects_on_request = True
+    handler = "hamgr.drivers.mariadb.worker:MariadbHandler"
+    library = "pymysql"
+    vendor_unit = "mariadb.service"
+
+    @classmethod
+    def offer(cls, settings: MariadbSettings) -> Offer:
+        """Return the server's port."""
+        return Offer(port=settings.port, is_database=True)
+
+    @classmethod
+    def profile(cls, settings: MariadbSettings) -> Profile:
+        """Return the settings of Debian's mariadb.service."""
+        return Profile(
+            user=settings.user,
+            port=settings.port,
+            limits={"open_files": 32768} | settings.limits,
+            working_directory=settings.data_directory,
+            runtime_directories=(os.path.dirname(settings.socket), str(settings.run_directory)),
+        )
+
+    @classmethod
+    def missing_prerequisites(cls, services: Sequence[Service]) -> Iterable[Diagnosis]:
+        """Yield what keeps the services from running on this machine."""
+        yield from super().missing_prerequisites(services)
+        for service in services:
+            yield from (Diagnosis(service.key, *each) for each in checks.missing_programs())
+
+    @classmethod
+    def diagnose(cls, services: Sequence[Service]) -> Iterable[Diagnosis]:
+        """Yield the findings for `hamgr doctor`, including those about the data."""
+        yield from super().diagnose(services)
+        for service in services:
+            query = partial(checks.query_as_user, service.settings)
+            try:
+                for hazard in checks.hazards(service.settings, query):
+                    yield Diagnosis(service.key, *hazard, is_error=False)
+            except (OSError, KeyError) as error:
+                message = f"the tables and settings were not checked: {error}"
+                remedy = "run `hamgr doctor` as root on a node whose server runs"
+                yield Diagnosis(service.key, "driver", message, remedy, is_error=False)
+
+    @classmethod
+    def validate(cls, services: Sequence[Service], issues: Issues) -> None:
+        """Report configuration errors."""
+        arbitrated = [each.key for each in services if arbitrator_node(each.nodes, each.voters)]
+        shared.validate(services, issues, options.MANAGED, (), arbitrated)
+        used: list[object] = []
+        for service in services:
+            settings, path = service.settings, service.path
+            used += (*settings.ports, settings.socket)
+            if any(used.count(port) > 1 or not 1024 <= port < 2**16 for port in settings.ports[1:]):
+                text = "is not valid; write the first of three unused ports from 1024 to 65535"
+                issues.error((*path, "group_port"), text)
+            if used.count(settings.socket) > 1 or not settings.socket.startswith("/"):
+                issues.error((*path, "socket"), "is not valid; write an unused absolute path")
+            _validate_cluster(service, issues)
+
+
+def _validate_cluster(service: Service, issues: Issues) -> None:
+    settings, path = service.settings, service.path
+    if not service.promotable:
+        text = "the cluster has one writer; set promotable = true, in a group that is not a clone"
+        issues.error((*path, "promotable"), text)
+    if any(len(node) > _NODE_NAME_MAX for node in service.nodes):
+        text = f"allows node names of at most {_NODE_NAME_MAX} characters; shorten them"
+        issues.error((*path, "driver"), text)
+    for name, value in settings.provider_options.items():
+        here = (*path, "provider_options", name)
+        if options.MANAGED_PROVIDER.fullmatch(name):
+            issues.error(here, "is set by hamgr; remove it")
+        elif not re.fullmatch(r"\w+\.[\w.]+=[\w./+-]+", f"{name}={value}", re.ASCII):
+            issues.error(here, 'is not one option of Galera; write it like "gcache.size" = "2G"')

@@ -1,0 +1,173 @@
+"""The options of the server, the Galera library and the state transfer.
+
+Sources: "Galera Cluster System Variables", "wsrep_provider_options" and "mariadb-backup SST Method"
+in the MariaDB documentation.
+"""
+
+import re
+from pathlib import Path
+
+from hamgr.drivers.mariadb.settings import MariadbSettings
+from hamgr.drivers.mysql.settings import arguments
+from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.self_electing.settings import KEPT_PREFIX
+from hamgr.model.types import SECOND
+from hamgr.options.values import Scalar
+
+DURABLE: dict[str, Scalar] = {"innodb_flush_log_at_trx_commit": 1, "sync_binlog": 1}
+"""With other values, a power failure of all nodes loses acknowledged commits."""
+_REQUIRED: dict[str, Scalar] = {
+    **DURABLE,
+    "read_only": True,
+    "binlog_format": "ROW",
+    "innodb_autoinc_lock_mode": 2,
+    "master_info_file": "hamgr-master.info",  # See `DataDirectory.has_run_standalone`.
+}
+_DEFAULTS: dict[str, Scalar] = {
+    "bind_address": "*",
+    "log_slave_updates": True,
+    "max_connect_errors": 2**32 - 1,
+    "wsrep_auto_increment_control": False,
+    "wsrep_mode": "REPLICATE_MYISAM,REPLICATE_ARIA",
+    "wsrep_slave_threads": 4,
+}
+OTHER_DIRECTORIES = (
+    "aria_log_dir_path",
+    "innodb_data_home_dir",
+    "innodb_log_group_home_dir",
+    "innodb_undo_directory",
+)
+"""hamgr flushes, measures and sets aside only the data directory."""
+MANAGED = frozenset(
+    {
+        *_REQUIRED,
+        *OTHER_DIRECTORIES,
+        "transaction_read_only",
+        *("datadir", "innodb_read_only", "port", "skip_networking", "socket", "user"),
+        *("wsrep_cluster_address", "wsrep_cluster_name", "wsrep_new_cluster", "wsrep_on"),
+        *("wsrep_node_address", "wsrep_node_name", "wsrep_provider", "wsrep_provider_options"),
+        *("wsrep_recover", "wsrep_sst_auth", "wsrep_sst_donor", "wsrep_sst_method"),
+        *("wsrep_sst_receive_address", "wsrep_start_position"),
+    }
+)
+"""The server options that `parameters` may not override."""
+MANAGED_PROVIDER = re.compile(r"(pc\.|base_|ist\.|socket\.(ssl|dynamic)|gmcast\.(listen|mcast)).*")
+"""The options of Galera that decide about the quorum, the addresses and TLS."""
+READ_ONLY_DATA = "--transaction_read_only=ON"
+"""The argument by which a server outside the cluster is recognized. It also applies to root. With
+`innodb_read_only`, version 10.11 crashes when it reads a recently changed row."""
+RECOVER = "--wsrep_recover"
+
+
+def common(settings: MariadbSettings) -> list[str]:
+    """Return the arguments of every start, which follow the option file. Raises OSError."""
+    data = Path(settings.data_directory)
+    paths: dict[str, Scalar] = {"datadir": str(data), "socket": settings.socket}
+    ignored = ("lost+found", *(path.name for path in data.glob(f"{KEPT_PREFIX}*")))
+    return [
+        "--skip-log-error",
+        *arguments(_DEFAULTS),
+        *arguments(settings.parameters),
+        *arguments(_REQUIRED | paths | {"port": settings.port}),
+        *(f"--ignore_db_dirs={name}" for name in ignored),
+    ]
+
+
+def offline(settings: MariadbSettings) -> list[str]:
+    """Return the arguments of a server that has no network and runs nothing by itself."""
+    return [
+        f"--defaults-file={settings.config_file}",
+        *common(settings),
+        *("--skip_networking", "--skip_slave_start", "--event_scheduler=DISABLED"),
+        "--init_file=/dev/null",
+        "--innodb_buffer_pool_load_at_startup=OFF",
+        "--innodb_buffer_pool_dump_at_shutdown=OFF",
+    ]
+
+
+def recovery(settings: MariadbSettings, config: Configure) -> list[str]:
+    """Return the arguments with which a server logs its position and exits, without joining."""
+    return [
+        *offline(settings),
+        *(RECOVER, "--wsrep_on=ON", f"--wsrep_provider={settings.provider}"),
+        f"--wsrep_cluster_address={cluster_address(settings, config)}",
+    ]
+
+
+def member(settings: MariadbSettings, config: Configure, ca: Path, pem: Path) -> list[str]:
+    """Return the arguments that make a server a member, except the cluster's name and address."""
+    node, port = config.node, settings.group_port
+    provider = communication(settings, config, ca, pem) | {
+        "ist.recv_addr": config.endpoint(node, port + 1),
+        "gcs.fc_limit": 128,
+        **settings.provider_options,
+    }
+    return arguments(
+        {
+            "skip_networking": False,
+            "wsrep_on": True,
+            "wsrep_provider": settings.provider,
+            # With this plugin of version 11, the server refuses `socket.ssl_reload`.
+            "loose_plugin_wsrep_provider": False,
+            "wsrep_provider_options": joined(provider),
+            "wsrep_node_name": node,
+            "wsrep_node_address": config.endpoint(node, port),
+            "wsrep_sst_method": "mariabackup",
+            "wsrep_sst_auth": f"{settings.user}:",
+            "wsrep_sst_receive_address": config.endpoint(node, port + 2),
+        }
+    )
+
+
+def communication(
+    settings: MariadbSettings, config: Configure, ca: Path, pem: Path
+) -> dict[str, Scalar]:
+    """Return the options of Galera that the members and the arbitrator have in common."""
+
+    def period(factor: float) -> str:
+        return f"PT{factor * settings.suspect_timeout / SECOND:.3f}S"
+
+    chosen = settings.provider_options.items()
+    return {
+        "gmcast.listen_addr": f"ssl://{config.endpoint(config.node, settings.group_port)}",
+        "socket.ssl": True,
+        "socket.ssl_ca": str(ca),
+        "socket.ssl_cert": str(pem),
+        "socket.ssl_key": str(pem),
+        # Galera would form the last primary component again without comparing the data (M10).
+        "pc.recovery": False,
+        "evs.inactive_timeout": period(5),
+        "evs.suspect_timeout": period(1),
+        "evs.install_timeout": period(2.5),
+        "evs.keepalive_period": period(0.2),
+        "evs.join_retrans_period": period(0.2),
+        "evs.inactive_check_period": "PT0.1S",
+        **{name: value for name, value in chosen if name.startswith(("evs.", "gmcast."))},
+    }
+
+
+def joined(provider_options: dict[str, Scalar]) -> str:
+    """Return options in the notation of `wsrep_provider_options`."""
+    return ";".join(argument.removeprefix("--") for argument in arguments(provider_options))
+
+
+def cluster_address(settings: MariadbSettings, config: Configure) -> str:
+    """Return the address at which a node joins. A bare "gcomm://" would bootstrap a cluster."""
+    peers = (config.endpoint(node, settings.group_port) for node in config.policy.members)
+    return f"gcomm://{','.join(peers)}"
+
+
+def option_file(settings: MariadbSettings, ca: Path, pem: Path) -> str:
+    """Return the member's option file. The script that transfers the state reads no arguments."""
+    kept = (
+        *(r"\.hamgr-.*", "hamgr-joining", "lost.found", r"galera\.cache", r"gcache\.page\..*"),
+        *(r"grastate\.dat", "sst_in_progress", r"\.sst", r".*\.pem", r".*\.log", r".*\.pid"),
+        *(r"debian-.*\.flag", ".*_upgrade_info"),
+    )
+    pattern = r"\|".join(f".*/{name}$".replace(r"\.", "[.]") for name in kept)
+    return (
+        f"!include {settings.config_file}\n"
+        "[sst]\n"
+        f"transferfmt=socat\nencrypt=4\ntca={ca}\ntcert={pem}\ntkey={pem}\n"
+        f"sst-log-archive=0\nsst-syslog=-1\ncpat='{pattern}'\n"
+    )

@@ -1,0 +1,74 @@
+"""The configuration keys of the `mariadb` driver."""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Annotated
+
+from msgspec import Struct, convert
+
+from hamgr.model.types import MILLISECOND, SECOND, NodeName
+from hamgr.options.constraints import Range
+from hamgr.options.values import Scalar, TimeSpan
+
+ARBITRATOR_NAME = "(arbitrator)"
+"""The arbitrator's name in Galera. No node can have it."""
+
+
+class MariadbSettings(Struct, frozen=True, kw_only=True):
+    """The keys of a service with `driver = "mariadb"`."""
+
+    parameters: dict[str, Scalar] = {}
+    """Server options. They override `config_file`, and apply when a server starts."""
+    provider_options: dict[str, Scalar] = {}
+    """Galera's options, such as `"gcache.size" = "2G"`. They apply when a server starts."""
+    suspect_timeout: Annotated[TimeSpan, Range(TimeSpan(SECOND // 2), TimeSpan(10 * SECOND))] = (
+        TimeSpan(1200 * MILLISECOND)
+    )
+    """The silence after which Galera evicts a member. Commits wait this long when any member
+    fails. It applies when a server starts."""
+    flush_timeout: Annotated[TimeSpan, Range(TimeSpan(6 * SECOND))] = TimeSpan(8 * SECOND)
+    """How long a member's disk may hang or fail before hamgr kills its server."""
+    limits: dict[str, int] = {}
+    """[Limits of the server's unit](systemd-units.md#limits), such as `open_files`. They apply when
+    the server starts."""
+    port: int = 3306
+    """TCP port of the server. hamgr uses the UDP port with the same number."""
+    group_port: int = 4567
+    """TCP port of the replication. State transfers use the next two ports."""
+    user: str = "mysql"
+    """System user that runs the server or the arbitrator. hamgr logs in under the same name."""
+    program: str = "/usr/sbin/mariadbd"
+    """The server's program."""
+    provider: str = "/usr/lib/galera/libgalera_smm.so"
+    """The Galera library."""
+    data_directory: str = "/var/lib/mysql"
+    """Data directory. It must exist and belong to `user`."""
+    socket: str = "/run/mysqld/mysqld.sock"
+    """The server's Unix socket."""
+    config_file: str = "/etc/mysql/my.cnf"
+    """The server's option file."""
+
+    @property
+    def files(self) -> dict[str, str]:
+        """The files that the server must be able to read, by key."""
+        return {"config_file": self.config_file, "provider": self.provider}
+
+    @property
+    def ports(self) -> tuple[int, ...]:
+        """All TCP ports."""
+        return self.port, *range(self.group_port, self.group_port + 3)
+
+    @property
+    def run_directory(self) -> Path:
+        """The directory in memory for the member's private key and for generated options."""
+        return Path(f"/run/hamgr-mariadb-{self.port}")
+
+
+def parse(values: Mapping[str, object]) -> MariadbSettings:
+    """Return the settings that a worker has received."""
+    return convert(values, MariadbSettings, dec_hook=lambda kind, value: kind(value))
+
+
+def arbitrator_node(members: Sequence[NodeName], voters: Sequence[NodeName]) -> NodeName:
+    """Return the voter that breaks a tie between an even number of members, or ""."""
+    return "" if len(members) % 2 else min(set(voters).difference(members), default="")

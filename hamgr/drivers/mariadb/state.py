@@ -1,0 +1,121 @@
+"""The state of a member: Galera's status, and hamgr's tables. Functions raise StatementError."""
+
+from typing import NamedTuple
+
+from pymysql.constants import ER
+
+from hamgr.drivers.mariadb.session import Rows, Session, StatementError
+
+MISSING = (ER.NO_SUCH_TABLE, ER.BAD_DB_ERROR)
+_TABLES = {
+    "writer": "id int PRIMARY KEY, term bigint, node text, member text, successor text",
+    "heartbeat": "id int PRIMARY KEY, beats bigint",
+    "history": "id char(36) PRIMARY KEY, ancestors text",
+}
+_STATUS = (
+    *("wsrep_cluster_state_uuid", "wsrep_cluster_status", "wsrep_gcomm_uuid", "wsrep_ready"),
+    *("wsrep_last_committed", "wsrep_local_commits", "wsrep_local_recv_queue"),
+    *("wsrep_local_state", "wsrep_flow_control_requested"),
+)
+_JOINING = "1"
+
+
+class Claim(NamedTuple):
+    """The row of hamgr.writer. Members are named by UUIDs, which change with every start."""
+
+    term: int = 0
+    member: str = ""
+    """The only member that may be writable, or "" after it has given up the role."""
+    successor: str = ""
+    """The member that has asked for the role."""
+
+
+class State(NamedTuple):
+    """A server that was started as a member."""
+
+    cluster: str = ""
+    """The name that the cluster got at its bootstrap."""
+    member: str = ""
+    history: str = ""
+    """The UUID of the sequence of transactions."""
+    committed: int = 0
+    """The number of the last transaction that this server has committed."""
+    queued: int = 0
+    local_commits: int = 0
+    has_quorum: bool = False
+    is_ready: bool = False
+    """The server has a quorum, and has caught up since it joined."""
+    is_writable: bool = False
+    is_joining: bool = False
+    """The server receives missed transactions. It reports no quorum until it has them."""
+    holds_back: bool = False
+    """The server's queue is so long that flow control stops the writer."""
+    component: dict[str, str] = {}
+    """See `last_component`."""
+    claim: Claim = Claim()
+
+    def is_other(self, member: str) -> bool:
+        """Return whether a UUID is that of another member of the component."""
+        return member != self.member and member in self.component
+
+
+def read(session: Session) -> State:
+    """Return the state of a member."""
+    [(cluster, is_writable)] = session.query(
+        "SELECT @@wsrep_cluster_name, CONCAT(@@read_only) IN ('0', 'OFF')"
+    )
+    status: dict[str, str] = dict(
+        session.query("SHOW GLOBAL STATUS WHERE variable_name IN %s", _STATUS)
+    )
+    # The claim is read first, so that its members are not newer than the component.
+    claims = _optional(session, "SELECT term, member, successor FROM hamgr.writer WHERE id = 1")
+    has_quorum = status.get("wsrep_cluster_status") == "Primary"
+    return State(
+        cluster=cluster,
+        member=status.get("wsrep_gcomm_uuid", ""),
+        history=status.get("wsrep_cluster_state_uuid", ""),
+        committed=int(status.get("wsrep_last_committed", 0)),
+        queued=int(status.get("wsrep_local_recv_queue", 0)),
+        local_commits=int(status.get("wsrep_local_commits", 0)),
+        has_quorum=has_quorum,
+        is_ready=has_quorum and status.get("wsrep_ready") == "ON",
+        is_writable=bool(is_writable),
+        is_joining=status.get("wsrep_local_state") == _JOINING,
+        holds_back=status.get("wsrep_flow_control_requested") == "true",
+        component=last_component(session),
+        claim=Claim(*claims[0]) if claims else Claim(),
+    )
+
+
+def last_component(session: Session) -> dict[str, str]:
+    """Return the names, by UUID, in the last primary component that the server has committed."""
+    return dict(_optional(session, "SELECT node_uuid, node_name FROM mysql.wsrep_cluster_members"))
+
+
+def ancestors(session: Session, history: str) -> str:
+    """Return the transactions that the data had when a history began (rule M18)."""
+    rows = _optional(session, "SELECT ancestors FROM hamgr.history WHERE id = %s", history)
+    return str(rows[0][0]) if rows else ""
+
+
+def write(session: Session, statement: str, *values: object) -> None:
+    """Change one of hamgr's tables, and create them if they are missing."""
+    try:
+        session.query(statement, *values)
+    except StatementError as error:
+        if error.number not in MISSING:
+            raise
+        session.query("CREATE DATABASE IF NOT EXISTS hamgr")
+        for name, columns in _TABLES.items():
+            session.query(f"CREATE TABLE IF NOT EXISTS hamgr.{name} ({columns}) ENGINE InnoDB")
+        session.query(statement, *values)
+
+
+def _optional(session: Session, statement: str, *values: object) -> Rows:
+    """Return no rows if the table is missing or locked, as it is while a dump is loaded."""
+    try:
+        return session.query(statement, *values)
+    except StatementError as error:
+        if error.number not in (*MISSING, ER.LOCK_WAIT_TIMEOUT, ER.TABLE_DEF_CHANGED):
+            raise
+    return []

@@ -1,0 +1,87 @@
+"""The driver's worker process, which adds the writer's role and the arbitrator to the runtime."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING, cast
+
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.drivers.mariadb.arbitrator import Arbitrator
+from hamgr.drivers.mariadb.settings import MariadbSettings, arbitrator_node, parse
+from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.replicated.system import ServerError
+from hamgr.drivers.self_electing.server import Server
+from hamgr.drivers.self_electing.worker import POLL_S, Runtime, SelfElectingHandler
+from hamgr.replication.membership import Phase
+from hamgr.replication.summary import ERROR, WARNING
+
+if TYPE_CHECKING:
+    from hamgr.drivers.mariadb.server import MariadbServer
+
+log = logging.getLogger(__name__)
+
+
+class MariadbHandler(SelfElectingHandler):
+    """Serves the requests of one service."""
+
+    def load(self, configure: Configure) -> tuple[MariadbSettings, type[Server]]:
+        """Return the settings and the class of the server. Raises ImportError."""
+        from hamgr.drivers.mariadb.server import MariadbServer
+
+        return parse(configure.settings), MariadbServer
+
+    def open_runtime(self, configure: Configure) -> Runtime:
+        """Return the runtime of the member or the witness."""
+        return GaleraRuntime(configure, self)
+
+
+class GaleraRuntime(Runtime):
+    """Runs one member, or the arbitrator."""
+
+    def __init__(self, configure: Configure, handler: SelfElectingHandler) -> None:
+        super().__init__(configure, handler)
+        self._member.joins_in_turn = True
+        self._arbitrator = Arbitrator(lambda: self._config, self._member)
+        self._spawn(self._arbitrator.supervise())
+
+    def _open_server(self) -> Server | None:
+        if (server := cast("MariadbServer | None", super()._open_server())) is None:
+            return None
+
+        def stops_writer() -> bool:
+            return server.is_stalled and server.state.holds_back
+
+        self._spawn(self._correct(lambda: server.role.is_due(server.state), server.role.correct))
+        self._spawn(self._correct(stops_writer, server.role.unblock_applier))
+        return server
+
+    async def _correct(self, is_due: Callable[[], bool], correct: Callable[[], None]) -> None:
+        """Call a blocking function after each observation that needs it, except in maintenance."""
+        member, logged = self._member, ""
+
+        def may_correct() -> bool:
+            return not member.paused and member.report.server.phase is not Phase.STOPPED
+
+        while True:
+            await self._until(lambda: (may_correct() and is_due()) or None)
+            try:
+                await run_blocking(correct)
+                logged = ""
+            except (ServerError, OSError) as error:
+                if str(error) != logged:
+                    log.warning("%s: cannot change the member's role: %s", self._config.name, error)
+                logged = str(error)
+            await asyncio.sleep(POLL_S)
+
+    def _details(self) -> dict[str, str]:
+        details, policy, own = super()._details(), self._config.policy, self._member.report.server
+        node = arbitrator_node(policy.members, policy.voters)
+        if node == self._config.node:
+            details[ERROR] = self._arbitrator.error
+        elif node and own.phase is Phase.PRIMARY and not own.has_arbitrator:
+            cause = self._envelopes[node].details.get(ERROR) if node in self._envelopes else ""
+            details[WARNING] = (
+                f"the arbitrator on {node} is not in the cluster, so the failure of a member can "
+                f"stop the database: {cause or 'check that node'}"
+            )
+        return details

@@ -1,0 +1,141 @@
+"""Keeps all members but one read-only (rule M19). Galera itself lets every member write.
+
+The members agree through one replicated row. Galera commits in the same order everywhere, so a
+member that has committed its claim has applied every earlier commit.
+"""
+
+import logging
+import threading
+import time
+from contextlib import suppress
+
+from pymysql.constants import CR, ER
+
+from hamgr.drivers.mariadb import state
+from hamgr.drivers.mariadb.session import Session, StatementError
+from hamgr.drivers.mariadb.settings import MariadbSettings
+from hamgr.drivers.mariadb.state import State
+from hamgr.drivers.replicated.system import ServerError
+from hamgr.drivers.self_electing.server import SWITCHOVER_S
+from hamgr.model.types import NodeName
+
+log = logging.getLogger(__name__)
+
+_POLL_S = 0.02
+_BLOCKED_S = 3.0
+_CLIENTS = "SELECT id, host FROM information_schema.processlist WHERE user NOT IN %s"
+_APPLIERS_WAITING = """
+SELECT 1 FROM information_schema.processlist
+WHERE user = 'system user' AND state LIKE 'Waiting for%lock'
+"""
+_SERVER_THREADS = ("system user", "event_scheduler")
+
+
+class WriterRole:
+    """One member's part in the agreement. Its actions block, and raise ServerError."""
+
+    def __init__(self, settings: MariadbSettings, node: NodeName) -> None:
+        self._node, self._user = node, settings.user
+        self._local = Session(settings)
+        self._replicated = Session(settings, SWITCHOVER_S, is_local=False)
+        self._lock = threading.Lock()
+        self._connected_to = ""
+        self._blocked_until = 0.0
+        self._has_clients = False
+        """Clients may have connected while this member was the writer."""
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether a claim has just timed out, so that another member should get the group."""
+        return time.monotonic() < self._blocked_until
+
+    def take(self) -> None:
+        """Become the writer as soon as the present one has given up the role or left."""
+        deadline = time.monotonic() + SWITCHOVER_S
+        while time.monotonic() < deadline:
+            with self._lock:
+                try:
+                    if self._try_to_take(state.read(self._local)):
+                        return
+                except StatementError as error:
+                    if error.number in (ER.LOCK_WAIT_TIMEOUT, CR.CR_SERVER_LOST):
+                        self._blocked_until = time.monotonic() + _BLOCKED_S
+                    if error.number != ER.LOCK_DEADLOCK:  # A conflict, or a change of the members
+                        raise
+            time.sleep(_POLL_S)
+        raise ServerError("the writer has not given up its role; see `hamgr database status`")
+
+    def is_due(self, seen: State) -> bool:
+        """Return whether `correct` has anything to do."""
+        is_named = seen.is_ready and seen.claim.member == seen.member
+        return (
+            (seen.is_writable and not is_named)
+            or (is_named and seen.is_other(seen.claim.successor))
+            or (self._has_clients and seen.is_other(seen.claim.member))
+            or (seen.is_ready and self._connected_to != seen.member)
+        )
+
+    def correct(self) -> None:
+        """Give up a role that is lost or asked for, and restore a row that someone has replaced."""
+        with self._lock:
+            seen = state.read(self._local)
+            claim = seen.claim
+            is_asked = claim.member == seen.member and seen.is_other(claim.successor)
+            if seen.is_writable and (is_asked or seen.is_other(claim.member) or not seen.is_ready):
+                self._refuse_writes()
+            elif seen.is_writable and claim.member != seen.member:
+                self._claim(seen)
+            if is_asked:
+                self._update(seen, "member = ''")
+            if self._has_clients and seen.is_other(claim.member):
+                # Their address has moved, so they would keep their locks until they time out.
+                self._disconnect(only_remote=True)
+                self._has_clients = False
+            if seen.is_ready:
+                self._replicated.query("DO 0")  # A failover must not need a free connection.
+                self._connected_to = seen.member
+
+    def unblock_applier(self) -> None:
+        """End the sessions on a replica if the applier waits for one of their locks (rule M20)."""
+        with self._lock:
+            if self._local.query(_APPLIERS_WAITING):
+                log.warning("ending the replica's sessions, because a lock holds back the writer")
+                self._disconnect(only_remote=False)
+
+    def _try_to_take(self, seen: State) -> bool:
+        if not seen.is_ready:
+            raise ServerError("the member is not in a primary component")
+        if seen.is_other(seen.claim.member):
+            if seen.claim.successor != seen.member:
+                self._update(seen, "successor = %s", seen.member)
+            return False
+        if not self._claim(seen):
+            return False
+        self._local.query("SET GLOBAL read_only = OFF")
+        return True
+
+    def _claim(self, seen: State) -> bool:
+        if not seen.claim.term:
+            state.write(self._replicated, "INSERT IGNORE hamgr.writer VALUES (1, 0, '', '', '')")
+        changes = "term = term + 1, node = %s, member = %s, successor = ''"
+        return self._update(seen, changes, self._node, seen.member)
+
+    def _update(self, seen: State, changes: str, *values: object) -> bool:
+        """Change the row, unless another member has claimed the role since `seen`."""
+        statement = f"UPDATE hamgr.writer SET {changes} WHERE id = 1 AND term = %s"
+        self._replicated.query(statement, *values, seen.claim.term)
+        return bool(self._replicated.matched)
+
+    def _refuse_writes(self) -> None:
+        self._has_clients = True
+        try:
+            self._local.query("SET GLOBAL read_only = ON")
+        except StatementError:  # It waits a second for running statements and table locks.
+            self._disconnect(only_remote=False)
+            self._local.query("SET GLOBAL read_only = ON")
+
+    def _disconnect(self, *, only_remote: bool) -> None:
+        for number, host in self._local.query(_CLIENTS, (*_SERVER_THREADS, self._user)):
+            if ":" in host or not only_remote:
+                with suppress(StatementError):  # The session has ended, or is committing.
+                    self._local.query("KILL CONNECTION %s", number)

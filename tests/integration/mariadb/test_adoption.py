@@ -1,0 +1,48 @@
+"""Adopts a standalone server under Debian's unit. The other nodes have a new installation."""
+
+import pytest
+
+from tests.integration.install.nodes import CLIENT_ADDRESS, Node
+from tests.soak.mariadb import Mariadb
+from tests.support.databases import adoption
+
+OPTIONS = """\
+[mariadbd]
+bind-address = 0.0.0.0
+log_bin = crm-bin
+innodb_flush_log_at_trx_commit = 2
+max_allowed_packet = 48M
+"""
+
+
+class Standalone(adoption.Adopted, Mariadb):
+    vendor_unit, reads_term = "mariadb.service", False
+
+    def prepare(self, node: Node) -> None:
+        self.prepare_backups(node)
+        node.write("/etc/mysql/mariadb.conf.d/70-crm.cnf", OPTIONS)
+        node.run(f"echo {CLIENT_ADDRESS} web1 >>/etc/hosts; systemctl restart mariadb")
+
+    def set_up_by_hand(self) -> None:
+        owner = self.nodes[1]  # Among members with equal data, the first would be the founder.
+        for host in ("web1", "n_"):  # The client, and the balancer on a node.
+            self.create_schema(owner)
+            self.sql(owner, f"RENAME USER crm TO crm@'{host}'")
+        self.sql(owner, "CREATE TABLE crm.old_engine ENGINE MyISAM SELECT 1 AS i")
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with adoption.before_adoption(Standalone) as cluster:
+        locking_out = f"{cluster.configuration()}parameters.skip_name_resolve = true\n"
+        cluster.assert_refused(locking_out, "skip_name_resolve", "mask mariadb.service")
+        preview = adoption.adopt_behind_balancer(cluster, 3306)
+        assert "innodb_flush_log_at_trx_commit" in preview and "crm.old_engine" in preview
+        assert "max_allowed_packet" not in preview
+        yield cluster
+
+
+class TestAdoptedServer(adoption.AdoptedMembers):
+    def test_every_member_has_the_data_and_the_options(self, cluster: Standalone):
+        query = "SELECT i, @@max_allowed_packet >> 20 FROM crm.old_engine"
+        assert [cluster.sql(node, query) for node in cluster.nodes] == [[(1, 48)]] * 3

@@ -1,0 +1,74 @@
+"""Two members, and an arbitrator on the witness."""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.integration.install.cluster import problem_codes
+from tests.integration.install.nodes import Node, wait_for
+from tests.integration.mariadb.cluster import Arbitrated
+from tests.soak.database import running
+
+pytestmark = pytest.mark.timeout(1200)
+
+
+@pytest.fixture(scope="module")
+def installed() -> Iterator[Arbitrated]:
+    with running(Arbitrated) as cluster:
+        yield cluster
+
+
+def test_one_member_continues_and_is_the_only_one_that_may_restart(cluster: Arbitrated):
+    former, [survivor], witness = cluster.holder(), cluster.replicas(), cluster.nodes[2]
+    former.power_off()
+    cluster.assert_nothing_lost()
+    cluster.site.power_off()
+    cluster.site.each(Node.power_on, [former, witness])
+    cluster.wait_for_operator(former)
+    former.power_off()
+    survivor.power_on()
+    cluster.assert_nothing_lost()
+
+
+def test_missing_arbitrator_is_reported(cluster: Arbitrated):
+    witness = cluster.nodes[2]
+    cluster.wait_healthy()
+    [pid] = witness.processes("^garbd ")
+    assert Path(f"/proc/{pid}").stat().st_uid != 0
+    witness.run("systemctl stop hamgr")
+    wait_for(lambda: not witness.processes("^garbd "), "the arbitrator to end")
+    witness.run("chmod -x /usr/bin/garbd; systemctl start hamgr")
+    try:
+        wait_for(lambda: "galera-arbitrator-4" in witness.attempt("hamgr status").stdout, "status")
+        assert "service_problem" in problem_codes(witness)
+        cluster.wait_written()
+    finally:
+        witness.run("chmod +x /usr/bin/garbd; sync -f /usr")
+
+
+def test_writer_with_a_hung_disk_is_replaced(cluster: Arbitrated):
+    former = cluster.holder()
+    former.disks[cluster.data_volume].hang()
+    cluster.holder(other_than=former)
+    cluster.assert_nothing_lost()
+
+
+def test_member_and_arbitrator_rejoin_after_a_rotation_of_the_cluster_key(cluster: Arbitrated):
+    first = cluster.nodes[0]
+
+    def fingerprints() -> set[str]:
+        return set(re.findall(r"\b[0-9a-f]{8}\b", first.run("hamgr key show")))
+
+    [old] = fingerprints()
+    first.run("hamgr config new-key /etc/hamgr/new.key")
+    key = first.read("/etc/hamgr/new.key")
+    cluster.site.each(lambda node: node.write("/etc/hamgr/new.key", key, 0o600))
+    cluster.site.each(lambda node: node.run("hamgr key add /etc/hamgr/new.key"))
+    [new] = fingerprints() - {old}
+    for command in (f"use {new}", f"drop {old}"):
+        for node in cluster.nodes:
+            wait_for(lambda: not node.attempt(f"hamgr key {command}").returncode, command)  # noqa: B023
+    cluster.wait_healthy()
+    first.run(f"hamgr database restart crm --node {cluster.replicas()[0]} --yes")

@@ -1,0 +1,103 @@
+"""MariaDB from Debian's packages on installed nodes."""
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, ClassVar
+
+import pymysql
+
+from tests.integration.install.images import ROOT
+from tests.integration.install.nodes import Node
+from tests.soak.database import Database, example
+from tests.support.databases import mariadb
+from tests.support.databases.product import CLIENT_PASSWORD, CLIENT_USER, DATABASE
+
+BACKUPS = "/var/backups/mariadb"
+_BULK_ROWS, _ROW_BYTES = 1000, 20_000
+
+
+class Mariadb(Database):
+    """The shipped example: three members and a backup job."""
+
+    driver, errors, server_pattern = "mariadb", mariadb.Client.errors, r"^\S*/mariadbd\b"
+    data_volume = "/var/lib/mysql"
+    packages: ClassVar[tuple[str, ...]] = (
+        "mariadb-server",
+        "mariadb-backup",
+        "galera-arbitrator-4",
+        "haproxy",
+    )
+    reads_term: ClassVar[bool] = True
+    """Whether the writers read hamgr's table, to detect commits by a former writer."""
+
+    def prepare(self, node: Node) -> None:
+        self.prepare_backups(node)
+        node.run("systemctl disable --now mariadb haproxy; systemctl mask --now mariadb garb")
+
+    def prepare_backups(self, node: Node) -> None:
+        script = (ROOT / "etc/examples/mariadb/backup").read_text()
+        node.write("/usr/local/bin/backup-mariadb", script, 0o755)
+        node.run(f"install -d -m 700 -o mysql {BACKUPS}")
+
+    def configuration(self) -> str:
+        return example(self.driver) + self.options.keys
+
+    @contextmanager
+    def session(self, node: Node) -> Iterator[pymysql.cursors.Cursor]:
+        """Connect as root. Raises LabError."""
+        path = str(node.run_directory / "mysqld/mysqld.sock")
+        with (
+            self.on(node),
+            pymysql.connect(
+                unix_socket=path, user="root", autocommit=True, read_timeout=30, ssl_disabled=True
+            ) as connection,
+        ):
+            yield connection.cursor()
+
+    def sql(self, node: Node, *statements: str) -> list[tuple[Any, ...]]:
+        """Run statements as root, and return the rows of the last. Raises LabError."""
+        with self.session(node) as cursor:
+            for statement in statements:
+                cursor.execute(statement)
+            return list(cursor.fetchall())
+
+    def galera(self, node: Node, name: str) -> str:
+        """Return one of Galera's status variables. Raises LabError."""
+        return str(self.sql(node, f"SHOW STATUS LIKE 'wsrep_{name}'")[0][1])
+
+    def create_schema(self, primary: Node) -> None:
+        self.sql(
+            primary,
+            f"CREATE DATABASE IF NOT EXISTS {DATABASE}",
+            f"CREATE TABLE IF NOT EXISTS {DATABASE}.ledger "
+            "(writer varchar(40), number bigint, PRIMARY KEY (writer, number))",
+            f"CREATE USER IF NOT EXISTS {CLIENT_USER} IDENTIFIED BY '{CLIENT_PASSWORD}'",
+            f"GRANT ALL ON {DATABASE}.* TO {CLIENT_USER}",
+            f"GRANT SELECT ON hamgr.* TO {CLIENT_USER}",
+        )
+
+    def writer_command(self, address: str, record: Path, per_second: float) -> list[str]:
+        arguments = (self.reads_term, address, record, per_second)
+        return [sys.executable, "-m", mariadb.__name__, *map(str, arguments)]
+
+    def rows(self, node: Node, writer: str, first: int) -> set[int]:
+        query = f"SELECT number FROM {DATABASE}.ledger WHERE writer = '{writer}'"
+        return {number for (number,) in self.sql(node, f"{query} AND number >= {first}")}
+
+    @contextmanager
+    def replay_paused(self, node: Node) -> Iterator[None]:
+        with self.session(node) as cursor:
+            if self.member(node).get("state") != "primary":
+                cursor.execute("FLUSH TABLES WITH READ LOCK")
+            yield
+
+    def bulk_load(self, primary: Node) -> None:
+        self.sql(
+            primary,
+            f"USE {DATABASE}",
+            "CREATE TABLE IF NOT EXISTS loaded (i int PRIMARY KEY, content text)",
+            "TRUNCATE loaded",
+            f"INSERT INTO loaded SELECT seq, REPEAT('x', {_ROW_BYTES}) FROM seq_1_to_{_BULK_ROWS}",
+        )
