@@ -339,7 +339,7 @@ def nodes_in_standby(status: AgentStatus) -> tuple[NodeName, ...]:
 def database_summaries(
     status: AgentStatus, member: NodeName
 ) -> dict[tuple[GroupName, str], Summary | None]:
-    """Return the state of each database that a node is a member of, by group and service.
+    """Return the state of each database in which a node takes part, by group and service.
 
     A peer's view is used if the agent has none. The value is None if no node has one.
     """
@@ -347,13 +347,13 @@ def database_summaries(
     for text in (status.peer_statuses or {}).values():
         with suppress(DecodeError):
             views.append(json.decode(text, type=_PeerDatabases).databases)
-    return {
-        (group, name): next(
-            (view[group][name] for view in views if name in view.get(group, {})), None
-        )
-        for group, name in (status.expected.databases if status.expected else ())
-        if (spec := status.spec.group(group)) and member in spec.nodes
-    }
+    summaries = {}
+    for group, name in status.expected.databases if status.expected else ():
+        summary = next((view[group][name] for view in views if name in view.get(group, {})), None)
+        spec = status.spec.group(group)
+        if (spec and member in spec.nodes) or (summary and summary.arbitrator == member):
+            summaries[group, name] = summary
+    return summaries
 
 
 class _Command(Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):

@@ -314,6 +314,13 @@ class Driver(ABC, Generic[SettingsT]):
         return cls.missing_prerequisites(services)
 
     @classmethod
+    def diagnose_witness(
+        cls, service: ServiceConfig[SettingsT], node: NodeName
+    ) -> Iterable[Diagnosis]:
+        """Return the findings of `hamgr doctor` on a node outside the group. Raises nothing."""
+        return ()
+
+    @classmethod
     def capabilities(cls, settings: SettingsT) -> frozenset[Capability]:
         """Return the capabilities that a service's commands need in addition to the agent's own.
 

@@ -8,8 +8,9 @@ from hamgr.replication.summary import Summary
 
 
 def working_members(summary: Summary) -> set[NodeName]:
-    """Return the primary and the replicas that can acknowledge its commits."""
-    return {
+    """Return the primary, and the replicas and the arbitrator that acknowledge its commits."""
+    arbitrators = {summary.arbitrator} if summary.has_arbitrator and summary.arbitrator else set()
+    return arbitrators | {
         member.node
         for member in summary.members
         if member.state is State.PRIMARY
@@ -43,7 +44,7 @@ def commit_risk(
 
 def copy_risk(name: str, summary: Summary, leaving: Collection[NodeName]) -> str:
     """Return a message if no other member is known to have the current data, or ""."""
-    if any(
+    if {*leaving} == {summary.arbitrator} or any(
         member.state is State.PRIMARY or (member.state is State.STREAMING and member.is_candidate)
         for member in summary.members
         if member.node not in leaving
@@ -58,6 +59,8 @@ def copy_risk(name: str, summary: Summary, leaving: Collection[NodeName]) -> str
 def standby_risk(name: str, summary: Summary, node: NodeName, standby: Collection[NodeName]) -> str:
     """Return why a standby of `node` would stop the commits, or ""."""
     is_primary = any(each.node == node and each.state is State.PRIMARY for each in summary.members)
+    if node == summary.arbitrator:
+        return ""  # It keeps running.
     if is_primary and not summary.self_electing:
         return ""  # The primary stays until the others can commit without it (rule 33).
     return commit_risk(name, summary, [node], standby)

@@ -118,6 +118,10 @@ class Observation(Struct, frozen=True, kw_only=True, array_like=True):
     """The database copies all data to this server, which it may decide during a JOIN."""
     size_mb: int = 0
     """The size of a copy of the data, if it is known."""
+    is_only_vote: bool = False
+    """No other member of the server's group has a vote (M22)."""
+    client_settings: dict[str, int] = {}
+    """A checksum of each setting that clients need to be equal on all members."""
 
 
 class Report(Struct, frozen=True, kw_only=True, array_like=True):
@@ -151,6 +155,11 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     def is_valid_primary(self) -> bool:
         """Whether the server is a primary that is not known to lack committed data."""
         return self.server.phase is Phase.PRIMARY and not self.is_behind
+
+    @property
+    def is_entering(self) -> bool:
+        """Whether the member is forming or joining a group."""
+        return self.action in _ENTERING
 
     @property
     def is_idle_outside(self) -> bool:
@@ -234,6 +243,28 @@ def errant_transactions(own: Report, working: Sequence[Report]) -> str:
     return transactions.subtract(own.server.transactions, group)
 
 
+def standalone_obstacle(
+    members: Sequence[NodeName], own: Report, peers: Mapping[NodeName, Report]
+) -> str:
+    """Return why a server with data would not serve again soon after a restart, or "" (M14)."""
+    if working := [peer for peer in peers.values() if peer.server.phase in WORKING]:
+        return _choose_join(own, working).problem
+    with_data = [
+        report
+        for report in (own, *peers.values())
+        if report.server.transactions and report.server.phase in (Phase.OUTSIDE, Phase.FAILED)
+    ]
+    ready = {r.node for r in (own, *peers.values()) if r in with_data or r.is_idle_outside}
+    if missing := ", ".join(node for node in members if node not in ready):
+        return f"waiting for the server on {missing}; to continue without it, stop this server"
+    if not most_complete(with_data):
+        return (
+            f"{', '.join(sorted(report.node for report in with_data))} have different data; put "
+            "the nodes with unwanted data in standby, empty their data directories, and resume them"
+        )
+    return ""
+
+
 def _choose_join(own: Report, working: Sequence[Report]) -> Choice:
     if all(peer.is_behind for peer in working):
         return Choice(problem="the running group lacks committed data; see `hamgr database status`")
@@ -262,6 +293,8 @@ class Member:
         self.stall = StallMonitor()
         self.is_adoptable = False
         """The server that runs outside hamgr's unit has passed the adoption check."""
+        self.is_adopted = False
+        """The data of that server has worked in hamgr's unit before."""
         self.joins_in_turn = False
         """The database can lose its majority if two members connect at the same moment."""
         self._turn_since = self._needed_since = self._joinable_since = now
@@ -307,7 +340,7 @@ class Member:
     def is_peer_connecting(self, now: Instant) -> bool:
         """Return whether another member enters the group, and is not yet being copied (M21)."""
         peers = self.peers(now).values()
-        return any(peer.action in _ENTERING and not peer.server.is_cloning for peer in peers)
+        return any(peer.is_entering and not peer.server.is_cloning for peer in peers)
 
     def absent_voters(self, now: Instant) -> list[NodeName]:
         """Return the voters that do not report."""
@@ -342,7 +375,7 @@ class Member:
 
     def observe(self, server: Observation, comparison: Comparison | None = None) -> None:
         """Record the state of the server, and the comparison of its data if that was possible."""
-        if server.phase is Phase.STOPPED and self.report.action in _ENTERING:
+        if server.phase is Phase.STOPPED and self.report.is_entering:
             server = replace(server, phase=Phase.UNKNOWN)  # It restarts, and is not absent.
         is_stopped = server.phase is Phase.STOPPED and self.report.action is not Action.ADMIT
         self.keeper.observe(comparison, is_stopped=is_stopped)
@@ -382,6 +415,9 @@ class Member:
             self.operation = self.operation or Action.STOP
         is_seeking = self.wanted and not (self.paused or self.operation) and own.is_idle_outside
         self.choice = choose(self.members, own, peers) if is_seeking else Choice()
+        is_new = own.server.is_outside_unit and not self.is_adopted
+        if is_new and own.server.phase is Phase.FAILED and own.server.transactions:
+            self.choice = Choice(problem=standalone_obstacle(self.members, own, peers))
         needs_record = self.choice.founder == own.node or own.server.phase is Phase.ISOLATED
         if needs_record and not (own.forced or self._knows_record(now)):
             problem = f"{', '.join(self.absent_voters(now))} may know of newer data"
@@ -516,7 +552,7 @@ class Member:
             is_due = self._may_have_network(peers, now) or self._is_vote_needed(peers, now)
             return Step(Action.ADMIT) if is_due else None
         if own.server.phase is Phase.FAILED:
-            return Step(Action.LEAVE)
+            return None if self.choice.problem else Step(Action.LEAVE)
         return Step(Action.STOP) if now - self._turn_since >= TURN_AFTER else None
 
     def _may_have_network(self, peers: Mapping[NodeName, Report], now: Instant) -> bool:

@@ -88,6 +88,10 @@ class Summary(Struct, frozen=True, kw_only=True):
     """If false, the data cannot be compared, and `newest` is only a member that can be forced."""
     is_strict: bool = False
     """The primary commits only together with a replica."""
+    arbitrator: NodeName = ""
+    """The node that should have a vote in the database, although it has no data."""
+    has_arbitrator: bool = False
+    """That node votes now."""
 
     def with_traffic(self, traffic: Traffic) -> "Summary":
         """Return the summary with the state of the port, and with incompatible members marked."""

@@ -26,4 +26,15 @@ def check_services(config: Config, node: NodeName) -> DriverChecks:
             )
             for service in services
         ]
+    for other in (service for service in service_configs(config) if node not in service.nodes):
+        if found := tuple(registry.resolve(other.driver).diagnose_witness(other, node)):
+            checks.append(
+                ServiceCheck(
+                    group=other.group,
+                    service=other.name,
+                    driver=other.driver,
+                    diagnoses=found,
+                    error="",
+                )
+            )
     return DriverChecks(services=tuple(checks), plugin_errors=tuple(registry.plugin_errors()))

@@ -7,7 +7,6 @@ on a node outside the group.
 import asyncio
 import os
 import pwd
-import shutil
 import signal
 import tempfile
 import time
@@ -15,7 +14,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from hamgr.drivers.mariadb import options
+from hamgr.drivers.mariadb import checks, options
 from hamgr.drivers.mariadb.settings import ARBITRATOR_NAME, arbitrator_node, parse
 from hamgr.drivers.replicated.identity import Identity, authority_secrets
 from hamgr.drivers.replicated.messages import Configure
@@ -25,7 +24,7 @@ from hamgr.replication.membership import JOIN_STAGGER, WORKING, Member, Observat
 
 EXCLUDED_S = 20.0
 """The time after which an arbitrator that the working members do not see is restarted."""
-_POLL_S, _RETRY_S, _STOP_S = 0.2, 2.0, 5.0
+_POLL_S, _RETRY_S, _STOP_S = 0.2, 2.0, 3.0
 
 
 class Arbitrator:
@@ -44,7 +43,8 @@ class Arbitrator:
             config, clusters = self._config(), {member.system for member in self._working()}
             is_chosen = arbitrator_node(config.policy.members, config.policy.voters) == config.node
             now = time.monotonic_ns()
-            if not is_chosen or len(clusters) != 1 or self._member.is_peer_connecting(now):
+            is_joining = any(peer.is_entering for peer in self._member.peers(now).values())
+            if not is_chosen or len(clusters) != 1 or is_joining:
                 joinable_since = now
             elif now - joinable_since > len(config.policy.members) * JOIN_STAGGER:  # Rule M21
                 try:
@@ -76,9 +76,10 @@ class Arbitrator:
                     return None
                 elif time.monotonic() - included_at > EXCLUDED_S:
                     raise ServerError("garbd cannot join; check that it reaches group_port")
-            send_signal(pids, signal.SIGTERM)  # After an orderly leave, no commit waits.
-            await asyncio.wait([task], timeout=_STOP_S)
         finally:
+            if not task.done():
+                send_signal(pids, signal.SIGTERM)  # After an orderly leave, no commit waits.
+                await asyncio.wait([task], timeout=_STOP_S)
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
@@ -89,8 +90,8 @@ def _inputs(config: Configure) -> object:
 
 async def _run(config: Configure, cluster: str, on_start: Callable[[int], None]) -> None:
     settings = parse(config.settings)
-    if not shutil.which("garbd"):
-        raise ServerError("garbd is not installed; install the package galera-arbitrator-4")
+    for _, message, remedy in checks.missing_for_arbitrator(settings):
+        raise ServerError(f"{message}; {remedy}")
     with ExitStack() as stack:
         descriptors = _certificates(config, stack)
         ca, pem = (Path(f"/proc/self/fd/{descriptor}") for descriptor in descriptors)
@@ -108,12 +109,7 @@ async def _run(config: Configure, cluster: str, on_start: Callable[[int], None])
 def _user_arguments(name: str) -> list[str]:
     if os.getuid():  # The node was a member until the last change of the configuration.
         return []
-    try:
-        user = pwd.getpwnam(name)
-    except KeyError:
-        raise ServerError(
-            f"the user {name} does not exist; run `useradd --system {name}`"
-        ) from None
+    user = pwd.getpwnam(name)
     return [f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}", "--clear-groups"]
 
 

@@ -10,12 +10,13 @@ import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from hamgr.drivers.adoption.survey import Obstacle
 from hamgr.drivers.mariadb.settings import MariadbSettings
+from hamgr.drivers.replicated.survey import Obstacle
 
 Query = Callable[[str], Sequence[Sequence[Any]]]
 
 INSTALLER = "mariadb-install-db"
+EVENTS = "SELECT CONCAT(db, '.', name) FROM mysql.event WHERE status <> 'DISABLED'"
 _PACKAGES = {
     INSTALLER: "mariadb-server",
     "mariadb-backup": "mariadb-backup",
@@ -50,8 +51,8 @@ _HAZARDS = (
         "revoke READ_ONLY ADMIN from them",
     ),
     (
-        "SELECT CONCAT(db, '.', name) FROM mysql.event WHERE status <> 'DISABLED'",
-        "scheduled events do not move with the writer",
+        EVENTS,
+        "scheduled events do not run",
         "replace them with jobs of the group",
     ),
     (
@@ -77,6 +78,17 @@ def missing_programs() -> Iterator[Obstacle]:
     for program, package in _PACKAGES.items():
         if not shutil.which(program):
             yield Obstacle("driver", f"{program} is missing", f"install the package {package}")
+
+
+def missing_for_arbitrator(settings: MariadbSettings) -> Iterator[Obstacle]:
+    """Yield what the arbitrator needs, and this machine lacks."""
+    if not shutil.which("garbd"):
+        yield Obstacle("driver", "garbd is missing", "install the package galera-arbitrator-4")
+    name = settings.user
+    try:
+        pwd.getpwnam(name)
+    except KeyError:
+        yield Obstacle("user", f"the user {name} does not exist", f"run `useradd --system {name}`")
 
 
 def hazards(settings: MariadbSettings, query: Query) -> Iterator[Obstacle]:

@@ -4,13 +4,17 @@ import os
 import re
 from collections.abc import Iterable, Sequence
 from functools import partial
+from pathlib import Path
 
 from hamgr.drivers.mariadb import checks, options
 from hamgr.drivers.mariadb.settings import MariadbSettings, arbitrator_node
+from hamgr.drivers.mysql.parameters import value_errors
+from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.self_electing import settings as shared
 from hamgr.drivers.self_electing.driver import SelfElectingDriver
 from hamgr.drivers.settings import Diagnosis, Offer, ServiceConfig
 from hamgr.drivers.units.definition import Profile
+from hamgr.model.types import NodeName
 from hamgr.options.issues import Issues
 
 _NODE_NAME_MAX = 31
@@ -53,6 +57,22 @@ class MariadbDriver(SelfElectingDriver[MariadbSettings]):
             yield from (Diagnosis(service.key, *each) for each in checks.missing_programs())
 
     @classmethod
+    def test_settings(
+        cls, service: Service, old: MariadbSettings | None, directory: Path
+    ) -> Iterable[Diagnosis]:
+        """Return the options that are invalid, or unsafe in a cluster."""
+        from hamgr.drivers.mariadb import adoption  # The agent does not need PyMySQL.
+
+        new = service.settings
+        errors = list(value_errors(new.parameters, old.parameters if old else None))
+        try:
+            errors += adoption.unsupported(new)
+            adoption.intended_options(new)
+        except ServerError as error:
+            errors.append(("parameters or config_file", str(error), "correct the option"))
+        return [Diagnosis(service.key, *each) for each in errors]
+
+    @classmethod
     def diagnose(cls, services: Sequence[Service]) -> Iterable[Diagnosis]:
         """Yield the findings for `hamgr doctor`, including those about the data."""
         yield from super().diagnose(services)
@@ -65,6 +85,13 @@ class MariadbDriver(SelfElectingDriver[MariadbSettings]):
                 message = f"the tables and settings were not checked: {error}"
                 remedy = "run `hamgr doctor` as root on a node whose server runs"
                 yield Diagnosis(service.key, "driver", message, remedy, is_error=False)
+
+    @classmethod
+    def diagnose_witness(cls, service: Service, node: NodeName) -> Iterable[Diagnosis]:
+        """Yield what keeps the arbitrator from running."""
+        if node == arbitrator_node(service.nodes, service.voters):
+            for missing in checks.missing_for_arbitrator(service.settings):
+                yield Diagnosis(service.key, *missing)
 
     @classmethod
     def validate(cls, services: Sequence[Service], issues: Issues) -> None:
@@ -93,7 +120,9 @@ def _validate_cluster(service: Service, issues: Issues) -> None:
         issues.error((*path, "driver"), text)
     for name, value in settings.provider_options.items():
         here = (*path, "provider_options", name)
-        if options.MANAGED_PROVIDER.fullmatch(name):
-            issues.error(here, "is set by hamgr; remove it")
-        elif not re.fullmatch(r"\w+\.[\w.]+=[\w./+-]+", f"{name}={value}", re.ASCII):
-            issues.error(here, 'is not one option of Galera; write it like "gcache.size" = "2G"')
+        if name not in options.PROVIDER_OPTIONS:
+            issues.error(here, f"cannot be set; use one of {', '.join(options.PROVIDER_OPTIONS)}")
+        elif not re.fullmatch(r"[1-9][0-9]{0,4}" + "[MG]" * name.endswith("size"), str(value)):
+            issues.error(
+                here, 'is not valid; write a size like "512M" or "2G", or a limit like 128'
+            )

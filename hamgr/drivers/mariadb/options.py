@@ -4,7 +4,6 @@ Sources: "Galera Cluster System Variables", "wsrep_provider_options" and "mariad
 in the MariaDB documentation.
 """
 
-import re
 from pathlib import Path
 
 from hamgr.drivers.mariadb.settings import MariadbSettings
@@ -19,6 +18,7 @@ DURABLE: dict[str, Scalar] = {"innodb_flush_log_at_trx_commit": 1, "sync_binlog"
 _REQUIRED: dict[str, Scalar] = {
     **DURABLE,
     "read_only": True,
+    "event_scheduler": False,  # An event would run on every member.
     "binlog_format": "ROW",
     "innodb_autoinc_lock_mode": 2,
     "master_info_file": "hamgr-master.info",  # See `DataDirectory.has_run_standalone`.
@@ -51,8 +51,8 @@ MANAGED = frozenset(
     }
 )
 """The server options that `parameters` may not override."""
-MANAGED_PROVIDER = re.compile(r"(pc\.|base_|ist\.|socket\.(ssl|dynamic)|gmcast\.(listen|mcast)).*")
-"""The options of Galera that decide about the quorum, the addresses and TLS."""
+PROVIDER_OPTIONS = ("gcache.size", "gcache.page_size", "gcache.keep_pages_size", "gcs.fc_limit")
+"""The options of Galera that an operator may set. Galera checks them only when a member starts."""
 READ_ONLY_DATA = "--transaction_read_only=ON"
 """The argument by which a server outside the cluster is recognized. It also applies to root. With
 `innodb_read_only`, version 10.11 crashes when it reads a recently changed row."""
@@ -94,12 +94,15 @@ def recovery(settings: MariadbSettings, config: Configure) -> list[str]:
     ]
 
 
-def member(settings: MariadbSettings, config: Configure, ca: Path, pem: Path) -> list[str]:
+def member(
+    settings: MariadbSettings, config: Configure, ca: Path, pem: Path, *, votes: bool
+) -> list[str]:
     """Return the arguments that make a server a member, except the cluster's name and address."""
     node, port = config.node, settings.group_port
     provider = communication(settings, config, ca, pem) | {
         "ist.recv_addr": config.endpoint(node, port + 1),
         "gcs.fc_limit": 128,
+        "pc.weight": int(votes),
         **settings.provider_options,
     }
     return arguments(
@@ -127,7 +130,6 @@ def communication(
     def period(factor: float) -> str:
         return f"PT{factor * settings.suspect_timeout / SECOND:.3f}S"
 
-    chosen = settings.provider_options.items()
     return {
         "gmcast.listen_addr": f"ssl://{config.endpoint(config.node, settings.group_port)}",
         "socket.ssl": True,
@@ -142,7 +144,6 @@ def communication(
         "evs.keepalive_period": period(0.2),
         "evs.join_retrans_period": period(0.2),
         "evs.inactive_check_period": "PT0.1S",
-        **{name: value for name, value in chosen if name.startswith(("evs.", "gmcast."))},
     }
 
 

@@ -12,12 +12,12 @@ import time
 from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from contextlib import closing, suppress
+from pathlib import Path
 
 from msgspec.structs import replace
 from pymysql.constants import CR
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.drivers.adoption.survey import Survey
 from hamgr.drivers.mariadb import adoption, checks, options, state
 from hamgr.drivers.mariadb.directory import DataDirectory, Position, Usage
 from hamgr.drivers.mariadb.session import Session, StatementError
@@ -27,6 +27,7 @@ from hamgr.drivers.mariadb.writer import WriterRole
 from hamgr.drivers.mysql.settings import arguments
 from hamgr.drivers.replicated.identity import Identity, authority_secrets
 from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.replicated.survey import Survey
 from hamgr.drivers.replicated.system import ServerError, last_lines, run
 from hamgr.drivers.replicated.unit_client import UnitClient
 from hamgr.drivers.self_electing.server import Server
@@ -34,7 +35,7 @@ from hamgr.files import write_file
 from hamgr.replication import transactions
 from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
 from hamgr.replication.membership import WORKING, Observation, Phase, Report, Step
-from hamgr.replication.summary import TRANSACTIONS
+from hamgr.replication.summary import CONNECTIONS_EXHAUSTED, TRANSACTIONS, WARNING
 
 NO_QUORUM_S = 10.0
 """How long a member waits for its component to merge again, before it restarts."""
@@ -49,11 +50,20 @@ _STANDALONE = "standalone-"
 _HAS_DATA = """
 SELECT schema_name FROM information_schema.schemata
 WHERE schema_name NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')
+  AND LEFT(schema_name, 9) <> '#mysql50#' -- other directories, such as lost+found
 UNION ALL SELECT 1 FROM mysql.global_priv
 WHERE user NOT IN ('root', 'mariadb.sys', 'debian-sys-maint', 'PUBLIC', '', %s)
 """
 _APPLYING = """
 SELECT time FROM information_schema.processlist WHERE user = 'system user' AND info IS NOT NULL
+"""
+_CLIENT_SETTINGS = (
+    *("character_set_server", "have_ssl", "lower_case_table_names", "max_allowed_packet"),
+    *("require_secure_transport", "skip_name_resolve", "sql_mode", "time_zone"),
+)
+_IS_FULL = """
+SELECT 1 FROM information_schema.global_status
+WHERE variable_name = 'threads_connected' AND variable_value >= @@max_connections
 """
 _BEAT = "INSERT hamgr.heartbeat VALUES (1, 1) ON DUPLICATE KEY UPDATE beats = beats + 1"
 
@@ -81,7 +91,9 @@ class MariadbServer(Server):
         """The end of the data, and a position that this member has flushed as the writer."""
         self._ancestors: defaultdict[str, str] = defaultdict(str)
         self._certificate = ""
-        self._source_mb = 0
+        self._source_mb = self._pid_with_data = 0
+        self._client_settings: dict[str, int] = {}
+        self._binary_log = ""
         self._usage, self._scanned_at = Usage(), -float("inf")
         self._progress: tuple[Hashable, float] = None, 0.0
 
@@ -100,6 +112,14 @@ class MariadbServer(Server):
         pid = super().outside_pid()
         return 0 if pid and self.has_argument("--bootstrap") else pid
 
+    def _check_supported(self) -> None:
+        for _, message, remedy in adoption.unsupported(self.settings):
+            raise ServerError(f"{message}; {remedy}")
+
+    def volumes(self) -> list[Path]:
+        """Return the data directory, and that of the binary log."""
+        return [self.data, *([(self.data / self._binary_log).parent] if self._binary_log else [])]
+
     async def survey(self) -> Survey:
         """Describe a server that hamgr did not start."""
         with closing(Session(self.settings, adoption.QUERY_S)) as session:
@@ -110,7 +130,7 @@ class MariadbServer(Server):
         seen, member = Observation(), State()
         try:
             if self.outside_pid():
-                seen = Observation(phase=Phase.FAILED)
+                seen = self._observe_standalone()
             elif self.has_argument(options.RECOVER):
                 seen = Observation(problem="recovering the data")
             elif self.has_argument(options.READ_ONLY_DATA):
@@ -126,6 +146,14 @@ class MariadbServer(Server):
         finally:
             self._seen, self.state = seen, member
         return seen
+
+    def _observe_standalone(self) -> Observation:
+        if (pid := self.pid()) != self._pid_with_data:  # Each query can add a line to its log.
+            with suppress(StatementError):
+                if not self._observer.query(_HAS_DATA, self.settings.user):
+                    return Observation(phase=Phase.FAILED)
+                self._pid_with_data = pid
+        return Observation(phase=Phase.FAILED, transactions=f"{_STANDALONE}{self.config.node}:1")
 
     def _observe_outside(self) -> Observation:
         session = self._observer
@@ -164,6 +192,8 @@ class MariadbServer(Server):
             term=max(member.claim.term, 1),
             has_arbitrator=ARBITRATOR_NAME in member.component.values(),
             size_mb=self._usage.table_bytes >> 20,
+            is_only_vote=member.votes == 1,
+            client_settings=self._client_settings,
         )
         if self.is_stalled or (self.role.is_blocked and not is_writer):
             problem = "applying has stalled; check the node's disk, table locks and schema changes"
@@ -219,8 +249,7 @@ class MariadbServer(Server):
 
     async def start(self) -> None:
         """Create or recover the data, and start the server outside the cluster."""
-        for _, message, remedy in await run_blocking(lambda: adoption.unsupported(self.settings)):
-            raise ServerError(f"{message}; {remedy}")
+        await run_blocking(self._check_supported)
         await self._initialize()
         position = await self._recover()
         # The two names are unused without Galera, and let a later worker read these values.
@@ -312,7 +341,10 @@ class MariadbServer(Server):
         await run_blocking(self._directory.begin_join)
         # The comma lets Galera use another donor if this one is busy.
         await self._run_member(
-            source.server.system, position, [f"--wsrep_sst_donor={source.node},"]
+            source.server.system,
+            position,
+            [f"--wsrep_sst_donor={source.node},"],
+            votes=not source.server.is_only_vote,  # Rule M22
         )
 
     def _check_space(self) -> None:
@@ -324,7 +356,9 @@ class MariadbServer(Server):
                 f"{room_mb} MB; free some space"
             )
 
-    async def _run_member(self, cluster: str, position: Position, extra: Sequence[str]) -> None:
+    async def _run_member(
+        self, cluster: str, position: Position, extra: Sequence[str], *, votes: bool = True
+    ) -> None:
         settings, files = self.settings, (self._identity.ca_file, self._identity.pem_file)
         self._certificate = self._identity.renew(self.config, authority_secrets(self.config))
         file = settings.run_directory / "member.cnf"
@@ -333,7 +367,7 @@ class MariadbServer(Server):
             [
                 f"--defaults-file={file}",
                 *await run_blocking(lambda: options.common(settings)),
-                *options.member(settings, self.config, *files),
+                *options.member(settings, self.config, *files, votes=votes),
                 f"--wsrep_cluster_name={cluster}",
                 f"--wsrep_cluster_address={options.cluster_address(settings, self.config)}",
                 f"--wsrep_start_position={position}",
@@ -346,7 +380,13 @@ class MariadbServer(Server):
             await asyncio.sleep(_POLL_S)
         if self._seen.phase not in WORKING:
             raise ServerError(self._seen.problem)
+        await run_blocking(self._take_vote)
         await run_blocking(lambda: self._scan(every_s=0))
+
+    def _take_vote(self) -> None:
+        with closing(Session(self.settings)) as session:
+            if session.query("SELECT 1 WHERE INSTR(@@wsrep_provider_options, 'pc.weight = 0')"):
+                session.query("SET GLOBAL wsrep_provider_options = 'pc.weight=1'")
 
     async def leave(self) -> None:
         """Stop the server."""
@@ -362,6 +402,8 @@ class MariadbServer(Server):
         for name, value in options.DURABLE.items():
             if session.query(f"SELECT @@{name}") != [(value,)]:
                 session.query(f"SET GLOBAL {name} = %s", value)
+        if self.state.votes < len(self.state.component):
+            self._take_vote()
         has_ancestors = self._seen.phase is Phase.PRIMARY and self._ancestors[history]
         if has_ancestors and not state.ancestors(session, history):
             self._save_ancestors()
@@ -375,7 +417,18 @@ class MariadbServer(Server):
                 self._certificate = version
 
     def measure(self) -> dict[str, str]:
-        """Return the lag and the number of transactions."""
+        """Return the lag, the number of transactions and a warning. Also read the settings."""
         self._scan(every_s=30)
+        checksums = ", ".join(f"CRC32(@@global.{name})" for name in _CLIENT_SETTINGS)
+        [(log, *values)] = self._maintainer.query(f"SELECT @@log_bin_basename, {checksums}")
+        self._binary_log = log or ""
+        self._client_settings = dict(zip(_CLIENT_SETTINGS, values, strict=True))
         member = self.state
-        return {"lag_transactions": str(member.queued), TRANSACTIONS: str(member.local_commits)}
+        details = {"lag_transactions": str(member.queued), TRANSACTIONS: str(member.local_commits)}
+        if member.is_writable and member.votes < len(member.component):
+            details[WARNING] = (
+                "a member has no vote yet; if none is joining, run `hamgr database restart`"
+            )
+        if self._maintainer.query(_IS_FULL):
+            details[WARNING] = CONNECTIONS_EXHAUSTED
+        return details

@@ -20,7 +20,8 @@ class MariadbSettings(Struct, frozen=True, kw_only=True):
     parameters: dict[str, Scalar] = {}
     """Server options. They override `config_file`, and apply when a server starts."""
     provider_options: dict[str, Scalar] = {}
-    """Galera's options, such as `"gcache.size" = "2G"`. They apply when a server starts."""
+    """Galera's options `gcache.size`, `gcache.page_size`, `gcache.keep_pages_size` and
+    `gcs.fc_limit`, written as `"gcache.size" = "2G"`. They apply when a server starts."""
     suspect_timeout: Annotated[TimeSpan, Range(TimeSpan(SECOND // 2), TimeSpan(10 * SECOND))] = (
         TimeSpan(1200 * MILLISECOND)
     )

@@ -15,7 +15,7 @@ _TABLES = {
 _STATUS = (
     *("wsrep_cluster_state_uuid", "wsrep_cluster_status", "wsrep_gcomm_uuid", "wsrep_ready"),
     *("wsrep_last_committed", "wsrep_local_commits", "wsrep_local_recv_queue"),
-    *("wsrep_local_state", "wsrep_flow_control_requested"),
+    *("wsrep_local_state", "wsrep_flow_control_requested", "wsrep_cluster_weight"),
 )
 _JOINING = "1"
 
@@ -42,6 +42,8 @@ class State(NamedTuple):
     """The number of the last transaction that this server has committed."""
     queued: int = 0
     local_commits: int = 0
+    votes: int = 0
+    """The votes in the primary component."""
     has_quorum: bool = False
     is_ready: bool = False
     """The server has a quorum, and has caught up since it joined."""
@@ -61,15 +63,15 @@ class State(NamedTuple):
 
 def read(session: Session) -> State:
     """Return the state of a member."""
-    [(cluster, is_writable)] = session.query(
-        "SELECT @@wsrep_cluster_name, CONCAT(@@read_only) IN ('0', 'OFF')"
+    [(cluster, replicates, is_writable)] = session.query(
+        "SELECT @@wsrep_cluster_name, @@global.wsrep_on, CONCAT(@@read_only) IN ('0', 'OFF')"
     )
     status: dict[str, str] = dict(
         session.query("SHOW GLOBAL STATUS WHERE variable_name IN %s", _STATUS)
     )
     # The claim is read first, so that its members are not newer than the component.
     claims = _optional(session, "SELECT term, member, successor FROM hamgr.writer WHERE id = 1")
-    has_quorum = status.get("wsrep_cluster_status") == "Primary"
+    has_quorum = bool(replicates) and status.get("wsrep_cluster_status") == "Primary"
     return State(
         cluster=cluster,
         member=status.get("wsrep_gcomm_uuid", ""),
@@ -77,6 +79,7 @@ def read(session: Session) -> State:
         committed=int(status.get("wsrep_last_committed", 0)),
         queued=int(status.get("wsrep_local_recv_queue", 0)),
         local_commits=int(status.get("wsrep_local_commits", 0)),
+        votes=int(status.get("wsrep_cluster_weight", 0)),
         has_quorum=has_quorum,
         is_ready=has_quorum and status.get("wsrep_ready") == "ON",
         is_writable=bool(is_writable),

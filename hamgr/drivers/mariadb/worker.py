@@ -2,16 +2,20 @@
 
 import asyncio
 import logging
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, cast
+
+from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.mariadb.arbitrator import Arbitrator
 from hamgr.drivers.mariadb.settings import MariadbSettings, arbitrator_node, parse
-from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.replicated.messages import Configure, Status
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.self_electing.server import Server
 from hamgr.drivers.self_electing.worker import POLL_S, Runtime, SelfElectingHandler
+from hamgr.model.types import NodeName
 from hamgr.replication.membership import Phase
 from hamgr.replication.summary import ERROR, WARNING
 
@@ -41,6 +45,8 @@ class GaleraRuntime(Runtime):
     def __init__(self, configure: Configure, handler: SelfElectingHandler) -> None:
         super().__init__(configure, handler)
         self._member.joins_in_turn = True
+        self._reporting: Collection[NodeName] = ()
+        """A copy of the peers' names for other threads."""
         self._arbitrator = Arbitrator(lambda: self._config, self._member)
         self._spawn(self._arbitrator.supervise())
 
@@ -51,6 +57,7 @@ class GaleraRuntime(Runtime):
         def stops_writer() -> bool:
             return server.is_stalled and server.state.holds_back
 
+        server.role.is_reporting = lambda node: node in self._reporting
         self._spawn(self._correct(lambda: server.role.is_due(server.state), server.role.correct))
         self._spawn(self._correct(stops_writer, server.role.unblock_applier))
         return server
@@ -73,6 +80,18 @@ class GaleraRuntime(Runtime):
                 logged = str(error)
             await asyncio.sleep(POLL_S)
 
+    def _current_status(self, now: int) -> Status:
+        status, policy = super()._current_status(now), self._config.policy
+        self._reporting = peers = self._member.peers(now)
+        summary = replace(
+            status.summary,
+            arbitrator=arbitrator_node(policy.members, policy.voters),
+            has_arbitrator=any(
+                r.server.has_arbitrator for r in (self._member.report, *peers.values())
+            ),
+        )
+        return replace(status, summary=summary)
+
     def _details(self) -> dict[str, str]:
         details, policy, own = super()._details(), self._config.policy, self._member.report.server
         node = arbitrator_node(policy.members, policy.voters)
@@ -84,4 +103,13 @@ class GaleraRuntime(Runtime):
                 f"the arbitrator on {node} is not in the cluster, so the failure of a member can "
                 f"stop the database: {cause or 'check that node'}"
             )
+        for peer in self._member.peers(time.monotonic_ns()).values():
+            other = peer.server.client_settings if peer.is_valid_primary else {}
+            if names := [
+                n for n, value in own.client_settings.items() if other.get(n, value) != value
+            ]:
+                details[WARNING] = (
+                    f"the writer has another {', '.join(names)}, so clients could fail after a "
+                    "failover; make the option files equal, and run `hamgr database restart`"
+                )
         return details

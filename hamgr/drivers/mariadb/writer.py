@@ -7,6 +7,7 @@ member that has committed its claim has applied every earlier commit.
 import logging
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 from pymysql.constants import CR, ER
@@ -23,6 +24,7 @@ log = logging.getLogger(__name__)
 
 _POLL_S = 0.02
 _BLOCKED_S = 3.0
+_EVICT_AFTER_S = 3.0
 _CLIENTS = "SELECT id, host FROM information_schema.processlist WHERE user NOT IN %s"
 _APPLIERS_WAITING = """
 SELECT 1 FROM information_schema.processlist
@@ -38,6 +40,8 @@ class WriterRole:
         self._node, self._user = node, settings.user
         self._local = Session(settings)
         self._replicated = Session(settings, SWITCHOVER_S, is_local=False)
+        self.is_reporting: Callable[[NodeName], bool] = lambda node: True
+        """Whether the worker on another node sends reports."""
         self._lock = threading.Lock()
         self._connected_to = ""
         self._blocked_until = 0.0
@@ -51,12 +55,17 @@ class WriterRole:
 
     def take(self) -> None:
         """Become the writer as soon as the present one has given up the role or left."""
-        deadline = time.monotonic() + SWITCHOVER_S
-        while time.monotonic() < deadline:
+        began = asked_at = time.monotonic()
+        while time.monotonic() - began < SWITCHOVER_S:
             with self._lock:
                 try:
-                    if self._try_to_take(state.read(self._local)):
+                    if self._try_to_take(seen := state.read(self._local)):
                         return
+                    if not self._may_evict(seen):
+                        asked_at = time.monotonic()
+                    elif time.monotonic() - asked_at > _EVICT_AFTER_S:
+                        asked_at = time.monotonic()
+                        self._evict(seen.claim.member)
                 except StatementError as error:
                     if error.number in (ER.LOCK_WAIT_TIMEOUT, CR.CR_SERVER_LOST):
                         self._blocked_until = time.monotonic() + _BLOCKED_S
@@ -113,6 +122,16 @@ class WriterRole:
             return False
         self._local.query("SET GLOBAL read_only = OFF")
         return True
+
+    def _may_evict(self, seen: State) -> bool:
+        """Return whether no worker can answer this member's request, and a majority would stay."""
+        writer = seen.claim.member
+        is_asked = seen.is_other(writer) and seen.claim.successor == seen.member
+        return is_asked and seen.votes > 2 and not self.is_reporting(seen.component[writer])
+
+    def _evict(self, member: str) -> None:
+        log.warning("evicting the writer from the cluster, because hamgr does not answer there")
+        self._local.query("SET GLOBAL wsrep_provider_options = %s", f"evs.evict={member}")
 
     def _claim(self, seen: State) -> bool:
         if not seen.claim.term:

@@ -4,10 +4,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from hamgr.drivers.adoption.survey import Essential, Obstacle, Survey
 from hamgr.drivers.mongodb import config_file
 from hamgr.drivers.mongodb.settings import MongodbSettings
 from hamgr.drivers.replicated.adoption import output
+from hamgr.drivers.replicated.survey import Essential, Obstacle, Survey
 from hamgr.drivers.self_electing.settings import DATABASE_USER, RESTART_NOTE
 
 Command = Callable[[str], dict[str, Any]]

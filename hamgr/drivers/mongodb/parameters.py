@@ -1,6 +1,8 @@
 """Finds the options with which a MongoDB server could not start."""
 
+import json
 import re
+import tempfile
 from collections.abc import Iterator
 
 from hamgr.drivers.mongodb.settings import MongodbSettings
@@ -27,11 +29,19 @@ def arguments(settings: MongodbSettings) -> list[str]:
 
 def find_errors(new: MongodbSettings, old: MongodbSettings | None) -> Iterator[shared.Error]:
     """Yield the errors in changed options. Call this as the server's user."""
-    if old is not None and (new.parameters, new.program) == (old.parameters, old.program):
+    keys = ("parameters", "config_file", "program")
+    if old is not None and all(getattr(new, key) == getattr(old, key) for key in keys):
         return
     yield from shared.storage_errors(new.parameters, old.parameters if old else None, _FIXED)
     argv = [new.program, "--outputConfig", f"--replSet={new.replica_set}", *_CONTEXT]
-    if output := shared.rejection([*argv, *arguments(new)]):
+    with tempfile.NamedTemporaryFile("w") as file:
+        if new.config_file:
+            from hamgr.drivers.mongodb import config_file  # The agent does not need PyYAML.
+
+            print(json.dumps(config_file.read(new)), file=file, flush=True)
+            argv.append(f"--config={file.name}")
+        output = shared.rejection([*argv, *arguments(new)])
+    if output:
         logged = re.search(r'"errmsg":"(.*)"', output)
         cause = logged[1] if logged else output.splitlines()[0]
         yield "parameters", f"the server rejects its options: {cause}", "correct the option"

@@ -25,12 +25,13 @@ from msgspec import convert
 from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.uri_parser import parse_host
 
-from hamgr.drivers.adoption.survey import Survey
-from hamgr.drivers.mongodb import adoption, config_file, oplog
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.drivers.mongodb import adoption, config_file, oplog, parameters
 from hamgr.drivers.mongodb.settings import MongodbSettings
 from hamgr.drivers.mongodb.tls import ACCEPTING, VERIFYING, MemberTls
 from hamgr.drivers.replicated.identity import authority_secrets
 from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.replicated.survey import Survey
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.replicated.unit_client import UnitClient
 from hamgr.drivers.self_electing.server import QUERY_S, SWITCHOVER_S, OnlineJoinServer
@@ -234,7 +235,8 @@ class MongodbServer(OnlineJoinServer):
                 f"--tlsMode={VERIFYING}"
             )
             if not is_managed or is_too_strict:
-                return Observation(phase=Phase.FAILED)
+                known = "" if is_managed else self._standalone_data
+                return Observation(phase=Phase.FAILED, transactions=known)
             # A member that was removed from its set answers like one that has never been in it.
             if origin := self._origin:
                 self._record_origin(origin)  # A new directory has its inode now.
@@ -367,33 +369,36 @@ class MongodbServer(OnlineJoinServer):
 
     async def start(self) -> None:
         """Start the server as a member, or for the examination of its data."""
+        await self.launch(await run_blocking(self._prepare_start))
+
+    def _prepare_start(self) -> list[str]:
         is_initialized, key = self.is_initialized(), self._key()
         make_directory(self._private)
         if not is_initialized:
             self._record_origin(_EMPTY)
         self._system = ""
         if is_initialized and not self._origin:
-            await self._launch_privately(self._examine_argument)
-            return
+            return self._private_arguments(self._examine_argument)
         (self._private / "key").write_text(key)
         if self.settings.tls is None:
             self._loaded = self._tls.renew(self.config, authority_secrets(self.config))
             self._tls.set_mode(
                 self._tls.mode or (ACCEPTING if self._origin == _MEMBER else VERIFYING)
             )
-        await self.launch(self._member_arguments(self._private))
+        return self._member_arguments(self._private)
 
     async def start_isolated(self) -> None:
         """Start a member without its address. It recovers, but does not find itself in the set."""
-        if self.is_initialized() and self._origin == _MEMBER:
+        if await run_blocking(lambda: self.is_initialized() and self._origin == _MEMBER):
             name = f"--replSet={self.settings.replica_set}"
-            await self._launch_privately(self._isolate_argument, name)
+            arguments = partial(self._private_arguments, self._isolate_argument, name)
+            await self.launch(await run_blocking(arguments))
         else:
             await self.start()
 
-    async def _launch_privately(self, *arguments: str) -> None:
+    def _private_arguments(self, *arguments: str) -> list[str]:
         common = self._arguments(self._private, config_file.storage_only(self.settings))
-        await self.launch([*common, "--nounixsocket", *arguments, *_NO_BACKGROUND_WRITES])
+        return [*common, "--nounixsocket", *arguments, *_NO_BACKGROUND_WRITES]
 
     async def survey(self) -> Survey:
         """Compare the running server with the one that `start` would run."""
@@ -417,11 +422,7 @@ class MongodbServer(OnlineJoinServer):
 
     def _arguments(self, directory: Path, options: Document) -> list[str]:
         """Return the arguments of every start. `options` are written to a file in `directory`."""
-        arguments = [
-            f"--{name}" if value is True else f"--{name}={value}"
-            for name, value in self.settings.parameters.items()
-            if value is not False
-        ]
+        arguments = parameters.arguments(self.settings)
         if options:
             (directory / "mongod.conf").write_text(json.dumps(options))
             arguments.append(f"--config={directory}/mongod.conf")

@@ -1,29 +1,17 @@
 """Surveys a running MySQL server for the adoption check."""
 
-import os
 import re
-import tempfile
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 
-from hamgr.drivers.adoption.survey import Essential, Obstacle, Survey
-from hamgr.drivers.mysql import options
-from hamgr.drivers.mysql.settings import MysqlSettings
+from hamgr.drivers.mysql import options, variables
+from hamgr.drivers.mysql.settings import PLUGINS, STORAGE, MysqlSettings
 from hamgr.drivers.mysql.tls import GroupTls, Query
-from hamgr.drivers.replicated.adoption import output
 from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.replicated.survey import Essential, Obstacle, Survey
 from hamgr.drivers.self_electing.settings import DATABASE_USER, RESTART_NOTE
 
-_KEEP = "set config_file to the server's option file, or keep the value in parameters"
-_STORAGE = (
-    "innodb_data_file_path",
-    "innodb_data_home_dir",
-    "innodb_directories",
-    "innodb_log_group_home_dir",
-    "innodb_page_size",
-    "innodb_undo_directory",
-    "lower_case_table_names",
-)
 _NOT_COMPARED = re.compile(
     r"datadir|basedir|(log_bin|relay_log)(_index)?|(super_)?read_only|open_files_limit|"
     r"group_replication_(group_name|group_seeds|local_address|ip_allowlist|communication_stack)"
@@ -59,54 +47,36 @@ def survey(settings: MysqlSettings, config: Configure, query: Query) -> Survey:
     for plugin, status, *_ in query("SHOW PLUGINS"):
         running.setdefault(plugin.lower(), "ON" if status == "ACTIVE" else "OFF")
     arguments = options.arguments(settings, config)
-    with tempfile.TemporaryDirectory() as empty:  # The program must not open the data.
-        output(settings.program, *arguments, f"--datadir={empty}", "--validate-config")
-        show = (f"--datadir={empty}", "--verbose", "--help")
-        text = output(settings.program, *arguments, *show)
-        plain = options.parse_help(
-            output(settings.program, "--no-defaults", *options.PLUGINS, *show)
-        )
-    intended = options.parse_help(text) | persisted
+    run = partial(variables.run_without_data, settings.program)
+    run(*arguments, "--validate-config")
+    text = run(*arguments, "--verbose", "--help")
     is_member = bool(query(_IN_GROUP))
     essential = _essential(query, is_member=is_member)
-    # The server computes many defaults at its start, so only chosen values can be compared.
-    names = {name for (name,) in query(_CONFIGURED)} | {"mysqlx", "mysql_native_password"}
-    names |= {name for name, value in intended.items() if value != plain.get(name)}
-    names = {n for n in names & running.keys() & intended.keys() if not _NOT_COMPARED.fullmatch(n)}
-    names = {name for name in names if _plain(running[name]) != _plain(intended[name])}
+    old, new = variables.differences(
+        running,
+        variables.parse_help(text) | persisted,
+        variables.parse_help(run("--no-defaults", *PLUGINS, "--verbose", "--help")),
+        ("mysqlx", "mysql_native_password", *(name for (name,) in query(_CONFIGURED))),
+        _NOT_COMPARED,
+    )
     obstacles = [*_obstacles(query, persisted), *_port_obstacles(settings, running, is_member)]
-    series = running["version"].rsplit(".", running["version"].count(".") - 1)[0]
-    if f" Ver {series}." not in text:
-        message = f"the server has version {running['version']}, but {settings.program} has another"
-        obstacles.append(Obstacle("program", message, "finish the upgrade, or correct program"))
+    obstacles += variables.version_obstacles(running["version"], settings.program, text)
     notes = [RESTART_NOTE, "hamgr creates the table hamgr.heartbeat, and updates it every second"]
     if GroupTls(Path(settings.data_directory), config, query).has_own_certificate():
         consequence = "clients that verify the server would refuse it"
         essential["ssl_cert"] = Essential("tls", consequence, "name the files in the table tls")
     elif settings.tls is None:
         notes.append("the next bootstrap replaces the certificate that MySQL has generated")
-    old, new = ({name: values[name] for name in names} for values in (running, intended))
     return Survey(old, new, essential, obstacles, notes)
 
 
-def _plain(value: str) -> object:
-    """Return a value without the differences between the spellings of options and variables."""
-    if value.startswith("/"):
-        return os.path.realpath(value)
-    return float(value) if re.fullmatch(r"\d+(\.\d+)?", value) else value.upper()
-
-
 def _essential(query: Query, *, is_member: bool) -> dict[str, Essential]:
-    consequences = dict.fromkeys(_STORAGE, "the server could not open its data")
+    consequences = dict.fromkeys(STORAGE, "the server could not open its data")
     for user, host, plugin in query("SELECT user, host, plugin FROM mysql.user"):
-        locked_out = f"the account {user}@{host} could not log in"
-        consequences[plugin] = locked_out
-        if host != "localhost" and ":" not in host and re.search("[A-Za-z]", host):
-            consequences["skip_name_resolve"] = locked_out
+        consequences[plugin] = f"the account {user}@{host} could not log in"
     if any(int(count) for _, count in query("SHOW GLOBAL STATUS LIKE 'Mysqlx_sessions_accepted'")):
         consequences["mysqlx"] = "the clients of the X Protocol could not connect"
-    rules = {name: Essential("config_file", text, _KEEP) for name, text in consequences.items()}
-    rules["port"] = Essential("port", "clients could not connect", "set port to the present value")
+    rules = variables.essential(consequences, query("SELECT user, host FROM mysql.user"))
     if is_member:
         for name, key in (
             ("single_primary_mode", "multi_primary"),

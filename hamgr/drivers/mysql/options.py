@@ -1,20 +1,18 @@
 """The command line of a MySQL server. Functions block, and raise ServerError or OSError."""
 
-import re
 import socket
 from collections.abc import Mapping
 from pathlib import Path
 
 from hamgr.drivers.mysql import settings as keys
-from hamgr.drivers.mysql.settings import MysqlSettings
+from hamgr.drivers.mysql import variables
+from hamgr.drivers.mysql.settings import PLUGINS, STORAGE, MysqlSettings
 from hamgr.drivers.replicated.adoption import output
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.options.values import Scalar
 
 MARKER = "--group_replication_start_on_boot=OFF"
 """The argument by which a server that hamgr has started is recognized."""
-PLUGINS = ("--plugin_load_add=group_replication.so", "--plugin_load_add=mysql_clone.so")
-"""In a single list, a plugin that is already loaded would keep the next from being loaded."""
 _LOG_NAMES = {"log_bin": "binlog", "relay_log": "relay-bin"}
 
 
@@ -22,6 +20,20 @@ def first_arguments(settings: MysqlSettings) -> list[str]:
     """Return the choice of the option file, which must not divert the log from the journal."""
     file = settings.config_file
     return [f"--defaults-file={file}", "--skip-log-error"] if file else ["--no-defaults"]
+
+
+def _print_defaults(settings: MysqlSettings) -> str:
+    if not settings.config_file:
+        return ""
+    return output(settings.program, first_arguments(settings)[0], "--print-defaults")
+
+
+def initialization(settings: MysqlSettings) -> list[str]:
+    """Return the options for creating data. Plugins are not loaded, so theirs would be errors."""
+    in_file = variables.parse_defaults(_print_defaults(settings))
+    chosen = {name: in_file[name] for name in STORAGE if name in in_file} | settings.parameters
+    loose = {f"loose_{name.removeprefix('loose_')}": value for name, value in chosen.items()}
+    return ["--no-defaults", *keys.arguments(loose)]
 
 
 def arguments(settings: MysqlSettings, config: Configure) -> list[str]:
@@ -33,12 +45,9 @@ def arguments(settings: MysqlSettings, config: Configure) -> list[str]:
         "pid_file": f"{data}/mysqld.pid",
         **keys.DEFAULT_OPTIONS,
     }
-    in_file, text = {}, ""
-    if settings.config_file:
-        text = output(settings.program, first_arguments(settings)[0], "--print-defaults")
-        found = re.findall(r"(?:^|\s)--(?:loose[-_])?([\w-]+)=?(\S*)", text)
-        in_file = {name.replace("-", "_"): value for name, value in found}
-    else:
+    text = _print_defaults(settings)
+    in_file = variables.parse_defaults(text)
+    if not settings.config_file:
         defaults |= {"skip_name_resolve": True, "loose_mysqlx": False}
     for name in in_file.keys() & {"report_host", "group_replication_member_expel_timeout"}:
         del defaults[name]
@@ -70,11 +79,3 @@ def _log_name(data: Path, option: str, in_file: Mapping[str, str]) -> str:
     host = socket.gethostname().partition(".")[0]
     by_host = f"{host}-bin" if option == "log_bin" else f"{host}-relay-bin"
     return max(filter(None, (in_file.get(option), _LOG_NAMES[option], by_host)), key=last_use)
-
-
-def parse_help(text: str) -> dict[str, str]:
-    """Return the options in the output of `mysqld --verbose --help`, spelled as variables."""
-    table = re.split(r"(?m)^-{10,} -+\n", text)[-1].partition("\n\n")[0]
-    spellings = {"TRUE": "ON", "FALSE": "OFF", "(No default value)": ""}
-    rows = (line.partition(" ") for line in table.splitlines())
-    return {name.replace("-", "_"): spellings.get(v.strip(), v.strip()) for name, _, v in rows}

@@ -8,18 +8,9 @@ import re
 import tempfile
 from collections.abc import Iterator
 
-from hamgr.drivers.mysql.settings import MysqlSettings, arguments
+from hamgr.drivers.mysql.settings import PLUGINS, STORAGE, MysqlSettings, arguments
 from hamgr.drivers.self_electing import parameters as shared
 
-_FIXED = (
-    "innodb_data_file_path",
-    "innodb_data_home_dir",
-    "innodb_log_group_home_dir",
-    "innodb_page_size",
-    "innodb_undo_directory",
-    "lower_case_table_names",
-)
-_PLUGINS = ("--plugin_load_add=group_replication.so", "--plugin_load_add=mysql_clone.so")
 _SUFFIXES = ("", "K", "M", "G", "T", "P", "E")
 
 
@@ -28,17 +19,11 @@ def find_errors(new: MysqlSettings, old: MysqlSettings | None) -> Iterator[share
     keys = ("parameters", "config_file", "program")
     if old is not None and all(getattr(new, key) == getattr(old, key) for key in keys):
         return
-    after, before = _normalized(new), _normalized(old) if old else None
-    yield from shared.storage_errors(after, before, _FIXED)
-    for name, value in shared.changed(after, before).items():
-        if error := _start_error(name, value):
-            yield f"parameters.{name}", *error
+    yield from value_errors(new.parameters, old.parameters if old else None)
     first = f"--defaults-file={new.config_file}" if new.config_file else "--no-defaults"
     with tempfile.TemporaryDirectory(prefix="hamgr-test-") as directory:
         last = (f"--datadir={directory}", "--skip-log-error", "--validate-config")
-        output = shared.rejection(
-            [new.program, first, *_PLUGINS, *arguments(new.parameters), *last]
-        )
+        output = shared.rejection([new.program, first, *PLUGINS, *arguments(new.parameters), *last])
     if output:
         # Without the time, equal errors of several nodes are shown once.
         lines = re.sub(r"(?m)^\S+ \d+ \[ERROR\] \S+ \S+ ", "", output).splitlines()
@@ -47,10 +32,18 @@ def find_errors(new: MysqlSettings, old: MysqlSettings | None) -> Iterator[share
         yield key, f"the server rejects its options: {cause}", "correct the option"
 
 
-def _normalized(settings: MysqlSettings) -> shared.Parameters:
+def value_errors(new: shared.Parameters, old: shared.Parameters | None) -> Iterator[shared.Error]:
+    """Yield the errors that MySQL and MariaDB would find only when they start."""
+    after, before = _normalized(new), None if old is None else _normalized(old)
+    yield from shared.storage_errors(after, before, STORAGE)
+    for name, value in shared.changed(after, before).items():
+        if error := _start_error(name, value):
+            yield f"parameters.{name}", *error
+
+
+def _normalized(parameters: shared.Parameters) -> shared.Parameters:
     return {
-        name.replace("-", "_").removeprefix("loose_"): value
-        for name, value in settings.parameters.items()
+        name.replace("-", "_").removeprefix("loose_"): value for name, value in parameters.items()
     }
 
 
@@ -62,7 +55,7 @@ def _start_error(name: str, value: str) -> tuple[str, str] | None:
             'write an offset such as "+01:00", or load the tables and use --no-test',
         )
     if name == "default_storage_engine" and value.lower() != "innodb":
-        return "Group Replication needs InnoDB", "remove the option"
+        return "the replication needs InnoDB", "remove the option"
     if name == "innodb_buffer_pool_size":
         size = re.fullmatch(r"(\d+)([KMGTPE]?).*", value.upper())
         memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

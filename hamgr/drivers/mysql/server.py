@@ -19,12 +19,11 @@ from pymysql.constants import ER
 from pymysql.converters import escape_string
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.drivers.adoption.survey import Survey
 from hamgr.drivers.mysql import adoption, options
-from hamgr.drivers.mysql import settings as keys
 from hamgr.drivers.mysql.settings import MysqlSettings
 from hamgr.drivers.mysql.tls import GroupTls
 from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.replicated.survey import Survey
 from hamgr.drivers.replicated.system import ServerError, run
 from hamgr.drivers.self_electing.server import QUERY_S, STOP_S, SWITCHOVER_S, OnlineJoinServer
 from hamgr.drivers.self_electing.settings import DATABASE_USER
@@ -285,12 +284,13 @@ class MysqlServer(OnlineJoinServer):
     async def start(self) -> None:
         """Create the data directory if it is empty, and start the server read-only."""
         await self._initialize()
+        await self.launch(await run_blocking(self._prepare_start))
+
+    def _prepare_start(self) -> list[str]:
         self._check_persisted()
-        arguments = await run_blocking(lambda: options.arguments(self.settings, self.config))
         # The process that the lock file names may exist again after a reboot.
-        with suppress(FileNotFoundError):
-            (self.data / f"{self.settings.socket_path}.lock").unlink()
-        await self.launch(arguments)
+        (self.data / f"{self.settings.socket_path}.lock").unlink(missing_ok=True)
+        return options.arguments(self.settings, self.config)
 
     async def survey(self) -> Survey:
         """Compare the running server with the one that `start` would run."""
@@ -344,32 +344,29 @@ class MysqlServer(OnlineJoinServer):
     async def _initialize(self) -> None:
         """Create the database in a subdirectory first, so that a power failure does no harm."""
         new, complete = self.data / ".hamgr-new", self.data / ".hamgr-complete"
-        if not complete.exists():
-            if self.is_initialized():
+        if not await run_blocking(complete.exists):
+            if await run_blocking(self.is_initialized):
                 return
             script = self.data / ".hamgr-accounts"
             await run_blocking(lambda: shutil.rmtree(new, ignore_errors=True))
-            script.write_text(user_script(self.password))
-            # The plugins are not loaded, so their options are unknown.
-            loose = {
-                f"loose_{name.removeprefix('loose_')}": value
-                for name, value in self.settings.parameters.items()
-            }
+            await run_blocking(lambda: script.write_text(user_script(self.password)))
             try:
                 await run(
                     self.settings.program,
-                    *options.first_arguments(self.settings),
-                    *keys.arguments(loose),
+                    *await run_blocking(lambda: options.initialization(self.settings)),
                     "--initialize-insecure",
                     f"--datadir={new}",
                     f"--init-file={script}",
                 )
             finally:
-                script.unlink()
+                await run_blocking(script.unlink)
             # The server does not sync all of its files, such as the keys that it generates.
             await run_blocking(lambda: sync_tree(new))
-            new.rename(complete)
-            sync_directory(self.data)
+            await run_blocking(lambda: new.rename(complete))
+        await run_blocking(lambda: self._move_in(complete))
+
+    def _move_in(self, complete: Path) -> None:
+        sync_directory(self.data)
         for path in list(complete.iterdir()):
             path.rename(self.data / path.name)
         sync_directory(self.data)

@@ -9,6 +9,18 @@ from hamgr.model.types import SECOND
 from hamgr.options.constraints import Range
 from hamgr.options.values import Scalar, TimeSpan
 
+PLUGINS = ("--plugin_load_add=group_replication.so", "--plugin_load_add=mysql_clone.so")
+"""In a single list, a plugin that is already loaded would keep the next from being loaded."""
+STORAGE = (
+    "innodb_data_file_path",
+    "innodb_data_home_dir",
+    "innodb_directories",
+    "innodb_log_group_home_dir",
+    "innodb_page_size",
+    "innodb_undo_directory",
+    "lower_case_table_names",
+)
+"""The options that must stay as they were when the data was created."""
 MANAGED_OPTIONS = frozenset(
     {
         "datadir",

@@ -8,7 +8,6 @@ from pathlib import Path
 
 from psycopg.conninfo import make_conninfo
 
-from hamgr.drivers.adoption.survey import Essential, Obstacle, Survey
 from hamgr.drivers.postgresql.configuration import Configuration
 from hamgr.drivers.postgresql.layout import (
     MINIMAL_WAL,
@@ -20,6 +19,7 @@ from hamgr.drivers.postgresql.layout import (
 from hamgr.drivers.postgresql.session import Session
 from hamgr.drivers.postgresql.settings import MANAGED_PARAMETERS
 from hamgr.drivers.replicated.adoption import output
+from hamgr.drivers.replicated.survey import Essential, Obstacle, Survey
 from hamgr.drivers.replicated.system import ServerError
 
 _LOCKED_OUT = "clients could not connect"

@@ -10,7 +10,6 @@ from functools import partial
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.drivers.adoption.survey import Survey
 from hamgr.drivers.postgresql import (
     adoption,
     listeners,
@@ -43,6 +42,7 @@ from hamgr.drivers.postgresql.settings import replica_name
 from hamgr.drivers.replicated.disk_check import DiskCheck
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.runtime import exit_if_failed
+from hamgr.drivers.replicated.survey import Survey
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.replicated.unit_client import UnitClient
 from hamgr.files import sync_directory

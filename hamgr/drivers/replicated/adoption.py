@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Protocol
 
 from hamgr.adapters.net.port_owner import tcp_listeners
-from hamgr.drivers.adoption.survey import Obstacle, Survey, Verdict, judge
+from hamgr.drivers.replicated.survey import Obstacle, Survey, Verdict, judge
 from hamgr.drivers.replicated.system import ServerError, last_lines
 
 PROGRAM_TIMEOUT_S = 30
@@ -44,8 +44,11 @@ def examine(server: Adoptable, port: int) -> Verdict:
     return Verdict(tuple(obstacles))
 
 
-def output(*argv: str) -> str:
-    """Return the whole standard output of a program. Raises ServerError or OSError."""
+def output(*argv: str, error: str = "") -> str:
+    """Return the whole standard output of a program. Raises ServerError or OSError.
+
+    The program has also failed if its standard error contains the text `error`.
+    """
     name = Path(argv[0]).name
     try:
         result = subprocess.run(
@@ -59,6 +62,9 @@ def output(*argv: str) -> str:
         )
     except subprocess.TimeoutExpired:
         raise ServerError(f"{name} did not end in {PROGRAM_TIMEOUT_S} s") from None
+    for line in result.stderr.splitlines():
+        if error and error in line:
+            raise ServerError(f"{name} failed: {last_lines(line)}")
     if result.returncode:
         raise ServerError(f"{name} failed: {last_lines(result.stderr or result.stdout)}")
     return result.stdout

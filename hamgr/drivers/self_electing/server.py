@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import ClassVar
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.drivers.adoption.survey import Survey
 from hamgr.drivers.replicated.messages import Configure
+from hamgr.drivers.replicated.survey import Survey
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.replicated.unit_client import UnitClient, log_command
 from hamgr.drivers.self_electing.settings import KEPT_PREFIX, ServerSettings
@@ -178,12 +178,14 @@ class Server(ABC):
 
     async def exit_error(self) -> str:
         """Return why the server that this worker started has exited, or "" if it was meant to."""
-        if self._exit_error is None and not self.pid():
+        if self._exit_error is None and not await run_blocking(self.pid):
             lines = (await self._unit.journal()).splitlines()
             # The first errors have the cause. Later ones describe the abort.
             errors = [error for line in lines if (error := self.error_in(line))]
             cause = " / ".join(errors[:3] or lines[-3:])[:_CAUSE_MAX] or "no log is available"
-            self._exit_error = f"the server has exited: {cause} (see {log_command(self.config)})"
+            if self._exit_error is None:  # `stop` may have been called meanwhile.
+                see = log_command(self.config)
+                self._exit_error = f"the server has exited: {cause} (see {see})"
         return self._exit_error or ""
 
     @staticmethod
@@ -201,12 +203,19 @@ class Server(ABC):
         await self._unit.wait_for_start()
         self._exit_error = ""
         deadline, number = time.monotonic() + STOP_S, signal.SIGTERM
-        while pid := self.pid():
+        while pid := await run_blocking(self.pid):
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
-            while self.pid() == pid and time.monotonic() < deadline:  # noqa: ASYNC110
+            runs = partial(self._runs, pid)
+            while await run_blocking(runs) and time.monotonic() < deadline:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
             deadline, number = time.monotonic() + 1, signal.SIGKILL
+
+    def _runs(self, pid: int) -> bool:
+        # A server outside the unit can release its lock before it has closed its other files.
+        with suppress(OSError):
+            return self.pid() == pid or bool(Path(f"/proc/{pid}/cmdline").read_bytes())
+        return False
 
     def entries(self) -> list[Path]:
         """Return the contents of the data directory, except files that are not the database's."""

@@ -15,12 +15,12 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.drivers.adoption.survey import Verdict
 from hamgr.drivers.replicated.adoption import examine
 from hamgr.drivers.replicated.disk_check import DiskCheck
 from hamgr.drivers.replicated.messages import Configure, Operation, Status
 from hamgr.drivers.replicated.runtime import BaseRuntime, RuntimeHandler
 from hamgr.drivers.replicated.store import SlotFile
+from hamgr.drivers.replicated.survey import Verdict
 from hamgr.drivers.replicated.system import ServerError, change_user
 from hamgr.drivers.self_electing.evidence import Evidence
 from hamgr.drivers.self_electing.server import QUERY_S, Server
@@ -158,7 +158,8 @@ class Runtime(BaseRuntime[Report, Server]):
             return Result(True, ObservedState.STARTED)
         await self._until(lambda: self._is_observed or None)  # The score must precede the result.
         if run.action is ServiceAction.PROBE:
-            return Result(True, ObservedState.STARTED if server.pid() else ObservedState.STOPPED)
+            pid = await run_blocking(server.pid)
+            return Result(True, ObservedState.STARTED if pid else ObservedState.STOPPED)
         member.wanted = True
         self._publish()
         if run.action is ServiceAction.PROMOTE:
@@ -278,13 +279,14 @@ class Runtime(BaseRuntime[Report, Server]):
                 await self._until(lambda: is_due() or None)
             # A vendor's unit that starts a member's data at boot must not keep it from its group.
             verdict = Verdict()
-            if not await run_blocking(server.is_adopted):
+            member.is_adopted = await run_blocking(server.is_adopted)
+            if not member.is_adopted:
                 verdict = await run_blocking(partial(examine, server, server.settings.port))
             member.is_adoptable = not verdict.obstacles
             causes = (f"{each.message}; {each.remedy}" for each in verdict.obstacles)
             self._adoption_error = "hamgr has not started this server, and " + next(
                 (f"cannot restart it: {cause}" for cause in causes),
-                "restarts it in turn when all members work",
+                "restarts it when the other members are ready",
             )
             await self._wait(lambda: not is_due(), ADOPTION_CHECK_S)
 

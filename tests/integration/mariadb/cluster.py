@@ -1,17 +1,14 @@
 """An installed Galera cluster with a writing client on the VIP and on each node's address."""
 
-import os
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
 
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql.writer import by_former_primaries
 from tests.soak.mariadb import Mariadb
+from tests.support.databases.shared_cluster import SharedCluster
 
 
-class Galera(Mariadb):
+class Galera(SharedCluster, Mariadb):
     """Three members."""
 
     @property
@@ -19,9 +16,10 @@ class Galera(Mariadb):
         return self.nodes
 
     def install(self) -> None:
+        self.keep_journals()
         super().install()
         self.start_writers()
-        self.wait_replicating()
+        self.assert_recovered()
         founder = self.members[0].journal("-t", "mariadbd")
         assert "view_id(NON_PRIM" not in founder, "the joining members have split the cluster"
 
@@ -45,7 +43,7 @@ class Galera(Mariadb):
             states = [self.member(node).get("state") for node in self.members]
             return set(states) == {"primary", "streaming"}
 
-        wait_for(works, "all members to work", 400)
+        wait_for(works, "all members to work")
 
     def assert_nothing_lost(self, *nodes: Node) -> None:
         """Check that only one member wrote at a time, and that `nodes` get all commits."""
@@ -60,22 +58,19 @@ class Galera(Mariadb):
         """Wait until these members have compared their data, and none may bootstrap."""
         wait_for(lambda: all(self.summary(node).get("obstacle") for node in nodes), "the refusal")
 
-    @contextmanager
-    def recovering(self) -> Iterator[None]:
-        """End the block's faults afterwards. All members must then have all commits."""
-        try:
-            self.wait_replicating()
-            self.wait_written()
-            with self.single_holder():
-                yield
-                self.site.heal()
-                self.wait_replicating()
-                self.assert_nothing_lost(*self.members)
-        finally:
-            if target := os.environ.get("HAMGR_TEST_LOGS"):
-                for node in self.nodes:
-                    file = Path(target, f"{type(self).__name__}-{node}.log")
-                    file.write_text(node.journal("--all"))
+    def assert_recovered(self) -> None:
+        self.wait_replicating()
+        self.assert_nothing_lost(*self.members)
+        for node in self.members:
+            wait_for(lambda: self.galera(node, "cluster_weight") == "3", "all votes")  # noqa: B023
+
+    def change(self, old: str, new: str) -> str:
+        """Apply a replacement in the configuration. Raises LabError if it is refused."""
+        node, file = self.nodes[0], "/etc/hamgr/new.toml"
+        text = node.read("/etc/hamgr/hamgr.toml")
+        assert old in text, text
+        node.write(file, text.replace(old, new), 0o600)
+        return node.run(f"hamgr config apply {file} --overwrite --yes")
 
 
 class Arbitrated(Galera):
@@ -87,7 +82,3 @@ class Arbitrated(Galera):
 
     def configuration(self) -> str:
         return super().configuration().replace('"n2", "n3"]', '"n2"]')
-
-    def wait_replicating(self) -> None:
-        super().wait_replicating()
-        wait_for(lambda: self.galera(self.holder(), "cluster_size") == "3", "the arbitrator")

@@ -1,8 +1,9 @@
-"""Adopts a standalone server under Debian's unit. The other nodes have a new installation."""
+"""Adopts a standalone server under Debian's unit. The other nodes also run a server."""
 
 import pytest
 
-from tests.integration.install.nodes import CLIENT_ADDRESS, Node
+from tests.integration.install.nodes import CLIENT_ADDRESS, Node, wait_for
+from tests.soak.database import running
 from tests.soak.mariadb import Mariadb
 from tests.support.databases import adoption
 
@@ -29,20 +30,27 @@ class Standalone(adoption.Adopted, Mariadb):
             self.create_schema(owner)
             self.sql(owner, f"RENAME USER crm TO crm@'{host}'")
         self.sql(owner, "CREATE TABLE crm.old_engine ENGINE MyISAM SELECT 1 AS i")
+        self.sql(self.nodes[2], "CREATE DATABASE forgotten")
 
 
 @pytest.fixture(scope="module")
 def cluster():
-    with adoption.before_adoption(Standalone) as cluster:
+    with running(Standalone) as cluster:
         locking_out = f"{cluster.configuration()}parameters.skip_name_resolve = true\n"
         cluster.assert_refused(locking_out, "skip_name_resolve", "mask mariadb.service")
+        pids, stray = cluster.server_pids()[1], cluster.nodes[2]
         preview = adoption.adopt_behind_balancer(cluster, 3306)
         assert "innodb_flush_log_at_trx_commit" in preview and "crm.old_engine" in preview
         assert "max_allowed_packet" not in preview
+        wait_for(lambda: "standby" in cluster.member(stray).get("problem", ""), "the remedy")
+        stray.run(f"hamgr standby {stray} --yes; rm -r {cluster.data_volume}/*")
+        assert cluster.server_pids()[1] == pids, "the server stopped before it could serve again"
+        stray.run(f"hamgr resume {stray} --yes")
+        cluster.assert_recovered()
+        query = "SELECT i, @@max_allowed_packet >> 20 FROM crm.old_engine"
+        assert [cluster.sql(node, query) for node in cluster.nodes] == [[(1, 48)]] * 3
         yield cluster
 
 
 class TestAdoptedServer(adoption.AdoptedMembers):
-    def test_every_member_has_the_data_and_the_options(self, cluster: Standalone):
-        query = "SELECT i, @@max_allowed_packet >> 20 FROM crm.old_engine"
-        assert [cluster.sql(node, query) for node in cluster.nodes] == [[(1, 48)]] * 3
+    pass

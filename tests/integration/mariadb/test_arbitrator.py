@@ -20,6 +20,23 @@ def installed() -> Iterator[Arbitrated]:
         yield cluster
 
 
+@pytest.mark.sample("MariaDB", "driver:mariadb")
+def test_writer_loses_power(cluster: Arbitrated):
+    cluster.holder().power_off()
+    cluster.assert_nothing_lost()
+
+
+def test_standby_counts_the_vote_of_the_arbitrator(cluster: Arbitrated):
+    former, [other] = cluster.holder(), cluster.replicas()
+    other.run(f"hamgr standby {former} --yes")
+    try:
+        cluster.assert_nothing_lost()
+        assert other.attempt(f"hamgr standby {other} --yes").returncode
+        assert "crm/db" in cluster.nodes[2].attempt("hamgr node leave --check 2>&1").stdout
+    finally:
+        other.run(f"hamgr resume {former} --yes")
+
+
 def test_one_member_continues_and_is_the_only_one_that_may_restart(cluster: Arbitrated):
     former, [survivor], witness = cluster.holder(), cluster.replicas(), cluster.nodes[2]
     former.power_off()
@@ -43,6 +60,7 @@ def test_missing_arbitrator_is_reported(cluster: Arbitrated):
     try:
         wait_for(lambda: "galera-arbitrator-4" in witness.attempt("hamgr status").stdout, "status")
         assert "service_problem" in problem_codes(witness)
+        assert "galera-arbitrator-4" in witness.attempt("hamgr doctor").stdout
         cluster.wait_written()
     finally:
         witness.run("chmod +x /usr/bin/garbd; sync -f /usr")
@@ -72,3 +90,12 @@ def test_member_and_arbitrator_rejoin_after_a_rotation_of_the_cluster_key(cluste
             wait_for(lambda: not node.attempt(f"hamgr key {command}").returncode, command)  # noqa: B023
     cluster.wait_healthy()
     first.run(f"hamgr database restart crm --node {cluster.replicas()[0]} --yes")
+
+
+def test_witness_becomes_a_member_and_the_arbitrator_again(cluster: Arbitrated):
+    witness, two, three = cluster.nodes[2], '["n1", "n2"]', '["n1", "n2", "n3"]'
+    cluster.change(two, three)
+    wait_for(lambda: cluster.member(witness).get("state") == "streaming", "the third member")
+    assert not witness.processes("^garbd ")
+    cluster.change(three, two)
+    wait_for(lambda: not witness.processes(cluster.server_pattern), "its server to stop")

@@ -1,5 +1,7 @@
 """Failures and operations. The fixture checks that one member writes, and that nothing is lost."""
 
+import re
+import signal
 import socket
 import ssl
 import time
@@ -9,10 +11,13 @@ import pymysql
 import pytest
 
 from hamgr.lab import netns
+from hamgr.lab.spec import LabError
 from tests.integration.install.cluster import VIP
-from tests.integration.install.nodes import wait_for
+from tests.integration.install.images import ROOT
+from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mariadb.cluster import Galera
 from tests.soak import health
+from tests.soak.mariadb import BACKUPS
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -24,7 +29,6 @@ def client(cluster: Galera, address: str) -> "pymysql.Connection[pymysql.cursors
         )
 
 
-@pytest.mark.sample("MariaDB", "driver:mariadb")
 def test_writer_loses_power_and_rejoins_without_a_copy(cluster: Galera):
     former = cluster.holder()
     clones = cluster.clones(former)
@@ -72,6 +76,20 @@ def test_separated_writer_is_replaced_and_returns_read_only(cluster: Galera):
     cluster.assert_nothing_lost()
 
 
+def test_writer_that_hamgr_has_left_running_is_evicted(cluster: Galera):
+    former, drop_in = cluster.holder(), "/run/systemd/system/hamgr.service.d/broken.conf"
+    former.run(
+        rf"printf '[Service]\nRestart=no\nExecStopPost=\n' | install -Dm644 /dev/stdin {drop_in}; "
+        "systemctl daemon-reload"
+    )
+    try:
+        former.signal(former.processes("hamgr agent --config |MariadbHandler"), signal.SIGKILL)
+        cluster.holder(other_than=former)
+        cluster.assert_nothing_lost()
+    finally:
+        former.run(f"rm {drop_in}; systemctl daemon-reload; systemctl start hamgr")
+
+
 def test_member_gets_the_vip_only_with_all_commits(cluster: Galera):
     former, replicas = cluster.holder(), cluster.replicas()
     with ExitStack() as stack:
@@ -113,6 +131,7 @@ def test_switchover_needs_no_free_connection(cluster: Galera):
             for _ in range(200):
                 stack.enter_context(client(cluster, target.address))
         stack.enter_context(cluster.session(target))  # The one that is reserved for administrators
+        wait_for(lambda: cluster.member(target)["details"].get("warning"), "the report")
         former.run(f"hamgr switchover crm --to {target} --yes")
         assert cluster.holder() == target
 
@@ -127,6 +146,20 @@ def test_changed_settings_and_tables_are_restored(cluster: Galera):
     cluster.wait_healthy()
     cluster.start_writers()
     assert cluster.holder() == holder
+
+
+def test_setting_that_a_failover_would_change_is_reported(cluster: Galera):
+    replica = cluster.replicas()[0]
+    cluster.sql(replica, "SET GLOBAL sql_mode = 'ANSI'")
+    try:
+        wait_for(lambda: "sql_mode" in replica.attempt("hamgr status").stdout, "the report")
+    finally:
+        cluster.sql(replica, "SET GLOBAL sql_mode = DEFAULT")
+
+
+def test_parameter_that_would_prevent_the_next_start_is_refused(cluster: Galera):
+    with pytest.raises(LabError, match="innodb-buffer-pool-size"):
+        cluster.change("promotable =", 'parameters.innodb_buffer_pool_size = "1X"\npromotable =')
 
 
 def test_doctor_names_unsafe_tables_and_accounts(cluster: Galera):
@@ -163,3 +196,109 @@ def test_rolling_restart_restarts_every_server(cluster: Galera):
     for node in cluster.nodes:
         [(_, uptime)] = cluster.sql(node, "SHOW STATUS LIKE 'uptime'")
         assert int(uptime) <= time.monotonic() - began + 1
+
+
+def test_stopped_group_starts_again_without_a_copy(cluster: Galera):
+    holder, clones = cluster.holder(), cluster.site.each(cluster.clones)
+    holder.run("hamgr group stop crm --yes")
+    running = [node for node in cluster.nodes if node.processes(cluster.server_pattern)]
+    holder.run("hamgr group start crm --yes")
+    cluster.wait_replicating()
+    assert not running and cluster.site.each(cluster.clones) == clones
+
+
+def test_only_member_keeps_serving_when_the_first_joiner_fails(cluster: Galera):
+    holder, (joiner, other) = cluster.holder(), cluster.replicas()
+    pids = holder.processes(cluster.server_pattern)
+    try:
+        for node in (joiner, other):
+            holder.run(f"hamgr standby {node} --force --yes")
+        joiner.run(f"rm -r {cluster.data_volume}/*; hamgr resume {joiner} --yes")
+        wait_for(lambda: joiner.processes("^socat "), "the state transfer")
+        wait_for(lambda: cluster.galera(holder, "cluster_size") == "2", "the joiner")
+        joiner.signal(joiner.processes(cluster.server_pattern), signal.SIGKILL)
+        wait_for(lambda: cluster.member(joiner)["state"] == "streaming", "the next attempt")
+        assert holder.processes(cluster.server_pattern) == pids
+    finally:
+        holder.run(f"hamgr resume {other} --yes")
+
+
+def wait_errant(cluster: Galera, node: Node) -> None:
+    wait_for(lambda: "database reinit" in cluster.member(node).get("problem", ""), "the refusal")
+
+
+def test_restart_waits_for_the_last_component_and_for_no_other_member(cluster: Galera):
+    writer, (replica, early) = cluster.holder(), cluster.replicas()
+    early.power_off()
+    cluster.wait_written()
+    cluster.site.power_off()
+    cluster.site.each(Node.power_on, [early, replica])
+    cluster.wait_for_operator(early, replica)
+    assert not any(node.has_address(VIP) for node in cluster.nodes)
+    early.power_off()
+    writer.power_on()
+    cluster.assert_nothing_lost()
+
+
+def test_member_with_given_up_commits_keeps_them_and_stays_outside(cluster: Galera):
+    writer, replicas = cluster.holder(), cluster.replicas()
+    cluster.stop_writers()
+    for node in replicas:
+        node.run("systemctl stop hamgr")
+    wait_for(lambda: cluster.galera(writer, "cluster_size") == "1", "the replicas to leave")
+    cluster.sql(writer, "INSERT INTO crm.ledger VALUES ('given up', 1)")
+    end = int(cluster.galera(writer, "last_committed"))
+    writer.power_off()
+    cluster.site.each(lambda node: node.run("systemctl start hamgr"), replicas)
+    cluster.wait_for_operator(*replicas)
+    newest = cluster.summary(replicas[0])["newest"]
+    replicas[0].run(f"hamgr database accept-loss crm {newest} --yes")
+    cluster.start_writers()
+    # Galera alone would admit the former writer once the cluster has passed its position.
+    cluster.sql(cluster.holder(), *["UPDATE hamgr.heartbeat SET beats = beats + 1"] * end)
+    writer.power_on()
+    wait_errant(cluster, writer)
+    assert cluster.rows(writer, "given up", 0) == {1}
+    writer.run("mariadb-dump --databases crm hamgr")
+    writer.run(f"hamgr database reinit crm {writer} --yes")
+    assert not cluster.rows(writer, "given up", 0)
+    assert any(writer.file(cluster.data_volume).glob(".hamgr-kept-*/crm/ledger.ibd"))
+
+
+def test_changes_of_a_standalone_server_are_noticed_and_a_copy_survives_power_cuts(cluster: Galera):
+    node = cluster.replicas()[0]
+    node.run("systemctl stop hamgr; systemctl unmask mariadb; systemctl start mariadb")
+    cluster.sql(node, "INSERT INTO crm.ledger VALUES ('standalone', 1)")
+    node.run("systemctl mask --now mariadb; sync -f /etc; systemctl start hamgr")
+    wait_errant(cluster, node)
+    node.attempt(f"hamgr database reinit crm {node} --yes --timeout 1")
+    wait_for(lambda: " MB" in cluster.member(node)["problem"], "the progress of the copy")
+    node.flush()
+    node.power_off()
+    node.power_on()
+    cluster.wait_replicating()
+    clones = cluster.clones(node)
+    node.power_off()
+    node.power_on()
+    cluster.wait_replicating()
+    assert cluster.clones(node) == clones
+
+
+def test_backup_of_the_example_is_restored_as_the_manual_says(cluster: Galera):
+    holder, commits = cluster.holder(), cluster.writers[0].commits()
+    holder.run("hamgr job run crm/backup")
+    cluster.stop_writers()
+    cluster.sql(holder, "DROP TABLE crm.ledger")
+    page = (ROOT / "docs/reference/drivers/mariadb.md").read_text()
+    section = page.partition("### Restore a backup")[2].partition("\n## ")[0]
+    clear, restore, start, accept = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
+    backup = max(holder.file(BACKUPS).iterdir()).name
+    cluster.site.each(lambda node: node.run(clear))
+    holder.run(restore.replace("backup-TIME", backup))
+    cluster.site.each(lambda node: node.run(start))
+    wait_for(lambda: cluster.summary(holder).get("all_compared"), "the request for a decision")
+    assert cluster.summary(holder)["newest"] == holder.name
+    holder.run(f"{accept.strip().replace('n1', holder.name)} --yes")
+    cluster.start_writers()
+    cluster.wait_replicating()
+    assert not any(cluster.missing(node, commits) for node in cluster.nodes)

@@ -7,7 +7,7 @@ import pytest
 
 from tests.integration.drills.crm_site import PACKAGES
 from tests.integration.install.nodes import Node, wait_for
-from tests.soak.database import example
+from tests.soak.database import example, running
 from tests.soak.self_electing import Mongodb
 from tests.support.databases import adoption
 from tests.support.databases.product import PASSWORD
@@ -85,10 +85,11 @@ class VendorMongodb(adoption.Adopted, Mongodb):
 
 @pytest.fixture(scope="module")
 def cluster():
-    with adoption.before_adoption(VendorMongodb) as cluster:
+    with running(VendorMongodb) as cluster:
         incomplete = cluster.configuration().replace(CONFIG_FILE, "").replace(KEY_SECRET, "")
         cluster.assert_refused(incomplete, "directoryPerDB", "mongod.key", "disable mongod.service")
         assert "systemLog.path" in adoption.adopt_behind_balancer(cluster, cluster.product.port)
+        cluster.assert_recovered()
         yield cluster
 
 

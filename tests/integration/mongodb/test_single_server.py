@@ -44,6 +44,8 @@ def test_adopts_standalone_data_and_refuses_another_replica_set(machine: Machine
         await machine.wait(insert)
         async with machine.running():
             await machine.act("monitor")
+            await machine.wait(lambda: machine.statuses and "n2" in machine.problem)
+            server.terminate()  # hamgr leaves it running, because it could not serve again.
             await machine.wait(lambda: machine.statuses and machine.statuses[-1].summary.obstacle)
             with pytest.raises(Mongodb.errors):
                 insert()  # No replica set can reach the data either.

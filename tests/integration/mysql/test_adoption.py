@@ -9,7 +9,7 @@ import pytest
 from hamgr.drivers.mysql.settings import arguments
 from tests.integration.drills.crm_site import PACKAGES
 from tests.integration.install.nodes import CLIENT_ADDRESS, Node, wait_for
-from tests.soak.database import example
+from tests.soak.database import example, running
 from tests.soak.self_electing import Mysql
 from tests.support.databases import adoption
 from tests.support.databases.mysql import as_root
@@ -100,10 +100,11 @@ class VendorMysql(adoption.Adopted, Mysql):
 
 @pytest.fixture(scope="module")
 def cluster():
-    with adoption.before_adoption(VendorMysql) as cluster:
+    with running(VendorMysql) as cluster:
         without_file = cluster.configuration().replace(CONFIG_FILE, "")
         cluster.assert_refused(without_file, "skip_name_resolve", "mask mysql.service")
         assert "server_id" in adoption.adopt_behind_balancer(cluster, cluster.product.port)
+        cluster.assert_recovered()
         yield cluster
 
 

@@ -67,6 +67,8 @@ def test_adopts_a_running_standalone_server_once_the_missing_member_is_given_up(
         await machine.wait(lambda: as_root(machine.data, "CREATE DATABASE old", "SELECT 1"))
         async with machine.running():
             await machine.act("monitor")
+            await machine.wait(lambda: machine.statuses and "n2" in machine.problem)
+            server.terminate()  # hamgr leaves it running, because it could not serve again.
             await machine.wait(lambda: machine.statuses and machine.statuses[-1].summary.obstacle)
             assert as_root(machine.data, "SELECT @@super_read_only") == [(1,)]
             assert not await machine.worker.call(Operate(Operation.ACCEPT_LOSS, "n1"), str, 30)
@@ -108,6 +110,11 @@ def test_adopted_member_is_restarted_with_its_own_options_and_can_be_cloned(mach
             await machine.insert(2)
             assert machine.rows() == {1, 2} and as_root(machine.data, kept) == before
             assert as_root(machine.data, "SELECT @@clone_valid_donor_list")
+
+            await machine.act("stop")
+            subprocess.run(["find", machine.data, "-mindepth", "1", "-delete"], check=True)  # noqa: ASYNC221
+            await machine.act("start")
+            await machine.wait(lambda: as_root(machine.data, "SELECT @@gtid_executed") == [("",)])
 
     kept = "SELECT @@log_bin_basename, @@relay_log_basename, @@skip_name_resolve"
     machine.data.rmdir()

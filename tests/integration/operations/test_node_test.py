@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
 from hamgr.daemon.config_programs import run_test
-from hamgr.daemon.config_test import _run_as
+from hamgr.daemon.config_test import Findings, _run_as
 from hamgr.drivers import registry
 from tests.support.databases.mongodb import Mongodb
 from tests.support.databases.mysql import Mysql
@@ -46,10 +46,10 @@ def errors(keys: str, directory: Path, **former: object) -> str:
     driver = registry.load(service.driver)
     old = replace(service.settings, **former) if former else None
 
-    def test() -> Iterator[str]:
-        return map(str, driver.test_settings(service, old, directory / "0"))
+    def test() -> Findings:
+        return Findings([*map(str, driver.test_settings(service, old, directory / "0"))])
 
-    return "".join(_run_as(driver.test_user(service.settings), test))
+    return "".join(_run_as(driver.test_user(service.settings), test).errors)
 
 
 @pytest.mark.parametrize(
@@ -115,6 +115,16 @@ def test_self_electing(
     assert not any(directory.iterdir())
 
 
+@pytest.mark.parametrize("option", ["directoryPerDB", "nonsense"])
+def test_mongodb_config_file(directory: Path, option: str) -> None:
+    (file := directory / "mongod.conf").write_text(f"storage: {{{option}: true}}")
+    service = (
+        f'driver = "mongodb"\nprogram = "{Mongodb().program}"\nuser = "postgres"\n'
+        f'promotable = true\nsecrets.password = "/password"\nconfig_file = "{file}"'
+    )
+    assert bool(errors(service, directory, config_file="")) == (option == "nonsense")
+
+
 @pytest.mark.parametrize("driver", ["haproxy", "nginx"])
 def test_proxy_whose_port_is_in_use_and_whose_address_is_elsewhere(
     directory: Path, driver: str
@@ -129,6 +139,6 @@ def test_proxy_whose_port_is_in_use_and_whose_address_is_elsewhere(
 def test_only_new_problems_count(directory: Path) -> None:
     shutil.chown(directory, "root")
     old = f'{BASE}start = "/opt/missing"\nstop = "/bin/true"\n'
-    [error] = asyncio.run(run_test(directory, "n1", old, old.replace("/bin/true", "/opt/typo")))
+    [error], _ = asyncio.run(run_test(directory, "n1", old, old.replace("/bin/true", "/opt/typo")))
     assert "/opt/typo" in error
     assert not any(directory.iterdir())

@@ -8,6 +8,7 @@ import pytest
 from tests.bench.crm import patroni
 from tests.integration.install import guide
 from tests.integration.install.nodes import Node
+from tests.soak.database import running
 from tests.soak.postgresql import Postgresql
 from tests.support.databases import adoption
 
@@ -103,7 +104,7 @@ class PatroniCluster(adoption.Adopted, Postgresql):
 
 
 def test_debians_server_is_adopted_once_no_client_would_be_locked_out():
-    with adoption.before_adoption(DebianServer) as cluster:
+    with running(DebianServer) as cluster:
         lines = cluster.configuration().splitlines(keepends=True)
         wrong = "".join(line for line in lines if not line.startswith("pg_hba")) + "port = 5433\n"
         cluster.assert_refused(wrong, "pg_hba", "5433")
@@ -114,7 +115,7 @@ def test_debians_server_is_adopted_once_no_client_would_be_locked_out():
 
 
 def test_patroni_is_taken_over_and_gets_the_database_back():
-    with adoption.before_adoption(PatroniCluster) as cluster:
+    with running(PatroniCluster) as cluster:
         first = cluster.nodes[0]
         cluster.follow("1. Describe the database")
         cluster.assert_refused("", "patroni.service")

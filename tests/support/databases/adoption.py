@@ -1,23 +1,20 @@
 """Adopts servers that run under their vendor's unit on installed nodes, and judges from clients."""
 
-import os
 import signal
 import subprocess
 import time
 from abc import abstractmethod
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 import pytest
 
 from tests.integration.install.cluster import NODES, install_package, problem_codes
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql.writer import Writer
-from tests.soak.database import Database, running
-
-A = TypeVar("A", bound="Adopted")
+from tests.support.databases.shared_cluster import SharedCluster
 
 FILE = "/etc/hamgr/hamgr.toml"
 BALANCED = "10.0.0.101:5000"
@@ -35,7 +32,7 @@ backends = {{ group = "crm", port = {port}, role = "primary" }}
 _OTHER_GROUP = '[group.other]\nnodes = ["n1", "n2", "n3"]\nvips = ["10.0.0.102/24"]\n'
 
 
-class Adopted(Database):
+class Adopted(SharedCluster):
     """A cluster without a database service, beside a database whose primary is n1."""
 
     vendor_unit: ClassVar[str]
@@ -45,6 +42,7 @@ class Adopted(Database):
         """Start the database, with the writers' account and table."""
 
     def install(self) -> None:
+        self.keep_journals()
         self.site.each(install_package)
         self.site.each(self.prepare)
         self.create(NODES + _OTHER_GROUP)
@@ -81,7 +79,7 @@ class Adopted(Database):
                     return self.member(node).get("state") in ("primary", "streaming")
             return False
 
-        wait_for(lambda: all(map(works, self.nodes)), "all members to work in their units", 600)
+        wait_for(lambda: all(map(works, self.nodes)), "all members to work in their units", 300)
 
     def wait_written(self) -> None:
         """Wait for a new commit of each client."""
@@ -97,25 +95,16 @@ class Adopted(Database):
         commits = [c for client in self.clients for writer in client for c in writer.commits()]
         assert not self.missing(primary or self.holder(), commits)
 
+    def assert_recovered(self) -> None:
+        self.wait_replicating()
+        self.assert_nothing_lost()
+
     def assert_survives_power_cut(self) -> None:
         """Cut the power of all nodes. The unchanged clients must then work, and miss nothing."""
         self.site.power_off()
         self.site.heal()
-        self.wait_replicating()
-        self.assert_nothing_lost()
+        self.assert_recovered()
         self.wait_healthy()
-
-
-@contextmanager
-def before_adoption(kind: type[A]) -> Iterator[A]:
-    """Yield the cluster, and save its journals in $HAMGR_TEST_LOGS if that is set."""
-    with running(kind) as cluster:
-        try:
-            yield cluster
-        finally:
-            if target := os.environ.get("HAMGR_TEST_LOGS"):
-                for node in cluster.nodes:
-                    Path(target, f"{kind.__name__}-{node}.log").write_text(node.journal("--all"))
 
 
 def succeeds(node: Node, script: str) -> None:
@@ -124,29 +113,24 @@ def succeeds(node: Node, script: str) -> None:
 
 
 def adopt_behind_balancer(cluster: Adopted, port: int) -> str:
-    """Adopt a self-electing database, add a client of its balancer, and return the preview."""
+    """Apply the configuration, add a client of its balancer, and return the preview."""
     unit = cluster.vendor_unit
     cluster.site.each(lambda node: node.run(f"systemctl disable {unit}; systemctl mask {unit}"))
     cluster.site.each(Node.flush)
     result = cluster.apply(cluster.configuration() + BALANCER.format(port=port))
     assert not result.returncode, result.stdout
     cluster.clients.append([cluster.write(BALANCED, 5)])
-    cluster.wait_replicating()
-    cluster.assert_nothing_lost()
     return result.stdout
 
 
 @pytest.mark.timeout(1800)
 class AdoptedMembers:
-    """Subclasses provide the fixture `cluster`, after `adopt_behind_balancer`."""
+    """Subclasses provide the fixture `cluster`, an adopted database behind a balancer."""
 
     @pytest.fixture(autouse=True)
     def _recovers(self, cluster: Adopted) -> Iterator[None]:
-        with cluster.single_holder():
+        with cluster.recovering():
             yield
-            cluster.site.heal()
-            cluster.wait_replicating()
-            cluster.assert_nothing_lost()
 
     def test_primary_with_a_hung_disk_is_replaced(self, cluster: Adopted) -> None:
         former = cluster.holder()
@@ -158,6 +142,15 @@ class AdoptedMembers:
         former = cluster.holder()
         former.signal(former.processes(cluster.server_pattern), signal.SIGSTOP)
         cluster.holder(other_than=former)
+        cluster.assert_nothing_lost()
+
+    def test_emptied_primary_is_replaced_and_cloned(self, cluster: Adopted) -> None:
+        former = cluster.holder()
+        former.power_off()
+        subprocess.run(
+            ["find", former.file(cluster.data_volume), "-mindepth", "1", "-delete"], check=True
+        )
+        former.power_on()
         cluster.assert_nothing_lost()
 
     def test_restored_majority_accepts_no_write_on_any_address(self, cluster: Adopted) -> None:

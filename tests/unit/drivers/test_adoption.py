@@ -6,16 +6,17 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamgr.drivers.adoption.survey import Essential, Survey, Verdict, judge
 from hamgr.drivers.replicated.adoption import examine, unit_obstacles
+from hamgr.drivers.replicated.survey import Essential, Survey, Verdict, judge
 
 
 def test_only_an_essential_difference_refuses_and_no_secret_is_shown():
     running = {"port": "1", "cache": "2", "same": "3", "keyFilePassword": "hidden"}
+    running |= dict.fromkeys(("file_key_management_filekey", "vault_token"), "hidden")
     rules = dict.fromkeys(("port", "same"), Essential("port", "", ""))
     verdict = judge(Survey(running, {"port": "4", "cache": "5", "same": "3"}, rules))
     assert [obstacle.key for obstacle in verdict.obstacles] == ["port"]
-    assert len(verdict.changes) == 2 and "hidden" not in repr(verdict)
+    assert len(verdict.changes) == 4 and "hidden" not in repr(verdict)
 
 
 @pytest.mark.parametrize(

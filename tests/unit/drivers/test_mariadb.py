@@ -20,6 +20,8 @@ EXAMPLE = (Path(__file__).parents[3] / "etc/examples/mariadb.toml").read_text()
         "parameters.wsrep_new_cluster = true",
         'provider_options."pc.ignore_sb" = true',
         'provider_options."gcache.size" = "1G;pc.bootstrap=1"',
+        'provider_options."gcache.sise" = "1G"',
+        "parameters.event_scheduler = true",
         "group_port = 3305",
         'suspect_timeout = "10ms"',
         'socket = "mysqld.sock"',

@@ -15,7 +15,7 @@ def summary(states: str, **fields: Any) -> Summary:
     """Describe the members a, b and c. "s" streams outside the sync set, and "-" is down."""
     members = tuple(
         MemberSummary(node=n, state=STATES.get(s), in_sync_set=s != "s", is_candidate=s != "s")
-        for n, s in zip("abc", states, strict=True)
+        for n, s in zip("abc", states, strict=False)
     )
     return Summary(members=members, **fields)
 
@@ -30,6 +30,9 @@ def summary(states: str, **fields: Any) -> Summary:
         (summary("PS-"), "", ""),
         (summary("PSS", self_electing=True), "", ""),
         (summary("PSC", self_electing=True), "", "ab"),
+        (summary("PS", self_electing=True, arbitrator="c", has_arbitrator=True), "", ""),
+        (summary("P-", self_electing=True, arbitrator="c", has_arbitrator=True), "", "a"),
+        (summary("PS", self_electing=True, arbitrator="c"), "", "ab"),
     ],
 )
 def test_standby_must_not_stop_the_commits(database: Summary, standby: str, refused: str) -> None:

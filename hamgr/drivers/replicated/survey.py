@@ -4,7 +4,9 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-_SECRET = re.compile(r"password$|passphrase|secret|conninfo|sst_auth|_pwd$|command$", re.IGNORECASE)
+_SECRET = re.compile(
+    r"password$|passphrase|secret|conninfo|sst_auth|(_pwd|command|filekey|token)$", re.IGNORECASE
+)
 """Settings whose values may contain a password."""
 _VALUE_MAX = 120
 
