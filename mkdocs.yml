@@ -72,6 +72,7 @@ nav:
           - reference/drivers/ocf.md
           - reference/drivers/postgresql.md
           - reference/drivers/mariadb.md
+          - reference/drivers/pgbouncer.md
           - reference/drivers/mysql.md
           - reference/drivers/mongodb.md
           - reference/drivers/balancers.md

@@ -14,7 +14,7 @@ from msgspec import Struct, structs
 
 from hamgr.config.local_files import check_commands, check_service_secrets
 from hamgr.config.schema import Config, Constraint, Vip
-from hamgr.config.specs import complete_group_spec, device_spec, server_nodes
+from hamgr.config.specs import device_spec, group_specs, server_nodes
 from hamgr.config.validate import check, check_files, check_secrets
 from hamgr.config.validate_checks import check_health_check_files
 from hamgr.drivers.settings import PlaceholderSettings
@@ -316,7 +316,7 @@ def cluster_spec(config: Config) -> ClusterSpec:
             )
             for name, node in config.node.items()
         ),
-        groups=tuple(complete_group_spec(name, config) for name in config.group),
+        groups=group_specs(config),
         devices=tuple(device_spec(name, fence) for name, fence in config.fence.items()),
         fences_per_hour=config.fencing.max_per_hour,
         priority_delay=int(config.fencing.priority_delay),

@@ -98,13 +98,13 @@ def _targets(config: Config) -> Iterator[Target]:
             yield Target(kind=ProbeKind.ARP, group=name, host=host)
             yield Target(kind=ProbeKind.PING, group=name, host=host)
             ports = {
-                each.port: each.is_balancer for each in offers if _listens_on(each, vip.address.ip)
+                each.port: each.is_balancer for each in offers if listens_on(each, vip.address.ip)
             }
             for port, is_proxy in ports.items():
                 yield Target(
                     kind=ProbeKind.PORT, group=name, host=host, port=port, must_accept=is_proxy
                 )
-        if not any(_uses_vips_of(config, name, other) for other in config.group):
+        if not any(uses_vips_of(config, name, other) for other in config.group):
             yield from _node_ports(config, name)
         if check := config.check.get(group.end_to_end_check):
             yield Target(
@@ -139,7 +139,7 @@ def _node_ports(config: Config, name: GroupName) -> Iterator[Target]:
     group = config.group[name]
     for offer, node in product(map(_offer, group.service), group.nodes):
         usable = (each for each in config.node[node].addresses if not each.is_link_local)
-        if host := next((str(each) for each in usable if _listens_on(offer, each)), ""):
+        if host := next((str(each) for each in usable if listens_on(offer, each)), ""):
             yield Target(
                 kind=ProbeKind.PORT,
                 group=name,
@@ -152,11 +152,11 @@ def _node_ports(config: Config, name: GroupName) -> Iterator[Target]:
 
 def _offers_at_vips(config: Config, name: GroupName) -> Iterator[Offer]:
     for other, group in config.group.items():
-        if _uses_vips_of(config, other, name):
+        if uses_vips_of(config, other, name):
             yield from map(_offer, group.service)
 
 
-def _uses_vips_of(config: Config, name: GroupName, owner: GroupName) -> bool:
+def uses_vips_of(config: Config, name: GroupName, owner: GroupName) -> bool:
     """Return whether a group is the owner of VIPs, or has none and shares the owner's node."""
 
     def follows(first: GroupName, second: GroupName) -> bool:
@@ -168,7 +168,8 @@ def _uses_vips_of(config: Config, name: GroupName, owner: GroupName) -> bool:
     return bool(config.group[owner].vips) and (follows(name, owner) or follows(owner, name))
 
 
-def _listens_on(offer: Offer, host: Address) -> bool:
+def listens_on(offer: Offer, host: Address) -> bool:
+    """Return whether a service accepts connections at an address."""
     address = ip_address(offer.address)
     is_wildcard = address.is_unspecified and address.version >= host.version
     return bool(offer.port) and (is_wildcard or address == host)

@@ -6,6 +6,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from hamgr.checks.settings import Check, ChecksConfig
+from hamgr.config.quiescing import quiesce_timeouts, quiesced_groups
 from hamgr.config.schema import Config, Fence, Group, Service
 from hamgr.config.web import parse_listener
 from hamgr.drivers.settings import BackendGroup, DriversConfig, Monitor, ServiceConfig
@@ -27,6 +28,15 @@ def server_nodes(config: Config) -> tuple[NodeName, ...]:
         str(address): name for name, node in config.node.items() for address in node.addresses
     } | {name.lower(): name for name in config.node}
     return tuple(owners.get(server.host.lower(), "") for server in config.cluster.zookeeper)
+
+
+def group_specs(config: Config) -> tuple[GroupSpec, ...]:
+    """Return the engine's specifications of all groups."""
+    timeouts = quiesce_timeouts(config)
+    return tuple(
+        replace(complete_group_spec(name, config), quiesce_timeout=timeouts.get(name, 0))
+        for name in config.group
+    )
 
 
 def complete_group_spec(name: GroupName, config: Config) -> GroupSpec:
@@ -163,6 +173,7 @@ def service_config(
         monitor_checks=service.monitor_checks,
         ready_checks=service.ready_checks,
         backend_group=_backend_group(config, service),
+        quiesced_groups=quiesced_groups(config, name, service),
         path=path,
     )
 

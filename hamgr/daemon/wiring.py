@@ -156,6 +156,7 @@ class Adapters:
         self.watchdog = KernelWatchdog(startup.run_dir)
         self._configure_watchdog()
         self.drivers = create_drivers(startup, post, attributes)
+        self.drivers.quiescing.connect(self.transport.channel)
         launcher = Launcher(config.cluster.name, startup.run_dir / "job-runs")
         self.jobs = JobScheduler(startup.node, job_records, launcher, self.transport.channel)
         self.jobs.configure(job_configs(config))

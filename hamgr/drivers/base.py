@@ -38,6 +38,8 @@ from hamgr.drivers.settings import (
     JobConfig,
     Monitor,
     Offer,
+    QuiescedGroup,
+    QuiesceUse,
     ServiceConfig,
     ServiceKey,
     SettingsT,
@@ -260,6 +262,11 @@ class Driver(ABC, Generic[SettingsT]):
         return None
 
     @classmethod
+    def quiesce_use(cls, settings: SettingsT) -> QuiesceUse | None:
+        """Return for which planned moves hamgr calls `quiesce`, or None (rule 33.7)."""
+        return None
+
+    @classmethod
     def describe_change(cls, old: SettingsT, new: SettingsT) -> Iterable[str]:
         """Return sentences for `hamgr config diff` on when changed settings take effect."""
         if old != new:
@@ -374,6 +381,19 @@ class Driver(ABC, Generic[SettingsT]):
     async def operate(self, service: ServiceKey, operation: str, node: NodeName) -> str:
         """Execute an operation of `hamgr database` on a node. Return the refusal, or ""."""
         return f"the driver of {'/'.join(service)} does not manage a replicated database"
+
+    async def quiesce(
+        self, service: ServiceConfig[SettingsT], group: QuiescedGroup, within_s: float
+    ) -> str:
+        """Make new requests for a group wait, and give the running ones `within_s` to finish.
+
+        Return why some have not finished, or "". The driver must admit the clients again when the
+        group has moved, and by a deadline that works without the agent.
+        """
+        return ""
+
+    async def release(self, service: ServiceConfig[SettingsT], group: QuiescedGroup) -> None:
+        """Undo `quiesce`, because the group stays where it is."""
 
     def replay_scores(self) -> None:
         """Post the current scores again. Called when the agent has replaced its engine."""

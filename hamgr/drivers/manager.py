@@ -29,15 +29,17 @@ from hamgr.drivers.base import (
     internal_error,
 )
 from hamgr.drivers.draining import Draining
+from hamgr.drivers.quiescing import Quiescing
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import ACTIONS, DriversConfig, ServiceConfig, ServiceKey
 from hamgr.drivers.steps import ActionSteps, check_uses
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeChanged, Event, ServiceAnswered
 from hamgr.model.topology import ClusterTopology, single_node_topology
-from hamgr.model.types import GroupName, NodeName, ObservedState
+from hamgr.model.types import CLIENTS, GroupName, NodeName, ObservedState
 from hamgr.ports import CheckStatus, Post, ServiceDetails
-from hamgr.replication.summary import Summary
+from hamgr.replication.model import State
+from hamgr.replication.summary import OPERATION, MemberSummary, Summary
 
 log = logging.getLogger(__name__)
 
@@ -99,6 +101,12 @@ class DriverManager:
         self._secrets = ServiceSecrets()
         self.checks = CheckManager(config.cluster, node, post)
         self._draining = Draining(node, attributes, self._current_topology)
+        self.quiescing = Quiescing(
+            node,
+            self._current_topology,
+            lambda service: self._drivers.get(self._driver_of.get(service, "")),
+            post,
+        )
         self._steps = ActionSteps(
             self.checks, self._draining, self._run_driver, self._on_event, self._progressed_at
         )
@@ -148,6 +156,9 @@ class DriverManager:
 
     def run(self, effect: RunService) -> None:
         """Begin an action. Exactly one ServiceAnswered event follows."""
+        if effect.service == CLIENTS:
+            self.quiescing.run(effect)
+            return
         name = self._running[effect.run] = self._driver_of[effect.group, effect.service]
         if name in self._unusable:
             self._fail(effect, ActionResult(False, reason=str(self._unusable[name])))
@@ -172,6 +183,7 @@ class DriverManager:
     def cancel(self, run: int) -> None:
         """Abort an action if it is still in progress."""
         self._steps.cancel(run)
+        self.quiescing.cancel(run)
         name = self._running.get(run, "")
         if name in self._drivers:
             with _log_exception(name, "cancel an action"):
@@ -248,7 +260,17 @@ class DriverManager:
         driver = self._drivers.get(self._driver_of.get((group, service), ""))
         if driver is None:
             return f"group {group} has no service {service}"
-        return await driver.operate((group, service), operation, node)
+
+        def primary() -> list[MemberSummary]:
+            members = (self._summary((group, service)) or Summary()).members
+            return [each for each in members if (each.node, each.state) == (node, State.PRIMARY)]
+
+        begin = partial(driver.operate, (group, service), operation, node)
+        if operation == "restart" and primary():
+            return await self.quiescing.restart(
+                group, begin, lambda: all(OPERATION in each.details for each in primary())
+            )
+        return await begin()
 
     def control_groups(self, group: GroupName) -> tuple[str, ...]:
         """Return the control groups of a group's services, relative to the cgroup2 mount point."""
@@ -301,6 +323,7 @@ class DriverManager:
                 await self._drivers[name].close()
 
         self._secrets.close()
+        self.quiescing.close()
         await asyncio.gather(self._steps.close(), self.checks.close())
         await asyncio.gather(*map(close_driver, self._drivers))
         await self._attributes.close()
@@ -315,6 +338,7 @@ class DriverManager:
         self._services = {service.key: service for service in config.services}
         self._driver_of = {service.key: service.driver for service in config.services}
         self._draining.configure(config.services)
+        self.quiescing.configure(config.services)
         local = self._local_services()
         self.checks.configure(
             config.checks,

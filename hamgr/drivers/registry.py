@@ -34,6 +34,7 @@ BUILTIN = {
     "nginx": "hamgr.drivers.balancer.driver:NginxDriver",
     "aws-elb": "hamgr.drivers.balancer.driver:AwsDriver",
     "gcp-lb": "hamgr.drivers.balancer.driver:GcpDriver",
+    "pgbouncer": "hamgr.drivers.pgbouncer.driver:PgbouncerDriver",
 }
 """The drivers that ship with hamgr, as "module:class"."""
 PLACEHOLDER = "(placeholder)"

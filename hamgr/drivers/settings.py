@@ -78,6 +78,30 @@ class BackendGroup(Struct, frozen=True, kw_only=True):
     """Whether the cluster is too large for heartbeats between non-voters (rule 1.3)."""
 
 
+class QuiesceUse(NamedTuple):
+    """A service's declaration that it can hold back clients for a planned move (rule 33.7)."""
+
+    timeout: Duration
+    """The time that running requests get to finish."""
+    database_group: GroupName = ""
+    """The group behind a pooler. If empty, the service is a proxy at the VIPs of its `Offer`."""
+
+
+class QuiescedGroup(Struct, frozen=True, kw_only=True):
+    """A group whose clients pass through a proxy or pooler."""
+
+    name: GroupName
+    timeout: Duration
+    vips: tuple[str, ...]
+    is_pooled: bool = False
+    """The service is a pooler, and takes part on all of its nodes. Only then is the rest set."""
+    ports: tuple[tuple[str, int], ...] = ()
+    """The driver and the port of each database in the group."""
+    nodes: tuple[NodeName, ...] = ()
+    is_sparse: bool = False
+    """As in `BackendGroup`."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class ServiceConfig(Generic[SettingsT]):
     """The configuration of one service, as its driver sees it."""
@@ -109,6 +133,8 @@ class ServiceConfig(Generic[SettingsT]):
     """The names of the service's health checks. hamgr runs them, whatever the driver."""
     backend_group: BackendGroup | None = None
     """The group that the driver's `backend_use` names, if it exists."""
+    quiesced_groups: tuple[QuiescedGroup, ...] = ()
+    """The groups to which the driver's `quiesce_use` applies."""
     path: KeyPath = ()
     """Location of the service's table in the configuration file. Set only during validation."""
 

@@ -422,6 +422,9 @@ class GroupController:
                     request_for_strays(self._intents, group.name, plan, self._view, now)
             self._update_dampener(group, now)  # The group may have started or stopped.
             self._announce_changes(group, plan, now)
+        for group in groups:
+            if group.preparation.awaits_quiescing and self._may_quiesce(group):
+                effects += group.preparation.quiesce()
         effects += self._fence(now, own_stop_failed)
         effects += self._clear_failures(now)
         effects += self._restart_clones(now)
@@ -471,6 +474,15 @@ class GroupController:
         preparations = (self.groups[name].preparation for name in self._shutdown_orders)
         return any(each.is_running and not each.refusal for each in preparations)
 
+    def _may_quiesce(self, group: ManagedGroup) -> bool:
+        """Return whether a group's clients would not have to wait for another group (33.7)."""
+        if group.name in self._shutdown_orders:
+            others = [self.groups[name].preparation for name in self._shutdown_orders]
+            return not any(each.is_preparing_service and not each.refusal for each in others)
+        names = self._view.spec.colocated(group.local.spec)
+        others = [self.groups[name].preparation for name in names if name in self.groups]
+        return not any(each.is_preparing_service or each.refusal for each in others)
+
     def _preparation_order(
         self, group: ManagedGroup, plan: GroupPlan | None, now: Instant
     ) -> PreparationOrder | None:
@@ -488,7 +500,9 @@ class GroupController:
         recorded here. Other changes wait for the next regular heartbeat. Otherwise starting a
         thousand groups would send a thousand heartbeats.
         """
-        is_awaited_and_up = group.dependency_depth > 0 and group.local.is_up()
+        # Paused poolers wait for the group too.
+        is_awaited = group.dependency_depth > 0 or group.local.spec.quiesce_timeout > 0
+        is_awaited_and_up = is_awaited and group.local.is_up()
         current = (
             group.eligibility.is_eligible(now),
             is_awaited_and_up,

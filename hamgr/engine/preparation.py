@@ -10,8 +10,16 @@ from hamgr.model.effects import CancelService, Effect, Log, RunService
 from hamgr.model.events import ServiceAnswered
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import PreparationOrder
-from hamgr.model.spec import ServiceSpec
-from hamgr.model.types import NEVER, SECOND, Duration, Instant, NodeName, Readiness, ServiceAction
+from hamgr.model.types import (
+    CLIENTS,
+    NEVER,
+    SECOND,
+    Duration,
+    Instant,
+    NodeName,
+    Readiness,
+    ServiceAction,
+)
 
 RETRY_PAUSE: Duration = 30 * SECOND
 """The time between a result and the next attempt, if the move is still wanted (rule 33.4)."""
@@ -32,6 +40,8 @@ class Preparation:
         """The services on which this attempt has run `prepare`."""
         self._run: int | None = None
         self._is_ready = False
+        self.awaits_quiescing = False
+        """The services are prepared, and the controller has yet to call `quiesce`."""
 
     @property
     def readiness(self) -> Readiness:
@@ -44,8 +54,13 @@ class Preparation:
 
     @property
     def is_running(self) -> bool:
-        """Whether a `prepare` action is in progress."""
-        return self._run is not None
+        """Whether a `prepare` action is in progress or due."""
+        return self._run is not None or self.awaits_quiescing
+
+    @property
+    def is_preparing_service(self) -> bool:
+        """Whether the `prepare` action of a service is in progress."""
+        return self._run is not None and CLIENTS not in self._begun
 
     def act(self, order: PreparationOrder | None, now: Instant, is_standby: bool) -> list[Effect]:
         """Begin, continue or end the preparation. `order` is None if none is wanted."""
@@ -63,14 +78,26 @@ class Preparation:
             if service.prepare_timeout and service.name not in self._begun:
                 self._begun.append(service.name)
                 leaving = is_standby or order.revision == SHUTDOWN_REVISION
-                action = self._action(service, ServiceAction.PREPARE, leaving)
+                action = self._action(
+                    service.name, service.prepare_timeout, ServiceAction.PREPARE, leaving
+                )
                 self._run = action.run
                 log = self._log(Code.PREPARING(service=service.name, target=order.target))
                 return [*effects, log, action]
+        if self._local.spec.quiesce_timeout and CLIENTS not in self._begun:
+            self.awaits_quiescing, self.refusal = True, None
+            return effects
         self._is_ready, self.refusal = True, None
         if order.revision != SHUTDOWN_REVISION:
             self.wake = now + RETRY_PAUSE
         return effects
+
+    def quiesce(self) -> list[Effect]:
+        """Begin the last step, which holds back the group's clients (rule 33.7)."""
+        self._begun.append(CLIENTS)
+        action = self._action(CLIENTS, self._local.spec.quiesce_timeout, ServiceAction.PREPARE)
+        self._run, self.awaits_quiescing = action.run, False
+        return [self._log(Code.QUIESCING(target=action.target)), action]
 
     def answered(self, event: ServiceAnswered, now: Instant) -> list[Effect]:
         """Handle the result of an action. Results that are no longer awaited are ignored."""
@@ -85,25 +112,29 @@ class Preparation:
     def _end_attempt(self) -> list[Effect]:
         effects: list[Effect] = [] if self._run is None else [CancelService(run=self._run)]
         if self._local.is_up():
+            if CLIENTS in self._begun:
+                timeout = self._local.spec.quiesce_timeout
+                effects.append(self._action(CLIENTS, timeout, ServiceAction.UNPREPARE))
             effects += [
-                self._action(service, ServiceAction.UNPREPARE)
+                self._action(service.name, service.prepare_timeout, ServiceAction.UNPREPARE)
                 for service in self._local.spec.services
                 if service.name in self._begun
             ]
         self._begun, self._run, self._is_ready = [], None, False
+        self.awaits_quiescing = False
         return effects
 
     def _action(
-        self, service: ServiceSpec, action: ServiceAction, leaving: bool = False
+        self, service: str, timeout: Duration, action: ServiceAction, leaving: bool = False
     ) -> RunService:
         assert self.order is not None
         return RunService(
             run=self._next_id(),
             group=self._local.spec.name,
-            service=service.name,
+            service=service,
             action=action,
             epoch=self._local.epoch,
-            timeout=service.prepare_timeout,
+            timeout=timeout,
             origin=self._node,
             target=self.order.target,
             planned=True,

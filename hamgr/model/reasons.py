@@ -249,6 +249,7 @@ class Code(Enum):
     INELIGIBLE = "this node cannot run the group: {cause}", WARNING
     ELIGIBLE = "this node can run the group again"
     PREPARING = "preparing service {service} for a handover to {target}"
+    QUIESCING = "holding back the clients for a handover to {target}"
     UNPREPARED = "not ready for a quick handover: {detail}", WARNING
     STEPPING_DOWN = "giving up the group so that another node can take over: {cause}", WARNING
     WAITING_FOR_FENCING = "waiting for {peer} to be fenced before starting", WARNING

@@ -176,6 +176,8 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
     """The groups with which this group does not share a node."""
     start_after: tuple[GroupName, ...] = ()
     """The groups that must be up on some node before this group starts."""
+    quiesce_timeout: Duration = 0
+    """The limit for holding back the clients before a handover, or 0 if nothing can (rule 33.7)."""
 
     def may_suspend(self, service: ServiceSpec) -> bool:
         """Return whether a primary may be suspended when the lease expires (rule 32.1)."""
@@ -184,7 +186,9 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
     @property
     def prepare_timeout(self) -> Duration:
         """The longest preparation for a planned handover, or 0 if the group needs none."""
-        return 0 if self.clone else sum([service.prepare_timeout for service in self.services])
+        if self.clone:
+            return 0
+        return sum([service.prepare_timeout for service in self.services]) + self.quiesce_timeout
 
     def needs_confirmed_stop(self, service: ServiceSpec) -> bool:
         """Return whether an unknown state of a service keeps other nodes waiting (rule 31.2)."""

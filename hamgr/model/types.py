@@ -153,6 +153,8 @@ class ServiceAction(StrEnum):
 
 
 HANDOVER_ACTIONS = (ServiceAction.PREPARE, ServiceAction.UNPREPARE)
+CLIENTS = "(clients)"
+"""Replaces the service's name in the handover actions that concern a group's clients (33.7)."""
 
 
 class Readiness(IntEnum):

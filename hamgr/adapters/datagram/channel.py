@@ -32,6 +32,7 @@ class Topic(IntEnum):
     REPORT = 2
     OPERATION = 3
     COMPLAINT = 4
+    QUIESCE = 8
     JOB = 10
     ARCHIVE = 11
     BACKUP = 16

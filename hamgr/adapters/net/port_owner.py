@@ -2,13 +2,15 @@
 
 import contextlib
 import struct
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from itertools import islice, takewhile
 from pathlib import Path
 
 _PROC = Path("/proc")
 _LISTEN = "0A"
+_FINISHED = (_LISTEN, "05", "06", "07")
+"""Also FIN_WAIT2, TIME_WAIT and CLOSE, in which the peer has acknowledged all that was sent."""
 
 
 def describe_udp_owner(address: str, port: int) -> str:
@@ -31,6 +33,17 @@ def tcp_listeners(port: int, uid: int) -> Iterator[IPv4Address | IPv6Address]:
                 host, _, number = row[1].partition(":")
                 if (int(number, 16), int(row[7])) == (port, uid):
                     yield _address(host)
+
+
+def tcp_connections(ports: Container[int]) -> Iterator[str]:
+    """Yield the local address of each unfinished connection to these ports. Raises OSError."""
+    for table in ("tcp", "tcp6"):
+        with contextlib.suppress(FileNotFoundError), open(_PROC / "net" / table) as file:
+            for row in map(str.split, islice(file, 1, None)):
+                host, _, number = row[1].partition(":")
+                if row[3] not in _FINISHED and int(number, 16) in ports:
+                    address = _address(host)
+                    yield str(getattr(address, "ipv4_mapped", None) or address)
 
 
 def _address(host: str) -> IPv4Address | IPv6Address:

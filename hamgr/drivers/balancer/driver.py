@@ -9,6 +9,7 @@ import shutil
 import time
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from pkgutil import resolve_name
@@ -17,6 +18,7 @@ from typing import Any, ClassVar, TypeVar
 from msgspec import to_builtins
 
 from hamgr.adapters.process.capabilities import Capability
+from hamgr.adapters.process.nft import run_nft
 from hamgr.adapters.process.worker import (
     RequestFailedError,
     Worker,
@@ -25,7 +27,16 @@ from hamgr.adapters.process.worker import (
 )
 from hamgr.drivers import draining
 from hamgr.drivers.balancer import validate
-from hamgr.drivers.balancer.messages import OBSERVATION_TTL_S, POOL_FILE, Act, Report, Setup, Update
+from hamgr.drivers.balancer.connection_hold import ConnectionHold
+from hamgr.drivers.balancer.messages import (
+    OBSERVATION_TTL_S,
+    POOL_FILE,
+    Act,
+    Drain,
+    Report,
+    Setup,
+    Update,
+)
 from hamgr.drivers.balancer.pool import Observation, candidates, replica_lags
 from hamgr.drivers.balancer.provider import ProviderError
 from hamgr.drivers.balancer.settings import (
@@ -45,6 +56,8 @@ from hamgr.drivers.settings import (
     Diagnosis,
     Monitor,
     Offer,
+    QuiescedGroup,
+    QuiesceUse,
     ServiceConfig,
     ServiceKey,
 )
@@ -270,6 +283,10 @@ class ProxyDriver(BalancerDriver[ProxyT]):
             for other in services[:index]:
                 identity = cls.identity(other.settings)
                 is_same = identity is not None and identity == cls.identity(service.settings)
+                listeners = {other.settings.listen, other.settings.redirect_listen} - {""}
+                is_same |= bool(
+                    listeners & {service.settings.listen, service.settings.redirect_listen}
+                )
                 if is_same and {*other.nodes} & {*service.nodes}:
                     issues.error(
                         (*service.path, "listen" if service.settings.listen else cls.own_key),
@@ -301,7 +318,7 @@ class ProxyDriver(BalancerDriver[ProxyT]):
     @classmethod
     def capabilities(cls, settings: ProxyT) -> frozenset[Capability]:
         """Return CAP_NET_BIND_SERVICE for a privileged port."""
-        is_privileged = settings.listen and parse_endpoint(settings.listen)[1] < 1024
+        is_privileged = settings.listen and min(settings.ports) < 1024
         return frozenset({Capability.CAP_NET_BIND_SERVICE} if is_privileged else ())
 
     @classmethod
@@ -354,6 +371,51 @@ class ProxyDriver(BalancerDriver[ProxyT]):
         check = settings.health_check
         return check.fall * check.interval + check.timeout
 
+    @classmethod
+    def quiesce_use(cls, settings: ProxyT) -> QuiesceUse | None:
+        """Drain the VIPs of a generated configuration."""
+        with contextlib.suppress(ValueError):
+            if settings.ports and settings.vip_drain_time:
+                return QuiesceUse(settings.vip_drain_time)
+        return None
+
+    def __init__(self, context: DriverContext) -> None:
+        super().__init__(context)
+        self._holds: dict[str, ConnectionHold] = {}
+
+    async def quiesce(
+        self, service: ServiceConfig[ProxyT], group: QuiescedGroup, within_s: float
+    ) -> str:
+        """Delay new connections to the VIPs, and end the others. Raises OSError and WorkerError."""
+
+        def stays() -> bool:
+            instances = self.context.topology().instances(group.name) or ()
+            return any(
+                each.node == self.context.node and (each.up or each.epoch) for each in instances
+            )
+
+        await self._hold(service, group).begin(group.vips, service.settings.ports, within_s, stays)
+        request = Drain(self._update(service), group.vips, within_s)
+        if count := await self._link(service.key).worker.call(request, int, UPDATE_TIMEOUT_S):
+            return f"{count} of its connections outlasted vip_drain_timeout; consider raising it"
+        return ""
+
+    async def release(self, service: ServiceConfig[ProxyT], group: QuiescedGroup) -> None:
+        """Admit new connections to the VIPs."""
+        await self._hold(service, group).end()
+
+    async def close(self) -> None:
+        """End the workers. The kernel ends the holds."""
+        for hold in self._holds.values():
+            hold.abandon()
+        await super().close()
+
+    def _hold(self, service: ServiceConfig[ProxyT], group: QuiescedGroup) -> ConnectionHold:
+        name = " ".join((*service.key, group.name))
+        if name not in self._holds:
+            self._holds[name] = ConnectionHold(name, partial(run_nft, self.context.runner))
+        return self._holds[name]
+
 
 class HaproxyDriver(ProxyDriver[HaproxySettings]):
     """Runs HAProxy, or manages the servers of one backend in the user's HAProxy."""
@@ -378,6 +440,13 @@ class NginxDriver(ProxyDriver[NginxSettings]):
     immutable_keys = ("protocol", "upstream_file", "user")
     provider = "hamgr.drivers.balancer.nginx:Nginx"
     program, own_key = "nginx", "upstream_file"
+
+    @classmethod
+    def validate(cls, services: Sequence[ServiceConfig[NginxSettings]], issues: Issues) -> None:
+        """Also report what NGINX cannot do."""
+        super().validate(services, issues)
+        for service in services:
+            validate.check_nginx(service, issues)
 
     @classmethod
     def identity(cls, settings: NginxSettings) -> Hashable | None:

@@ -22,6 +22,7 @@ from hamgr.drivers.units.processes import members, send_signal
 from hamgr.model.types import MILLISECOND
 
 API_TIMEOUT_S = 10.0
+_CLOSING = "proc.hamgr_closing"
 _BALANCE: dict[str, tuple[str, ...]] = {
     Algorithm.LEAST_CONNECTIONS: ("balance leastconn",),
     Algorithm.IP_HASH: ("balance source", "hash-type consistent"),
@@ -54,7 +55,7 @@ class Haproxy(Proxy[HaproxySettings]):
             f"maxconn {settings.max_connections}",
             # Otherwise another HAProxy on the same port would get a share of the clients.
             "noreuseport",
-            "log /dev/log daemon notice",
+            f"log /dev/log daemon {'info' if settings.access_log else 'notice'}",
             f"stats socket {self._socket} mode 600 level admin expose-fd listeners",
         ]
         servers = (
@@ -62,16 +63,18 @@ class Haproxy(Proxy[HaproxySettings]):
             for each in pool
         )
         section = [*self._proxy_lines(), *settings.directives, *servers]
+        sections = {"global": header, f"listen {self._backend}": section}
+        if settings.redirect_port:
+            sections[f"frontend {self._backend}:redirect"] = list(self._redirect_lines())
         return "".join(
             f"{title}\n" + "".join(f"    {line}\n" for line in lines)
-            for title, lines in (("global", header), (f"listen {self._backend}", section))
+            for title, lines in sections.items()
         )
 
     def _proxy_lines(self) -> Iterator[str]:
         settings, check = self.settings, self.settings.health_check
         tls = f" ssl crt {self.certificate()} ssl-min-ver TLSv1.2" if settings.cert_file else ""
-        dual_stack = " v4v6" if settings.listen.startswith("[::]") else ""
-        yield f"bind {settings.listen}{dual_stack}{tls}"
+        yield f"{_bind(settings.listen)}{tls}"
         yield f"mode {settings.protocol}"
         yield from _BALANCE.get(settings.algorithm, ("balance roundrobin",))
         yield from ("log global", "retries 3", "option redispatch 1", "timeout connect 2s")
@@ -79,10 +82,44 @@ class Haproxy(Proxy[HaproxySettings]):
         yield f"timeout server {settings.idle_time // MILLISECOND}ms"
         yield f"timeout check {check.timeout // MILLISECOND}ms"
         if check.path:
-            yield from ("option httpchk", f"http-check send meth GET uri '{check.path}'")
+            host = f" ver HTTP/1.1 hdr Host {check.host}" if check.host else ""
+            yield from ("option httpchk", f"http-check send meth GET uri '{check.path}'{host}")
+        if settings.access_log:
+            request = " %HM %HPO %ST" if settings.is_http else ""
+            yield f"log-format '%ci{request} %B %si:%sp %{'Ta' if settings.is_http else 'Tt'}'"
         if settings.is_http:
             yield from ("timeout http-request 10s", "timeout tunnel 1h", "option forwardfor")
             yield f"http-request set-header X-Forwarded-Proto {'https' if tls else 'http'}"
+            yield from self._http_lines()
+
+    def _http_lines(self) -> Iterator[str]:
+        is_closing = f"{{ var({_CLOSING}) -m bool }} !{{ status 101 }}"
+        yield f"http-after-response set-header Connection close if {is_closing}"
+        if self.settings.retry_requests:
+            yield "retry-on conn-failure empty-response"
+            yield "http-request disable-l7-retry unless { method GET HEAD OPTIONS }"
+        if self.settings.sticky_sessions:
+            secure = " secure" if self.settings.cert_file else ""
+            # A dynamic value follows from the server's address, so all nodes agree on it.
+            yield f"cookie {self.cookie} insert indirect nocache httponly dynamic{secure}"
+            yield f"dynamic-cookie-key {self.cookie}"
+
+    def _redirect_lines(self) -> Iterator[str]:
+        yield _bind(self.settings.redirect_listen)
+        yield from (
+            "mode http",
+            "option httpclose",
+            "timeout client 10s",
+            "timeout http-request 10s",
+        )
+        yield rf"http-request replace-header Host '^(.*?)(:[0-9]+)?$' '\1{self.https_port()}'"
+        yield "http-request redirect scheme https code 308"
+
+    def set_closing(self, is_closing: bool) -> None:
+        """Choose whether responses have the header `Connection: close`."""
+        super().set_closing(True)  # The file tells the next worker to reset the variable.
+        self._command(f"set var {_CLOSING} bool({is_closing:d})")
+        super().set_closing(is_closing)
 
     def _server(self, backend: Backend) -> str:
         """Return a server's address and options.
@@ -146,6 +183,8 @@ class Haproxy(Proxy[HaproxySettings]):
             for backend in sorted(pool, key=lambda each: not each.is_active)
             for command in self._changes(backend, rows.get(_name(backend)), can_wait)
         ]
+        if commands and self.settings.sticky_sessions:
+            commands.append(f"enable dynamic-cookie backend {self._backend}")  # For new servers.
         errors = []
         for command in commands:
             answer = self._command(command)
@@ -220,6 +259,10 @@ class Haproxy(Proxy[HaproxySettings]):
         except OSError as error:
             cause = error.strerror or error
             raise ProviderError(f"HAProxy does not answer on {self._socket}: {cause}") from None
+
+
+def _bind(endpoint: str) -> str:
+    return f"bind {endpoint}{' v4v6' if endpoint.startswith('[::]') else ''}"
 
 
 def _is_up(row: Row | None) -> bool:

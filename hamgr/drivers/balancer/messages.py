@@ -47,6 +47,14 @@ class Act(Struct, frozen=True, tag=True):
     timeout_s: float
 
 
+class Drain(Struct, frozen=True, tag=True):
+    """Request: end the clients' connections to these VIPs. The result is how many did not end."""
+
+    update: Update
+    vips: tuple[str, ...]
+    within_s: float
+
+
 class Report(Struct, frozen=True):
     """Event: the state of the balancer has changed."""
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
 
+from hamgr.drivers.balancer import nginx_http
 from hamgr.drivers.balancer.messages import Setup
 from hamgr.drivers.balancer.pool import Backend, Pool
 from hamgr.drivers.balancer.provider import ProviderError, Traffic
@@ -46,14 +47,6 @@ _BALANCE: dict[str, str] = {
     # The directive ip_hash ignores the last byte, so it sends a whole subnet to one server.
     Algorithm.IP_HASH: "hash $remote_addr consistent",
 }
-_HTTP_LOCATION = (
-    "proxy_http_version 1.1",
-    "proxy_set_header Host $http_host",
-    "proxy_set_header Upgrade $http_upgrade",
-    "proxy_set_header Connection $hamgr_connection",
-    "proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for",
-    "proxy_set_header X-Forwarded-Proto $scheme",
-)
 
 
 class Nginx(Proxy[NginxSettings]):
@@ -144,6 +137,11 @@ class Nginx(Proxy[NginxSettings]):
             # Bodies are streamed, as in HAProxy, because the temporary directory is in memory.
             yield from ("proxy_request_buffering off;", "proxy_max_temp_file_size 0;")
             yield from ("client_max_body_size 0;", "server_tokens off;")
+            yield from ("proxy_buffering off;", "proxy_buffer_size 16k;", "proxy_buffers 8 16k;")
+            # The time permits three failed connections, but no repetition of a slow request.
+            retry_ms = min(7000, self.settings.idle_time // MILLISECOND)
+            yield f"proxy_next_upstream_timeout {retry_ms}ms;"
+            yield from self._redirect_lines()
             yield f"proxy_read_timeout {self.settings.idle_time // MILLISECOND}ms;"
         else:
             fields = "$upstream_addr|$status|$upstream_connect_time"
@@ -151,22 +149,37 @@ class Nginx(Proxy[NginxSettings]):
         yield from ("proxy_connect_timeout 2s;", "proxy_socket_keepalive on;")
         yield f"log_format hamgr '{fields}';"
         yield f"access_log {self._log.file} hamgr buffer=64k flush=500ms;"
+        if self.settings.access_log:
+            request, duration = "", "$session_time"
+            if self.settings.is_http:
+                request, duration = " $request_method $uri $status", "$request_time"
+            fields = f"$remote_addr{request} $bytes_sent $upstream_addr {duration}"
+            yield f"log_format journal '{fields}';"
+            yield "access_log syslog:server=unix:/dev/log,nohostname journal;"
+
+    def _redirect_lines(self) -> Iterator[str]:
+        if self.settings.redirect_port:
+            yield "server {"
+            yield f"    {_listen(self.settings.redirect_listen)};"
+            yield from ("    access_log off;", "    keepalive_timeout 0;")
+            yield f"    return 308 https://$host{self.https_port()}$request_uri;"
+            yield "}"
 
     def _server_lines(self) -> Iterator[str]:
         settings, name = self.settings, self.setup.name
-        dual_stack = " ipv6only=off" if settings.listen.startswith("[::]") else ""
-        yield f"listen {settings.listen}{dual_stack}{' ssl' if settings.cert_file else ''};"
+        yield f"{_listen(settings.listen)}{' ssl' if settings.cert_file else ''};"
         if settings.cert_file:
             file = self.certificate()
             yield from (f"ssl_certificate {file};", f"ssl_certificate_key {file};")
             yield "ssl_protocols TLSv1.2 TLSv1.3;"
-        yield from settings.directives
+        if settings.sticky_sessions:
+            name = "$hamgr_upstream"
+            yield "add_header Set-Cookie $hamgr_cookie always;"
         if settings.is_http:
-            yield "location / {"
-            yield from (f"    {line};" for line in (f"proxy_pass http://{name}", *_HTTP_LOCATION))
-            yield "}"
+            yield from nginx_http.locations(name, settings.directives, self.closing_file)
         else:
             yield f"proxy_pass {name};"
+        yield from settings.directives
 
     def _upstream(self, pool: Pool) -> str:
         settings, name = self.settings, self.setup.name
@@ -177,7 +190,13 @@ class Nginx(Proxy[NginxSettings]):
             lines.append(f"server {backend.endpoint}{weight} {state}")
         lines.append("keepalive 64" if settings.is_http else "")
         body = "".join(f"    {line};\n" for line in lines if line)
-        return f"# hamgr overwrites this file.\nupstream {name} {{\n{body}}}\n"
+        text = f"# hamgr overwrites this file.\nupstream {name} {{\n{body}}}\n"
+        if settings.listen and settings.is_http:
+            # The variables always exist, because the main configuration changes separately.
+            sticky = pool if settings.sticky_sessions else ()
+            routing = nginx_http.sticky_routing(name, sticky, self.cookie, bool(settings.cert_file))
+            text += "".join(f"{line}\n" for line in routing)
+        return text
 
     def test(self, file: Path) -> None:
         """Have NGINX validate a configuration."""
@@ -328,6 +347,10 @@ class _AccessLog:
                         seconds[endpoint] += count * float(duration)
         for endpoint, count in counts.items():
             self.totals[endpoint].response_time_ms = round(1000 * seconds[endpoint] / count, 1)
+
+
+def _listen(endpoint: str) -> str:
+    return f"listen {endpoint}{' ipv6only=off' if endpoint.startswith('[::]') else ''}"
 
 
 def _connections(uid: int) -> Counter[str]:

@@ -11,7 +11,9 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import ClassVar, NamedTuple, TypeVar
+from zlib import crc32
 
+from hamgr.adapters.net.port_owner import tcp_connections
 from hamgr.adapters.process.client import join_lines
 from hamgr.drivers.balancer.messages import Setup
 from hamgr.drivers.balancer.pool import Pool
@@ -25,6 +27,8 @@ from hamgr.files import write_file
 COMMAND_TIMEOUT_S = 20.0
 RETRY_S = 30.0
 """The time after which a rejected configuration is tried again. Its port may have become free."""
+LAST_REQUEST_S = 0.3
+"""How long a drain leaves idle connections open, so that busy clients are told to close theirs."""
 
 SettingsT = TypeVar("SettingsT", bound=ProxySettings)
 
@@ -55,6 +59,11 @@ class Proxy(Provider[SettingsT]):
         """Contains the running configuration without its backends."""
         self._rejection = ("", "", 0.0)
         """The last rejected configuration, the error, and the time of the next attempt."""
+        self.closing_file = self.directory / "closing"
+        """Exists while each response closes its connection."""
+        self._drains: list[Sequence[str]] = []
+        self.cookie = f"hamgr_{crc32(setup.name.encode()):08x}"
+        """The name of the cookie for sticky sessions. Browsers share cookies between ports."""
 
     @abstractmethod
     def render(self, pool: Pool) -> str:
@@ -115,6 +124,51 @@ class Proxy(Provider[SettingsT]):
         self.config_file.write_text(self.render(pool))
         self.test(self.config_file)
 
+    def set_closing(self, is_closing: bool) -> None:
+        """Choose whether responses have the header `Connection: close`."""
+        if is_closing:
+            self.closing_file.touch()
+        else:
+            self.closing_file.unlink(missing_ok=True)
+
+    def replace_processes(self, pool: Pool) -> None:
+        """Reload the proxy. Its old processes close each connection as soon as it is idle."""
+        self._install(pool, self.reload)
+
+    def drain(
+        self,
+        vips: Sequence[str],
+        within_s: float,
+        replace_processes: Callable[[], None],
+        is_cancelled: Callable[[], bool],
+    ) -> int:
+        """End the connections to VIPs that get no new ones. Return how many were still in use.
+
+        Closing an idle connection fails a request that is already on its way, so responses announce
+        the close first. This method runs beside the others, except in `replace_processes`.
+        """
+        ports, deadline = self.settings.ports, time.monotonic() + within_s
+
+        def is_done() -> bool:
+            return is_cancelled() or {*vips}.isdisjoint(tcp_connections(ports))
+
+        self._drains.append(vips)
+        try:
+            self.set_closing(True)
+            if wait_until(is_done, min(LAST_REQUEST_S, within_s)):
+                return 0
+            replace_processes()
+            if wait_until(is_done, max(deadline - time.monotonic(), LAST_REQUEST_S)):
+                return 0
+            remaining = list(tcp_connections(ports))
+            if {*remaining} <= {*vips}:
+                # After the move, nothing could tell these clients to stop waiting.
+                self.close_old_connections()
+                wait_until(is_done, LAST_REQUEST_S)
+            return sum(each in vips for each in remaining)
+        finally:
+            self._drains.remove(vips)
+
     def start(self, pool: Pool) -> None:
         """Generate and validate the configuration, and start the proxy."""
         if self.settings.listen:
@@ -123,6 +177,8 @@ class Proxy(Provider[SettingsT]):
 
     def configure(self, pool: Pool) -> None:
         """Reload the proxy if the settings or the certificate have changed."""
+        if not self._drains and self.closing_file.exists():
+            self.set_closing(False)
         if not self.settings.listen or (text := self.render(())) == read_text(self._loaded):
             return
         rejected, error, retry_at = self._rejection
@@ -170,6 +226,11 @@ class Proxy(Provider[SettingsT]):
         if copy.read_bytes() != content:
             copy.write_bytes(content)
         return copy
+
+    def https_port(self) -> str:
+        """Return what follows the host name in a redirection to `listen`."""
+        port = self.settings.ports[0]
+        return "" if port == 443 else f":{port}"
 
     def user(self) -> pwd.struct_passwd:
         """Return the user of the proxy's worker processes."""

@@ -14,7 +14,7 @@ from typing import Any
 from msgspec import MsgspecError, json
 from msgspec.structs import replace
 
-from hamgr.drivers.balancer.messages import OBSERVATION_TTL_S, POOL_FILE, Report, Update
+from hamgr.drivers.balancer.messages import OBSERVATION_TTL_S, POOL_FILE, Drain, Report, Update
 from hamgr.drivers.balancer.pool import (
     Backend,
     Desired,
@@ -31,6 +31,7 @@ from hamgr.drivers.balancer.provider import (
     Traffic,
 )
 from hamgr.drivers.balancer.request_errors import RequestErrors
+from hamgr.drivers.balancer.proxy import Proxy
 from hamgr.drivers.balancer.settings import HealthCheck, ProxySettings, Role
 from hamgr.drivers.balancer.weights import Weights
 from hamgr.model.types import SECOND, ObservedState
@@ -144,6 +145,19 @@ class Reconciler:
             except (ProviderError, OSError) as error:
                 problems.append(f"the former settings remain in use: {error}")
             self._report_problems(problems)
+
+    def drain(self, request: Drain, cancelled: threading.Event) -> int:
+        """Perform `Proxy.drain`. The backends continue to follow the cluster meanwhile."""
+        proxy = self.provider
+        if not (isinstance(proxy, Proxy) and self.is_started):
+            return 0
+
+        def replace_processes() -> None:
+            with self._lock:
+                if self.is_started and not (proxy.setup.paused or cancelled.is_set()):
+                    proxy.replace_processes(self._checked(self._pool))
+
+        return proxy.drain(request.vips, request.within_s, replace_processes, cancelled.is_set)
 
     def probe_targets(self) -> tuple[HealthCheck, Pool]:
         """Return the health check, and the backends on which the worker has to run it."""

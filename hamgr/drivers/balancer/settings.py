@@ -58,6 +58,8 @@ class HealthCheck(Struct, frozen=True, kw_only=True):
     path: str = ""
     """Path that must answer `GET` with a status from 200 to 399. If unset, the backend only has to
     accept a connection. `least-response-time` measures the time of this request."""
+    host: str = ""
+    """The header `Host` of that request, for an application that answers only to its own name."""
     interval: Annotated[TimeSpan, Range(TimeSpan(100 * MILLISECOND))] = TimeSpan(SECOND)
     """Time between two checks."""
     timeout: Annotated[TimeSpan, Range(TimeSpan(100 * MILLISECOND))] = TimeSpan(2 * SECOND)
@@ -112,6 +114,19 @@ class ProxySettings(BalancerSettings, frozen=True, kw_only=True):
     automatically."""
     key_file: Annotated[str, ABSOLUTE_PATH] = ""
     """Private key of `cert_file`, unless that file contains it."""
+    redirect_port: int = 0
+    """A further port, usually 80, on which plain HTTP is redirected to HTTPS. Needs `cert_file`."""
+    sticky_sessions: bool = False
+    """Whether a cookie keeps each browser on one backend for as long as that backend is up."""
+    retry_requests: bool = True
+    """Whether a [safe request](drivers/balancers.md#web-applications) goes to another backend if
+    the first one closes the connection without a response. NGINX cannot turn this off."""
+    access_log: bool = False
+    """Whether each request or TCP connection is logged to the journal."""
+    vip_drain_timeout: TimeSpan | None = None
+    """Time that running requests get before a [planned move of the proxy's
+    VIP](drivers/balancers.md#moving-the-vip), while new connections wait. The default is 2 s for
+    HTTP. For TCP it is `"0s"`, which moves the VIP at once."""
     health_check: HealthCheck = HealthCheck()
     """See [Backend health check](#backend-health-check)."""
     idle_timeout: TimeSpan | None = None
@@ -126,6 +141,25 @@ class ProxySettings(BalancerSettings, frozen=True, kw_only=True):
     the server starts."""
     user: str = ""
     """The user of the proxy's worker processes. The default is `haproxy` or `www-data`."""
+
+    @property
+    def vip_drain_time(self) -> Duration:
+        """`vip_drain_timeout` or its default, in nanoseconds."""
+        if self.vip_drain_timeout is not None:
+            return int(self.vip_drain_timeout)
+        return 2 * SECOND if self.is_http else 0
+
+    @property
+    def ports(self) -> tuple[int, ...]:
+        """The ports of a generated configuration. Raises ValueError if `listen` is not valid."""
+        return tuple(filter(None, (parse_endpoint(self.listen)[1], self.redirect_port)))
+
+    @property
+    def redirect_listen(self) -> str:
+        """The address of `listen` with `redirect_port`, or "" if that is not set."""
+        return (
+            f"{self.listen.rpartition(':')[0]}:{self.redirect_port}" if self.redirect_port else ""
+        )
 
     @property
     def idle_time(self) -> Duration:

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import Any
 
+from hamgr.drivers.balancer.nginx_http import statements
 from hamgr.drivers.balancer.pool import candidates, role_of
 from hamgr.drivers.balancer.settings import (
     Algorithm,
@@ -17,12 +18,23 @@ from hamgr.drivers.balancer.settings import (
     parse_endpoint,
 )
 from hamgr.drivers.settings import BackendGroup, ServiceConfig
+from hamgr.model.types import SECOND
 from hamgr.options.issues import Issues, KeyPath
 from hamgr.options.values import TimeSpan
 
 Service = ServiceConfig[Any]
 _TARGET_GROUP = r"arn:[\w-]+:elasticloadbalancing:[\w-]+:\d{12}:targetgroup/[\w-]+/\w+"
-_GENERATED_KEYS = ("cert_file", "key_file", "idle_timeout", "max_connections", "directives")
+_HTTP_KEYS = ("redirect_port", "sticky_sessions", "retry_requests")
+_GENERATED_KEYS = (
+    *_HTTP_KEYS,
+    "access_log",
+    "vip_drain_timeout",
+    "cert_file",
+    "key_file",
+    "idle_timeout",
+    "max_connections",
+    "directives",
+)
 
 
 def check_balancer(service: Service, algorithms: Sequence[str], issues: Issues) -> bool:
@@ -127,6 +139,7 @@ def check_proxy(service: Service, own_key: str, issues: Issues) -> None:
         )
     elif settings.listen:
         _listener(service, issues)
+        _web_keys(service, issues)
     else:
         defaults = ProxySettings(backends=settings.backends)
         for key in _GENERATED_KEYS:
@@ -157,7 +170,48 @@ def _listener(service: Service, issues: Issues) -> None:
         issues.error((*path, "key_file"), "has no effect without cert_file; add that key")
 
 
+def _web_keys(service: Service, issues: Issues) -> None:
+    settings, path = service.settings, service.path
+    if settings.vip_drain_time > 30 * SECOND:
+        issues.error((*path, "vip_drain_timeout"), 'is too long; write at most "30s"')
+    if not settings.is_http:
+        for key in _HTTP_KEYS:
+            if getattr(settings, key) != getattr(ProxySettings(backends=Backends()), key):
+                issues.error((*path, key), 'needs protocol = "http"; remove it')
+    elif port := settings.redirect_port:
+        group, here = service.backend_group, (*path, "redirect_port")
+        shares_node = group and not group.addresses.keys().isdisjoint(service.nodes)
+        if not settings.cert_file:
+            issues.error(here, "redirects to HTTPS, which needs cert_file; add that key")
+        elif not 0 < port < 65536 or settings.redirect_listen == settings.listen:
+            issues.error(here, "must be a port other than that of listen; write 80")
+        elif shares_node and port == settings.backends.port:
+            issues.error(here, "is the port of the backends on the same nodes; choose another")
+
+
+def check_nginx(service: Service, issues: Issues) -> None:
+    """Report the settings that a generated configuration of NGINX cannot honor."""
+    settings, path = service.settings, service.path
+    if not (settings.listen and settings.is_http):
+        return
+    if not settings.retry_requests:
+        issues.error(
+            (*path, "retry_requests"),
+            "NGINX cannot retry a failed connection without also repeating safe requests; remove "
+            'the key, or use driver = "haproxy"',
+        )
+    if any(words[0] == "include" for words in statements(settings.directives)):
+        issues.warn(
+            (*path, "directives"),
+            "proxy_set_header has no effect in an included file; write such lines in directives",
+        )
+
+
 def _health_check(check: HealthCheck, path: KeyPath, issues: Issues) -> None:
+    if check.host and not check.path:
+        issues.error((*path, "host"), 'has no effect without path; add path = "/"')
+    elif not re.fullmatch(r"[\w.:\[\]-]*", check.host, re.ASCII):
+        issues.error((*path, "host"), 'is not a host name; write one such as "crm.example.com"')
     if check.path and not re.fullmatch(r"/[!-&(-~]*", check.path):
         issues.error(
             (*path, "path"),

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import os
+import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -12,7 +13,7 @@ from msgspec import Struct
 
 from hamgr.adapters.process.worker_server import Handler, run_blocking
 from hamgr.checks.settings import BODY_BYTES_MAX
-from hamgr.drivers.balancer.messages import Act, Report, Update
+from hamgr.drivers.balancer.messages import Act, Drain, Report, Update
 from hamgr.drivers.balancer.pool import Backend
 from hamgr.drivers.balancer.provider import NotInstalledError
 from hamgr.drivers.balancer.reconciler import STOPPED, Reconciler
@@ -25,7 +26,7 @@ log = logging.getLogger(__name__)
 class BalancerHandler(Handler):
     """Reconciles one balancer whenever the agent reports a change, and periodically."""
 
-    request_type = Update | Act
+    request_type = Update | Act | Drain
 
     def __init__(self, push: Callable[[Struct], None]) -> None:
         super().__init__(push)
@@ -36,9 +37,9 @@ class BalancerHandler(Handler):
         self._pushed: Report | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
-    async def handle(self, request: Update | Act) -> ObservedState | None:
+    async def handle(self, request: Update | Act | Drain) -> ObservedState | int | None:
         """Record an update, and return the result of an action."""
-        update = request.update if isinstance(request, Act) else request
+        update = request if isinstance(request, Update) else request.update
         try:
             reconciler = await self._load(update)
         except NotInstalledError:
@@ -52,6 +53,12 @@ class BalancerHandler(Handler):
             self._changed.set()
         if isinstance(request, Update):
             return None
+        if isinstance(request, Drain):
+            cancelled = threading.Event()
+            try:
+                return await run_blocking(lambda: reconciler.drain(request, cancelled))
+            finally:
+                cancelled.set()
         try:
             return await run_blocking(lambda: reconciler.act(request.action, request.timeout_s))
         finally:
@@ -107,8 +114,9 @@ def _probe(check: HealthCheck, backend: Backend) -> float | None:
         connection.connect()
         if not check.path:
             return 0.0
+        headers = {"Connection": "close"} | ({"Host": check.host} if check.host else {})
         began = time.monotonic()
-        connection.request("GET", check.path, headers={"Connection": "close"})
+        connection.request("GET", check.path, headers=headers)
         with connection.getresponse() as response:
             latency_s = time.monotonic() - began
             response.read(BODY_BYTES_MAX)  # This spares the server a reset connection.

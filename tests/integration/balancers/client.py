@@ -8,6 +8,7 @@ It uses POST, which a proxy does not repeat once it is sent.
 
 import http.client
 import json
+import select
 import subprocess
 import sys
 import threading
@@ -30,17 +31,49 @@ class Result(NamedTuple):
 
 def request(target: str, path: str = "/", source: str = "") -> Result:
     """Send one request on a new connection, optionally from the address `source`."""
-    began, backend, error = time.monotonic(), "", ""
     connection = http.client.HTTPConnection(target, timeout=TIMEOUT_S, source_address=(source, 0))
+    with closing(connection):
+        return _send(connection, target, path)
+
+
+def _send(connection: http.client.HTTPConnection, target: str, path: str) -> Result:
+    began, backend, error = time.monotonic(), "", ""
     try:
-        with closing(connection):
-            connection.request("POST", path)
-            response = connection.getresponse()
-            body = response.read().decode()
-            backend, error = (body, "") if response.status == 200 else ("", str(response.status))
+        connection.request("POST", path)
+        response = connection.getresponse()
+        body = response.read().decode()
+        backend, error = (body, "") if response.status == 200 else ("", str(response.status))
     except (OSError, http.client.HTTPException) as failure:
         error = repr(failure)
+        connection.close()
     return Result(target, began, time.monotonic(), backend, error)
+
+
+@contextmanager
+def browsing(targets: list[str], path: str) -> Iterator[list[Result]]:
+    """Run a thread with a kept-alive connection for each target, and yield the growing results.
+
+    Like a browser, it reopens an idle connection that the server has closed. It repeats nothing.
+    """
+    results: list[Result] = []
+    stopped = threading.Event()
+
+    def browse(target: str) -> None:
+        with closing(http.client.HTTPConnection(target, timeout=TIMEOUT_S)) as connection:
+            while not stopped.wait(0.01):
+                if connection.sock and select.select([connection.sock], [], [], 0)[0]:
+                    connection.close()
+                results.append(_send(connection, target, path))
+
+    threads = [threading.Thread(target=browse, args=(target,)) for target in targets]
+    for thread in threads:
+        thread.start()
+    try:
+        yield results
+    finally:
+        stopped.set()
+        for thread in threads:
+            thread.join()
 
 
 @contextmanager

@@ -93,6 +93,7 @@ class Balancer:
         self.directory, self._name, self._loop = directory, driver, loop
         self.up: dict[str, bool] | None = dict.fromkeys(NODES, True)
         """Whether the group is up on each reachable node. None means that the status is missing."""
+        self.epoch = 0
         self._answers: dict[int, Future[ServiceAnswered]] = {}
         self._numbers = itertools.count(1)
         context = driver_context(self._post, topology=self._topology, state_dir=directory)
@@ -104,6 +105,8 @@ class Balancer:
         assert result.config is not None, result.errors
         services = [each for each in service_configs(result.config) if each.key == self._key]
         self._loop.call_soon_threadsafe(self.driver.configure, services)
+        self.service = services[0]
+        self.call(self.driver.context.secrets.load(services))
         self.call(self.driver.start())
 
     def start(self, keys: str) -> None:
@@ -130,7 +133,7 @@ class Balancer:
         self.call(self.driver.close())
         self.driver = type(self.driver)(self.driver.context)
 
-    def kill_worker(self, number: int = signal.SIGKILL) -> None:
+    def kill_worker(self, number: int = signal.SIGKILL, handler: str = HANDLER) -> None:
         def descendants(pid: int) -> Iterator[int]:
             for file in Path(f"/proc/{pid}/task").glob("*/children"):
                 for child in map(int, file.read_text().split()):
@@ -140,7 +143,7 @@ class Balancer:
         worker = next(
             pid
             for pid in descendants(os.getpid())
-            if HANDLER in Path(f"/proc/{pid}/cmdline").read_text()
+            if handler in Path(f"/proc/{pid}/cmdline").read_text()
         )
         os.kill(worker, number)
 
@@ -177,7 +180,9 @@ class Balancer:
 
     def _topology(self) -> ClusterTopology:
         up = self.up
-        instances = tuple(Instance(node=node, up=is_up) for node, is_up in (up or {}).items())
+        instances = tuple(
+            Instance(node=node, up=is_up, epoch=self.epoch) for node, is_up in (up or {}).items()
+        )
         return ClusterTopology(
             nodes=tuple(NODES),
             online=tuple(NODES),
@@ -202,6 +207,7 @@ def running_balancer(driver: str, service: str = "app") -> Iterator[Balancer]:
     finally:
         balancer.act("stop")
         balancer.call(balancer.driver.close())
+        loop.call_soon_threadsafe(balancer.driver.context.secrets.close)
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()

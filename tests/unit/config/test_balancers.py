@@ -59,6 +59,15 @@ def test_valid_configuration_survives_its_canonical_form(driver):
 @pytest.mark.parametrize(
     "driver, keys, key",
     [
+        ("haproxy", {"redirect_port": 81}, "redirect_port"),
+        ("haproxy", {"redirect_port": 80, "cert_file": "/a"}, "redirect_port"),
+        ("nginx", {"redirect_port": 8000, "cert_file": "/a"}, "redirect_port"),
+        ("haproxy", {"protocol": "tcp", "sticky_sessions": True}, "sticky_sessions"),
+        ("haproxy", {"listen": "", "socket": "/a", "access_log": True}, "access_log"),
+        ("haproxy", {"vip_drain_timeout": "1h"}, "vip_drain_timeout"),
+        ("nginx", {"retry_requests": False}, "retry_requests"),
+        ("nginx", {"health_check": {"host": "a"}}, "health_check.host"),
+        ("nginx", {"health_check": {"host": "a b", "path": "/"}}, "health_check.host"),
         ("haproxy", {"algorithm": "random"}, "algorithm"),
         ("haproxy", {"algorithm": "least-response-time"}, "algorithm"),
         ("haproxy", {"listen": "", "socket": "/run/s", "algorithm": "ip-hash"}, "algorithm"),
@@ -105,3 +114,12 @@ def test_agent_imports_no_cloud_library():
         "sys.exit(any(name.startswith(('boto', 'google')) for name in sys.modules))"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_nginx_warns_that_included_headers_have_no_effect():
+    def warns(directive):
+        warnings = parse(text("nginx", directives=[directive])).warnings
+        return any(each.key.endswith("directives") for each in warnings)
+
+    assert warns("gzip on; include /etc/nginx/proxy_params;")
+    assert not warns("location /a { include b; } add_header A '; include ${b};'; # ; include c;")

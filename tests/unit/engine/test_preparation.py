@@ -149,3 +149,39 @@ def test_failure_of_a_colocated_group_does_not_wait() -> None:
     cluster.advance(450 * MILLISECOND)
     assert serving(cluster) == ["n2"]
     assert not count(cluster, "RUN prepare")
+
+
+PROXIED = replace(APPLICATION, quiesce_timeout=3 * SECOND)
+HOLD, RELEASE = "RUN prepare (clients)", "RUN unprepare (clients)"
+
+
+@pytest.mark.parametrize("move", [switchover, standby, shutdown])
+def test_clients_are_held_back_after_all_other_preparations(move: Step) -> None:
+    cluster = start(replace(DATABASE, quiesce_timeout=3 * SECOND), PROXIED)
+    move(cluster)
+    cluster.advance(1900 * MILLISECOND)
+    assert not count(cluster, HOLD)
+    cluster.advance(2 * SECOND)
+    assert (count(cluster, HOLD), count(cluster, "VIP remove")) == (2, 0)
+    cluster.advance(2 * SECOND)
+    assert serving(cluster) == ["n3" if move is switchover else "n2"]
+    assert not count(cluster, RELEASE)
+
+
+@pytest.mark.parametrize("move", [switchover, standby, shutdown])
+def test_clients_are_not_held_back_for_a_refused_move(move: Step) -> None:
+    cluster = start(DATABASE, PROXIED)
+    cluster.failing["n1", "prepare:db"] = 1
+    move(cluster)
+    cluster.advance(6 * SECOND)
+    expected = (1, ["n2"]) if move is shutdown else (0, ["n1"])
+    assert (count(cluster, HOLD), serving(cluster)) == expected
+
+
+def test_clients_are_released_if_the_move_is_withdrawn() -> None:
+    cluster = start(replace(DATABASE, services=(), quiesce_timeout=3 * SECOND))
+    standby(cluster)
+    cluster.advance(SECOND)
+    cluster.submit(Request(id="s", kind=RequestKind.RESUME, node="n1"))
+    cluster.advance(3 * SECOND)
+    assert (count(cluster, HOLD), count(cluster, RELEASE), serving(cluster)) == (1, 1, ["n1"])

@@ -1,0 +1,63 @@
+"""Finds the proxies and poolers that hold back a group's clients for a planned move (rule 33.7)."""
+
+from hamgr.config.probes import listens_on, uses_vips_of
+from hamgr.config.schema import Config, Service
+from hamgr.drivers.settings import QuiescedGroup
+from hamgr.model.spec import DENSE_NODES_MAX
+from hamgr.model.types import SECOND, Duration, GroupName
+
+MARGIN: Duration = 5 * SECOND
+"""The time for commands and messages, in addition to the time that the clients get."""
+
+
+def quiesced_groups(config: Config, name: GroupName, service: Service) -> tuple[QuiescedGroup, ...]:
+    """Return the groups whose clients pass through a service of the group `name`."""
+    driver = service.driver_class
+    if service.settings is None or (use := driver.quiesce_use(service.settings)) is None:
+        return ()
+    if use.database_group:
+        return _database(config, use.database_group, use.timeout)
+    offer, found = driver.offer(service.settings), []
+    for owner, group in config.group.items():
+        if uses_vips_of(config, name, owner):
+            hosts = (vip.address.ip for vip in group.vips)
+            if vips := tuple(str(host) for host in hosts if listens_on(offer, host)):
+                found.append(QuiescedGroup(name=owner, timeout=use.timeout, vips=vips))
+    return tuple(found)
+
+
+def _database(config: Config, name: GroupName, timeout: Duration) -> tuple[QuiescedGroup, ...]:
+    if (group := config.group.get(name)) is None:
+        return ()
+    offers = (
+        (each.driver, each.driver_class.offer(each.settings))
+        for each in group.service
+        if each.settings is not None
+    )
+    database = QuiescedGroup(
+        name=name,
+        timeout=timeout,
+        vips=tuple(str(vip.address.ip) for vip in group.vips if not vip.address.is_link_local),
+        is_pooled=True,
+        ports=tuple((driver, offer.port) for driver, offer in offers if offer.is_database),
+        nodes=group.nodes,
+        is_sparse=len(config.node) > DENSE_NODES_MAX,
+    )
+    return (database,)
+
+
+def quiesce_timeouts(config: Config) -> dict[GroupName, Duration]:
+    """Return `GroupSpec.quiesce_timeout` for the groups that have one."""
+    uses = [
+        each
+        for name, group in config.group.items()
+        for service in group.service
+        for each in quiesced_groups(config, name, service)
+    ]
+    # Poolers are paused after the node's proxies have drained, whichever group those serve.
+    draining = max((each.timeout for each in uses if not each.is_pooled), default=0)
+    timeouts: dict[GroupName, Duration] = {}
+    for each in uses:
+        limit = each.timeout + (draining if each.is_pooled else 0) + MARGIN
+        timeouts[each.name] = max(timeouts.get(each.name, 0), limit)
+    return timeouts

@@ -1,0 +1,153 @@
+"""The configuration keys of the driver `pgbouncer`, and their validation."""
+
+import re
+from collections.abc import Sequence
+from ipaddress import ip_address
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from hamgr.drivers.balancer.settings import parse_endpoint
+from hamgr.drivers.settings import ServiceConfig
+from hamgr.drivers.units.definition import validate_limits
+from hamgr.model.types import SECOND
+from hamgr.options.issues import Issues
+from hamgr.options.values import Scalar, TimeSpan
+
+ADMIN = "hamgr_console"
+"""The user as which hamgr logs in to PgBouncer's console."""
+FILE_KEYS = ("cert_file", "key_file", "server_ca_file")
+_MANAGED = re.compile(
+    r"(auth|unix_socket)_\w+|listen_(addr|port)|(client|server)_tls_(sslmode|\w+_file)|admin_users"
+    r"|user|pidfile|logfile|conffile|so_reuseport|pool_mode|default_pool_size|max_client_conn"
+)
+
+
+class PgbouncerSettings(Struct, frozen=True, kw_only=True):
+    """The keys of a service with `driver = "pgbouncer"`."""
+
+    database_group: Annotated[str, Meta(examples=['"crm"'])]
+    """The group that has the `postgresql` service. The pooler connects to its first VIP."""
+    listen: str = "127.0.0.1:6432"
+    """Address and port for clients. Any address but loopback needs `cert_file`. Cannot be changed
+    for an existing service."""
+    pool_size: int = 20
+    """Maximum number of server connections of each node, for each pair of role and database."""
+    max_connections: int = 1000
+    """Maximum number of client connections on each node."""
+    drain_timeout: TimeSpan = TimeSpan(5 * SECOND)
+    """How long a planned move tries to find a moment without transactions. It then aborts those
+    that remain."""
+    pause_timeout: TimeSpan = TimeSpan(15 * SECOND)
+    """Time after which a pause ends even if no primary is up."""
+    check_database: str = "postgres"
+    """The database in which hamgr tests the login of each role in `secrets`."""
+    cert_file: str = ""
+    """Certificate chain (PEM). Clients must then use TLS. A renewed file is loaded
+    automatically."""
+    key_file: str = ""
+    """Private key of `cert_file`, unless that file contains it."""
+    server_ca_file: str = ""
+    """Certificate of the authority that must have issued the database's certificates. Without it,
+    connections to the database are encrypted, but the server is not verified."""
+    parameters: dict[str, Scalar] = {}
+    """Further settings for the section `[pgbouncer]`."""
+    limits: dict[str, int] = {}
+    """[Limits of the server's unit](systemd-units.md#limits), such as `open_files`. They apply when
+    the server starts."""
+    user: str = "postgres"
+    """System user that runs PgBouncer. The members of its primary group can read the passwords.
+    Cannot be changed for an existing service."""
+
+
+Service = ServiceConfig[PgbouncerSettings]
+
+
+def server_ports(service: Service) -> list[int]:
+    """Return the ports of the PostgreSQL services in `database_group`."""
+    ports = (each for group in service.quiesced_groups for each in group.ports)
+    return [port for driver, port in ports if driver == "postgresql"]
+
+
+def validate(services: Sequence[Service], issues: Issues) -> None:
+    """Report configuration errors."""
+    for index, service in enumerate(services):
+        if error := _database_error(service):
+            issues.error((*service.path, "database_group"), error)
+        if error := _listener_error(service, services[:index]):
+            issues.error((*service.path, "listen"), error)
+        _check_credentials(service, issues)
+        _check_values(service, issues)
+        validate_limits(service, issues)
+
+
+def _database_error(service: Service) -> str:
+    if not service.quiesced_groups:
+        return f'no group is named "{service.settings.database_group}"; correct the name'
+    [group] = service.quiesced_groups
+    if group.name == service.group:
+        return "is the pooler's own group, so a move would stop it; use the application's group"
+    if len(server_ports(service)) != 1 or not group.vips:
+        return 'needs a VIP and exactly one service with driver = "postgresql"; name such a group'
+    all_vote = ({*nodes} <= {*service.voters} for nodes in (service.nodes, group.nodes))
+    if group.is_sparse and not any(all_vote):
+        return (
+            "has non-voters, whose heartbeats reach only voters in a cluster of this size; run the "
+            "database on voters"
+        )
+    return ""
+
+
+def _listener_error(service: Service, others: Sequence[Service]) -> str:
+    try:
+        host, port = parse_endpoint(service.settings.listen)
+    except ValueError as error:
+        return str(error)
+    if port < 1024:
+        return "has a privileged port, which PgBouncer cannot open; write a port such as 6432"
+    if not ip_address(host).is_loopback and not service.settings.cert_file:
+        return "would accept unencrypted connections from the network; add cert_file"
+    nodes = {*service.nodes}
+    if port in server_ports(service) and nodes & {*service.quiesced_groups[0].nodes}:
+        return "has the port of the database on the same nodes; choose another"
+    for other in others:
+        if other.settings.listen.endswith(f":{port}") and nodes & {*other.nodes}:
+            return f"has the port of service {other.name} of group {other.group}; choose another"
+    return ""
+
+
+def _check_credentials(service: Service, issues: Issues) -> None:
+    settings, path = service.settings, service.path
+    if not service.secrets:
+        issues.error(
+            (*path, "secrets"),
+            'must name the password of each role; write secrets = { crm = "/etc/hamgr/crm.pw" }',
+        )
+    for role in {ADMIN, "pgbouncer"} & {*service.secrets}:
+        issues.error((*path, "secrets", role), "is reserved for the console; use another role")
+    for key in FILE_KEYS:
+        if (file := getattr(settings, key)) and not file.startswith("/"):
+            issues.error((*path, key), "is not an absolute path; begin it with /")
+    if settings.key_file and not settings.cert_file:
+        issues.error((*path, "key_file"), "has no effect without cert_file; add that key")
+    if settings.user == "root" or not re.fullmatch(r"[\w.-]+", settings.user, re.ASCII):
+        issues.error((*path, "user"), 'is not an unprivileged user; write one such as "postgres"')
+
+
+def _check_values(service: Service, issues: Issues) -> None:
+    settings, path = service.settings, service.path
+    for key in ("pool_size", "max_connections"):
+        if not 1 <= getattr(settings, key) <= 50000:
+            issues.error((*path, key), "is out of range; write a number from 1 to 50000")
+    if settings.drain_timeout > 30 * SECOND:
+        issues.error((*path, "drain_timeout"), 'is too long; write at most "30s"')
+    elif not settings.drain_timeout < settings.pause_timeout <= 60 * SECOND:
+        issues.error(
+            (*path, "pause_timeout"), 'is out of range; write more than drain_timeout, up to "1m"'
+        )
+    for name, value in settings.parameters.items():
+        here = (*path, "parameters", name)
+        if _MANAGED.fullmatch(name):
+            issues.error(here, "is set by hamgr; remove it, and use the keys of the service")
+        elif not re.fullmatch(r"[a-z][a-z0-9_]*", name) or not str(value).isprintable():
+            issues.error(here, "is not a setting; write a lowercase name and a value on one line")

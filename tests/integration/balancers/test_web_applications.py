@@ -1,0 +1,258 @@
+"""HAProxy and NGINX treat a web application alike, and drain a VIP without failing a request."""
+
+import socket
+import ssl
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection, HTTPSConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from hamgr.drivers.balancer import connection_hold
+from hamgr.drivers.balancer.settings import parse_endpoint
+from hamgr.drivers.settings import QuiescedGroup
+from tests.integration.balancers.client import browsing, request
+from tests.integration.balancers.support import NODES, Balancer, free_port, running_balancer
+from tests.integration.field.support import wait_until
+from tests.support import certificates
+
+pytestmark = pytest.mark.usefixtures("server_units")
+
+VIP = "127.0.0.1"
+FRONT = QuiescedGroup(name="app", timeout=0, vips=(VIP,))
+NAMES = {address: name for name, address in NODES.items()}
+seen: list[tuple[str, str, dict[str, list[str] | None], bytes]] = []
+"""The backend, path, headers and body of each request."""
+proceed = threading.Event()
+
+
+class Application(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def do_GET(self):
+        name = NAMES[self.connection.getsockname()[0]]
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        headers = {key.lower(): self.headers.get_all(key) for key in self.headers}
+        seen.append((name, self.path, headers, body))
+        if self.path == "/crash" and name == "n1":
+            self.close_connection = True
+            return
+        if self.path == "/socket":
+            self.wfile.write(b"HTTP/1.1 101 OK\r\nUpgrade: echo\r\nConnection: upgrade\r\n\r\n")
+            self.wfile.write(self.rfile.readline())
+            return
+        if self.path == "/slow":
+            proceed.wait(60)
+        is_foreign = self.path == "/health" and self.headers["Host"] != "crm.example.com"
+        self.send_response(400 if is_foreign else 200)
+        self.send_header("Content-Length", "2")
+        self.send_header("Content-Security-Policy", "x" * (10000 if self.path == "/large" else 1))
+        self.end_headers()
+        self.wfile.write(b"n")
+        if self.path == "/events":
+            proceed.wait(60)
+        self.wfile.write(name[1:].encode())
+
+    def do_POST(self):
+        self.do_GET()
+
+    def log_message(self, *arguments):
+        pass
+
+
+@pytest.fixture(scope="module")
+def port(server_units) -> Iterator[int]:
+    number = free_port()
+    with ExitStack() as stack:
+        for address in NODES.values():
+            server = stack.enter_context(ThreadingHTTPServer((address, number), Application))
+            threading.Thread(target=server.serve_forever).start()
+            stack.callback(server.shutdown)
+        yield number
+
+
+@pytest.fixture(params=["haproxy", "nginx"])
+def balancer(request) -> Iterator[Balancer]:
+    seen.clear()
+    proceed.clear()
+    with running_balancer(request.param) as running:
+        yield running
+        proceed.set()
+
+
+@pytest.fixture
+def listen() -> str:
+    return f"{VIP}:{free_port()}"
+
+
+@pytest.fixture
+def keys(listen, port) -> str:
+    return f'listen = "{listen}"\nbackends = {{ group = "app", port = {port} }}\n'
+
+
+def get(listen, path="/", body=None, **headers):
+    with closing(HTTPConnection(listen, timeout=30)) as connection:
+        connection.request("POST" if body else "GET", path, body, headers)
+        response = connection.getresponse()
+        return response, response.read().decode()
+
+
+def quiesce(balancer, within_s):
+    return balancer.call(balancer.driver.quiesce(balancer.service, FRONT, within_s))
+
+
+def release(balancer):
+    balancer.call(balancer.driver.release(balancer.service, FRONT))
+
+
+def test_session_stays_on_its_backend_until_that_leaves(balancer, listen, keys):
+    def visit(cookie=""):
+        response, backend = get(listen, Cookie=cookie)
+        return backend, response.getheader("Set-Cookie", "").partition(";")[0]
+
+    balancer.start(keys)
+    assert not visit()[1]
+    balancer.configure(keys + "sticky_sessions = true")
+    wait_until(lambda: all(visit()[1] for _ in range(6)), "cookies")
+    cookies = dict(visit() for _ in range(9))
+    assert cookies.keys() == NODES.keys()
+    assert balancer.act("stop").ok and balancer.act("start").ok  # Like the proxy of another node.
+    for name, cookie in cookies.items():
+        assert {visit(f"a=b; {cookie}") for _ in range(4)} == {(name, "")}
+    balancer.up["n1"] = False
+    balancer.wait_states(n1="out")
+    other, cookie = visit(cookies["n1"])
+    assert other != "n1" and cookie == cookies[other]
+    balancer.up["n1"] = True
+    balancer.wait_states(n1="up")
+    assert {visit(cookie)[0] for _ in range(4)} == {other}
+    assert not balancer.details.problem
+
+
+def test_health_check_names_the_host(balancer, keys):
+    keys += 'health_check.path = "/health"\nhealth_check.interval = "100ms"\n'
+    balancer.start(keys)
+    balancer.wait_states(**dict.fromkeys(NODES, "down"))
+    balancer.configure(keys + 'health_check.host = "crm.example.com"')
+    wait_until(lambda: sum(e[2].get("host") == ["crm.example.com"] for e in seen) > 15, "checks")
+    balancer.wait_states(**dict.fromkeys(NODES, "up"))
+
+
+def test_http_is_redirected_to_https(balancer, listen, keys, tmp_path):
+    certificates.make_ca(tmp_path)
+    certificates.sign(tmp_path, "web", [VIP])
+    plain = free_port()
+    keys += f'cert_file = "{tmp_path}/web.pem"\nkey_file = "{tmp_path}/web.key"\n'
+    balancer.start(f"{keys}redirect_port = {plain}\nsticky_sessions = true")
+    response, _ = get(f"{VIP}:{plain}", "/a%2Fb?c=d")
+    assert (response.status, response.headers["Location"]) == (308, f"https://{listen}/a%2Fb?c=d")
+    assert not seen
+    context = ssl.create_default_context(cafile=tmp_path / f"{certificates.CA}.pem")
+    with closing(HTTPSConnection(listen, context=context)) as connection:
+        connection.request("GET", "/")
+        assert "Secure" in connection.getresponse().headers["Set-Cookie"]
+
+
+@pytest.mark.parametrize("protocol", ["http", "tcp"])
+def test_access_log_omits_the_query(balancer, listen, keys, protocol, port):
+    since = time.time()
+    balancer.start(f'{keys}access_log = true\nprotocol = "{protocol}"')
+    backend = request(listen, "/logged?token=secret", source="127.0.9.9").backend
+
+    def lines():
+        command = ["journalctl", "--merge", "--output=cat", f"--since=@{since:.6f}"]
+        output = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+        return [line for line in output.splitlines() if "127.0.9.9" in line]
+
+    [line] = wait_until(lines, "the request is logged")
+    assert f"{NODES[backend]}:{port}" in line and "secret" not in line
+    assert ("POST /logged 200" in line) == (protocol == "http")
+
+
+def test_only_safe_requests_are_repeated(balancer, listen, keys):
+    balancer.start(keys)
+    assert sorted(get(listen, "/crash", b"x")[0].status for _ in range(3)) == [200, 200, 502]
+    assert len(seen) == 3
+    assert {get(listen, "/crash")[0].status for _ in range(6)} == {200}
+    assert any(each[0] == "n1" for each in seen[3:])
+
+
+@pytest.mark.parametrize("balancer", ["nginx"], indirect=True)
+def test_headers_in_directives_replace_the_generated_ones(balancer, listen, keys):
+    own = ["proxy_set_header X-Real-IP $remote_addr;", "proxy_set_header x-forwarded-proto https;"]
+    balancer.start(f"{keys}directives = {own}")
+    get(listen, **{"X-Real-IP": "forged"})
+    found = [seen[0][2][name] for name in ("x-real-ip", "x-forwarded-proto", "host")]
+    assert found == [[VIP], ["https"], [listen]]
+
+
+@pytest.mark.parametrize("sticky", ["false", "true"])
+def test_requests_and_responses_pass_unchanged_and_at_once(balancer, listen, keys, sticky):
+    balancer.start(f"{keys}sticky_sessions = {sticky}")
+    get(listen, "/a%2Fb//c?d=%20", body := b"x" * 300000)
+    assert (seen[0][1], seen[0][3]) == ("/a%2Fb//c?d=%20", body)
+    assert get(listen, "/large")[0].status == 200
+    with closing(HTTPConnection(listen, timeout=20)) as connection:
+        connection.request("GET", "/events")
+        assert connection.getresponse().read(1) == b"n"
+
+
+def test_websocket_outlasts_the_idle_timeout(balancer, listen, keys):
+    balancer.start(keys + 'idle_timeout = "2s"')
+    with socket.create_connection(parse_endpoint(listen), 30) as tunnel:
+        head = b"GET /socket HTTP/1.1\r\nHost: a\r\nUpgrade: echo\r\nConnection: upgrade\r\n\r\n"
+        tunnel.sendall(head)
+        assert b" 101 " in tunnel.recv(4096)
+        assert get(listen, "/slow")[0].status == 504
+        tunnel.sendall(b"ping\n")
+        assert tunnel.recv(4096) == b"ping\n"
+
+
+def test_drain_finishes_requests_and_closes_idle_connections(balancer, listen, keys):
+    balancer.start(keys)
+    with ThreadPoolExecutor() as pool, closing(HTTPConnection(listen, timeout=30)) as idle:
+        idle.request("GET", "/")
+        idle.getresponse().read()
+        running = pool.submit(request, listen, "/slow")
+        wait_until(lambda: len(seen) == 2, "the request runs")
+        drain = pool.submit(quiesce, balancer, 30)
+        assert idle.sock.recv(1) == b""
+        with pytest.raises(TimeoutError):
+            socket.create_connection(parse_endpoint(listen), 0.3)
+        delayed = pool.submit(request, listen)
+        assert not drain.done()
+        proceed.set()
+        assert (drain.result(), running.result().error) == ("", "")
+        balancer.up["n1"] = False  # The group has left.
+        assert delayed.result().error == ""
+    wait_until(lambda: not get(listen)[0].will_close, "connections are kept alive again")
+
+
+def test_busy_clients_lose_no_request_in_a_drain(balancer, listen, keys):
+    balancer.start(keys)
+    with browsing([listen] * 4, "/") as results:
+        for _ in range(3):
+            goal = len(results) + 100
+            wait_until(lambda goal=goal: len(results) > goal, "requests")
+            assert quiesce(balancer, 20) == ""
+            release(balancer)
+    assert [each for each in results if each.error] == []
+
+
+def test_drain_and_hold_end_by_their_deadlines(balancer, listen, keys, monkeypatch):
+    monkeypatch.setattr(connection_hold, "MOVE_S", 2.0)
+    balancer.start(keys)
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(request, listen, "/slow")
+        wait_until(lambda: seen, "the request runs")
+        assert quiesce(balancer, 0.5)
+        balancer.restart_agent()
+        assert running.result(20).error
+    assert request(listen).error == ""
+    balancer.configure(keys)
+    wait_until(lambda: not get(listen)[0].will_close, "connections are kept alive again")
