@@ -1,16 +1,19 @@
 """Controls a PgBouncer process through its unit, signals and console. Source: pgbouncer(1)."""
 
 import asyncio
+import pwd
 import signal
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from ipaddress import ip_address
 from typing import Any, TypeVar
 
 import psycopg
 from msgspec.structs import replace
 from psycopg.rows import dict_row
 
+from hamgr.adapters.net.port_owner import tcp_listeners
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.pgbouncer.configuration import (
     Configuration,
@@ -56,12 +59,23 @@ class Server:
         while self.processes:
             with suppress(OSError):
                 await self.command("SHOW VERSION")
-                return
+                break
             await asyncio.sleep(5 * POLL_S)
-        raise OSError(
-            f"pgbouncer has exited; see `journalctl -u {unit.name}`, and check that "
-            f"pgbouncer.service does not use port {files.port}"
-        )
+        try:
+            await _limited(self._check_listener)
+        except OSError as error:
+            raise OSError(
+                f"pgbouncer does not listen on {files.settings.listen}; see `journalctl -u "
+                f"{unit.name}`, and check that pgbouncer.service does not use the port"
+            ) from error
+
+    def _check_listener(self) -> None:
+        """PgBouncer 1.18 also starts if another program has its TCP port."""
+        files = self.configuration
+        if not any(tcp_listeners(files.port, pwd.getpwnam(files.settings.user).pw_uid)):
+            raise OSError("its user has no listener")
+        host = "127.0.0.1" if ip_address(files.host).is_unspecified else files.host
+        self._connect("pgbouncer", ADMIN, files.password_file.read_text(), host).close()
 
     async def reconfigure(self) -> None:
         """Load changed settings, passwords and certificates."""
@@ -140,9 +154,11 @@ class Server:
         cursor = console.execute(text.encode())
         return cursor.fetchall() if cursor.description else []
 
-    def _connect(self, database: str, user: str, password: str) -> psycopg.Connection[Row]:
+    def _connect(
+        self, database: str, user: str, password: str, host: str = ""
+    ) -> psycopg.Connection[Row]:
         return psycopg.connect(
-            host=str(self.configuration.socket_directory),
+            host=host or str(self.configuration.socket_directory),
             port=self.configuration.port,
             dbname=database,
             user=user,

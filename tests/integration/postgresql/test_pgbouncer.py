@@ -201,7 +201,7 @@ def test_pooler_outlives_its_worker_and_its_death_is_noticed(pooler, keys):
         pool.submit(client.execute, "SELECT 1").result(40)
     send_signal(members(pooler.unit.cgroup), signal.SIGSTOP)
     assert not pooler.act("monitor").ok
-    assert pooler.act("stop", 4).ok
+    assert pooler.act("stop").ok
     assert pooler.act("probe").found is ObservedState.STOPPED
 
 
