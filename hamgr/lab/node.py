@@ -81,6 +81,7 @@ class Node:
         """Create the node's directories and files."""
         for folder in (self.run_dir, self.state_dir, self.local_dir):
             folder.mkdir(mode=0o700, parents=True)
+        self.run_dir.chmod(0o711)  # As in hamgr.service: servers read their files below it.
         self._boot.write_text(f"{uuid4()}\n")
         self.private.prepare()
         if self.name in self.spec.servers:

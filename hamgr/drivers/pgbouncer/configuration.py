@@ -129,6 +129,7 @@ class Configuration:
     def _tls(self) -> dict[str, object]:
         settings, context = self.settings, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         values: dict[str, object] = {"server_tls_sslmode": "require"}
+        name = ""
         # PgBouncer reports a successful reload even if it cannot use these files.
         try:
             if name := settings.server_ca_file:
