@@ -497,7 +497,8 @@ class DatabaseCommand(_Command, frozen=True, tag="database"):
     service: str
     operation: str
     """One of "accept-loss", "reinit" and "restart", or a `replication.backups.Task` as JSON.
-    The answer to a task that has reached the member is a `TaskState` as JSON."""
+    The answer to a task that has reached the member is a `TaskState` as JSON.
+    "pause-poolers" needs no node."""
     node: NodeName
 
 

@@ -260,6 +260,9 @@ class DriverManager:
         driver = self._drivers.get(self._driver_of.get((group, service), ""))
         if driver is None:
             return f"group {group} has no service {service}"
+        if operation == "pause-poolers":
+            await self.quiescing.pause(group)
+            return ""
 
         def primary() -> list[MemberSummary]:
             members = (self._summary((group, service)) or Summary()).members

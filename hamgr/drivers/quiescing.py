@@ -92,6 +92,10 @@ class Quiescing:
         for task in self._tasks:
             task.cancel()
 
+    async def pause(self, group: GroupName) -> None:
+        """Pause a group's poolers until it is up under a new epoch, or until their deadline."""
+        await self._pause(self._participants(group, is_pooled=True))
+
     async def restart(
         self,
         group: GroupName,

@@ -1,8 +1,11 @@
 """Stop, start and restart groups, or the whole cluster (protocol rule 34)."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.database import Database, DatabaseError
 from hamgr.model.probes import ProbeKind
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName, NodeName, RequestKind
@@ -174,6 +177,8 @@ def stop_groups(
     """
     for stage in _stop_stages(cluster_of(run.inputs()), names):
         text = f"stopping {', '.join(stage)}"
+        if temporary:
+            run.remember(f"{text}: pause", partial(_pause_poolers, run, stage))
         run.request(text, RequestKind.STOP, group=scope, groups=stage, temporary=temporary)
         obstacle = partial(_stop_obstacle, names=stage, must_confirm=not temporary)
         run.remember(f"{text}: wait", partial(run.require, obstacle))
@@ -207,6 +212,14 @@ def start_groups(run: Execution, names: Sequence[GroupName]) -> str:
         if row.name in names and row.active
     ]
     return "; ".join(filter(None, (*places, remaining)))
+
+
+def _pause_poolers(run: Execution, names: Sequence[GroupName]) -> None:
+    """Make the clients of databases wait for a restart. A failure does not prevent it."""
+    for group, service in run.inputs().expected.databases:
+        if group in names:
+            with suppress(DatabaseError, AgentDown, AgentRefused):
+                Database(run.run_dir, group, service).operate("pause-poolers", "")
 
 
 def _needs(cluster: ClusterSpec, name: GroupName) -> list[GroupName]:

@@ -152,7 +152,8 @@ def group_of_kind(name: str, kind: str, nodes: tuple[str, ...]) -> GroupSpec:
 
     The kinds are `address` (VIPs only), `service` (one promoted service), `fenced` (the same, with
     fencing required), `units` (three systemd units), `blocking` (the same, with `on_failure =
-    "block"` on one), `replicas` (a promotable service and a unit) and `clone`.
+    "block"` on one), `replicas` (a promotable service and a unit), `pooled` (the same, with
+    clients to quiesce) and `clone`.
     """
     if kind == "address":
         return GroupSpec(name=name, nodes=nodes)
@@ -182,12 +183,13 @@ def group_of_kind(name: str, kind: str, nodes: tuple[str, ...]) -> GroupSpec:
             stop_within=150 * MILLISECOND,
             services=(_unit("db"), _unit("app"), _unit("web")),
         )
-    if kind == "replicas":
+    if kind in ("replicas", "pooled"):
         return GroupSpec(
             name=name,
             nodes=nodes,
             stop_within=150 * MILLISECOND,
             services=(_REPLICATED, _unit("app")),
+            quiesce_timeout=SECOND if kind == "pooled" else 0,
         )
     assert kind in ("service", "fenced"), f"unknown group kind: {kind}"
     service = ServiceSpec(

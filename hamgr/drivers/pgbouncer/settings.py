@@ -11,6 +11,7 @@ from hamgr.drivers.balancer.settings import parse_endpoint
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.drivers.units.definition import validate_limits
 from hamgr.model.types import SECOND
+from hamgr.options.constraints import ABSOLUTE_PATH, Range
 from hamgr.options.issues import Issues
 from hamgr.options.values import Scalar, TimeSpan
 
@@ -31,9 +32,9 @@ class PgbouncerSettings(Struct, frozen=True, kw_only=True):
     listen: str = "127.0.0.1:6432"
     """Address and port for clients. Any address but loopback needs `cert_file`. Cannot be changed
     for an existing service."""
-    pool_size: int = 20
+    pool_size: Annotated[int, Range(1, 50000)] = 20
     """Maximum number of server connections of each node, for each pair of role and database."""
-    max_connections: int = 1000
+    max_connections: Annotated[int, Range(1, 50000)] = 1000
     """Maximum number of client connections on each node."""
     drain_timeout: TimeSpan = TimeSpan(5 * SECOND)
     """How long a planned move tries to find a moment without transactions. It then aborts those
@@ -42,12 +43,12 @@ class PgbouncerSettings(Struct, frozen=True, kw_only=True):
     """Time after which a pause ends even if no primary is up."""
     check_database: str = "postgres"
     """The database in which hamgr tests the login of each role in `secrets`."""
-    cert_file: str = ""
+    cert_file: Annotated[str, ABSOLUTE_PATH] = ""
     """Certificate chain (PEM). Clients must then use TLS. A renewed file is loaded
     automatically."""
-    key_file: str = ""
+    key_file: Annotated[str, ABSOLUTE_PATH] = ""
     """Private key of `cert_file`, unless that file contains it."""
-    server_ca_file: str = ""
+    server_ca_file: Annotated[str, ABSOLUTE_PATH] = ""
     """Certificate of the authority that must have issued the database's certificates. Without it,
     connections to the database are encrypted, but the server is not verified."""
     parameters: dict[str, Scalar] = {}
@@ -125,9 +126,6 @@ def _check_credentials(service: Service, issues: Issues) -> None:
         )
     for role in {ADMIN, "pgbouncer"} & {*service.secrets}:
         issues.error((*path, "secrets", role), "is reserved for the console; use another role")
-    for key in FILE_KEYS:
-        if (file := getattr(settings, key)) and not file.startswith("/"):
-            issues.error((*path, key), "is not an absolute path; begin it with /")
     if settings.key_file and not settings.cert_file:
         issues.error((*path, "key_file"), "has no effect without cert_file; add that key")
     if settings.user == "root" or not re.fullmatch(r"[\w.-]+", settings.user, re.ASCII):
@@ -136,9 +134,6 @@ def _check_credentials(service: Service, issues: Issues) -> None:
 
 def _check_values(service: Service, issues: Issues) -> None:
     settings, path = service.settings, service.path
-    for key in ("pool_size", "max_connections"):
-        if not 1 <= getattr(settings, key) <= 50000:
-            issues.error((*path, key), "is out of range; write a number from 1 to 50000")
     if settings.drain_timeout > 30 * SECOND:
         issues.error((*path, "drain_timeout"), 'is too long; write at most "30s"')
     elif not settings.drain_timeout < settings.pause_timeout <= 60 * SECOND:

@@ -12,6 +12,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from hamgr.adapters.net.port_owner import tcp_connections
 from hamgr.drivers.pgbouncer.driver import HANDLER
 from hamgr.drivers.units.processes import members, send_signal
 from hamgr.model.types import ObservedState
@@ -19,6 +20,7 @@ from tests.integration.balancers.support import Balancer, running_balancer
 from tests.integration.field.support import wait_until
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, programs
 from tests.support import certificates
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = pytest.mark.usefixtures("server_units")
 
@@ -180,6 +182,27 @@ def test_clients_stay_connected_through_a_crash(pooler, keys, pg_ctl):
         pooler.epoch, pooler.up = 2, {"n2": True}
         waiting.result(30)
         idle.execute("SELECT 1")
+
+
+@known_limitation("After a failed or interrupted login to the database, PgBouncer disconnects")
+def test_query_waits_for_a_login_that_follows_an_interrupted_one(pooler, keys, pg_ctl):
+    pooler.start(keys('pause_timeout = "1m"\nparameters.server_connect_timeout = 60'))
+    wait_working(pooler)
+    with connect() as client:
+        pause(pooler)
+        pg_ctl("restart", "-o", "-c pre_auth_delay=10")
+        try:
+            for _ in range(2):  # The second pause interrupts the login that the first one caused.
+                pause(pooler)
+                service = pooler.service
+                pooler.call(pooler.driver.release(service, service.quiesced_groups[0]))
+                wait_until(lambda: VIP in tcp_connections([5432]), "a login")
+            try:
+                client.execute("SELECT 1")
+            except psycopg.OperationalError:
+                expect(False, "the query waits for the login")
+        finally:
+            pg_ctl("restart", "-m", "immediate", "-o", "-c pre_auth_delay=0")
 
 
 def test_pause_ends_without_hamgr(pooler, keys):

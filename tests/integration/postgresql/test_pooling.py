@@ -131,6 +131,11 @@ def test_restart_of_the_primary_fails_no_request(cluster):
         cluster.hamgr(cluster.replicas()[0], *arguments)
 
 
+def test_restart_of_the_group_fails_no_request(cluster):
+    with clients(cluster, NODES):
+        cluster.hamgr("n1", "group", "restart", GROUP, "--yes")
+
+
 @pytest.mark.parametrize("how", ["standby", "shutdown"])
 def test_node_with_both_vips_leaves_without_a_failed_request(cluster, how):
     node, others = cluster.primary(), cluster.replicas()

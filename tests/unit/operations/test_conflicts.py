@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from hamgr.adapters.zookeeper_commands import Membership
 from hamgr.agent.standby import checked_standby
 from hamgr.client.configuration import AppliedConfig
+from hamgr.client.database import Database, DatabaseError
 from hamgr.config.load import parse
 from hamgr.config.probes import probe_plan
 from hamgr.control import ChangeStatus
@@ -168,3 +169,18 @@ def test_node_that_awaits_fencing_cannot_be_removed(start, is_stopped):
     cluster.ask(RequestKind.CONFIRM_DOWN, node="n1")
     cluster.advance(3 * SECOND)
     assert not refusals()
+
+
+def test_restart_pauses_the_poolers_first_and_survives_their_refusal(start, monkeypatch):
+    cluster, stops_at_pause = start(services="sql:replica"), []
+
+    def operate(database, operation, node):
+        stops_at_pause.append(cluster.nodes_logging("RUN stop sql"))
+        cluster.amend_status = lambda status: status
+        raise DatabaseError("refused")
+
+    monkeypatch.setattr(Database, "operate", operate)
+    expected = Expectations(databases=(("crm", "sql"),))
+    cluster.amend_status = lambda status: replace(status, expected=expected)
+    done(cluster, RestartGroup("crm"))
+    assert stops_at_pause == [[]] and cluster.nodes_logging("RUN stop sql")

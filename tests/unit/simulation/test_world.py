@@ -7,14 +7,16 @@ import subprocess
 import sys
 from collections import defaultdict
 from pathlib import Path
+from unittest.mock import patch
 
 import msgspec
 import pytest
 
 from hamgr.engine.engine import Engine
+from hamgr.engine.preparation import Preparation
 from hamgr.model.effects import Effect
 from hamgr.model.events import Event
-from hamgr.model.types import SECOND
+from hamgr.model.types import CLIENTS, SECOND
 from hamgr.simulation.scenario import Fault, Scenario
 from hamgr.simulation.world import World
 from tests.simulator.generators import scenario_for
@@ -65,6 +67,23 @@ def test_recording_the_timeline_does_not_change_the_result() -> None:
     scenario = scenario_for(5, fault_period=SHORT)
     recorded, plain = World(scenario, record=True), World(scenario)
     assert recorded.run() == plain.run()
+
+
+@pytest.mark.parametrize("fault", ["crash", "isolate"])
+@pytest.mark.parametrize("target", ["holder", "successor"])
+def test_fault_while_clients_are_quiesced(fault: str, target: str) -> None:
+    faults = (
+        Fault(at=5 * SECOND, kind="switchover"),
+        Fault(at=5 * SECOND + SECOND * 6 // 10, kind=fault, target=target, duration=2 * SECOND),
+    )
+    world = World(Scenario(seed=1, groups=("pooled",), fault_period=5 * SECOND, faults=faults))
+    for host in world.hosts.values():
+        host.services.takes["g1", CLIENTS, "prepare"] = SECOND * 9 // 10
+    with patch.object(
+        Preparation, "quiesce", autospec=True, side_effect=Preparation.quiesce
+    ) as spy:
+        assert world.run().violations == ()
+    assert spy.called
 
 
 def test_different_seeds_give_different_runs() -> None:
