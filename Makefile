@@ -39,7 +39,7 @@ SOAK ?=
 export RELEASE ?=
 
 .PHONY: help demo demo-vip demo-lab demo-vip-lab demo-simulated check format docs deb test test-integration test-slice test-vagrant test-all \
-	sim soak fuzz fence-soak crm-soak bench bench-plots crm-bench database-bench web-bench balancer-bench clean
+	sim soak fuzz fence-soak crm-soak bench bench-plots crm-bench users-bench database-bench web-bench balancer-bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -56,7 +56,7 @@ $(addprefix build/demo/.,ready postgresql web): build/demo/.%: pyproject.toml co
 $(COMPILED): $(VENV) tests/simulator/compiled.py $(shell find hamgr -name '*.py')
 	@$(BIN)/python -m tests.simulator.compiled
 
-demo: ## cut the power of a CRM's primary database; KEEP=1 then serves the dashboard
+demo: ## switch over a CRM's database, and cut its power; KEEP=1 then serves the CRM
 demo-vip: ## show three quick failovers of a virtual IP address
 demo demo-vip:
 	@if reason=$$(.ci/setup --can-run-lab); then \
@@ -69,7 +69,7 @@ demo demo-vip:
 	fi
 
 demo-lab:
-	@.ci/setup --suites demo
+	@.ci/setup --suites demo $(if $(KEEPS),web-client)
 	@$(MAKE) --no-print-directory --silent build/demo/.postgresql $(if $(KEEPS),build/demo/.web)
 	@build/demo/bin/python -m tests.integration.postgresql.demo $(if $(KEEPS),--keep) $(DEMO)
 
@@ -154,6 +154,10 @@ bench-plots: $(VENV) ## redraw the plots in docs/images from RESULTS=build/bench
 crm-bench: $(VENV) ## compare with Patroni; ROWS=switchover RUNS=3 for a part (needs root)
 	@.ci/setup --suites postgresql
 	@$(BIN)/python -m tests.bench.crm --rows "$(ROWS)" --runs $(RUNS) $(BENCH)
+
+users-bench: $(VENV) ## count the CRM's failed requests; ROWS=vip RUNS=3 for a part (needs root)
+	@.ci/setup --suites crm
+	@$(BIN)/python -m tests.bench.crm.failed_requests --rows "$(ROWS)" --runs $(RUNS) $(BENCH)
 
 web-bench: $(VENV) ## compare the role endpoints with Patroni's; RUNS=3 (needs root)
 	@.ci/setup --suites postgresql bench

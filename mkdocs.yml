@@ -38,6 +38,8 @@ nav:
       - how-to/monitoring.md
       - how-to/change-configuration.md
       - how-to/health-checks.md
+      - how-to/crm.md
+      - how-to/creme.md
       - how-to/load-balancing.md
       - how-to/network.md
       - how-to/fencing.md
@@ -73,6 +75,7 @@ nav:
           - reference/drivers/postgresql.md
           - reference/drivers/mariadb.md
           - reference/drivers/pgbouncer.md
+          - reference/drivers/shared-mount.md
           - reference/drivers/mysql.md
           - reference/drivers/mongodb.md
           - reference/drivers/balancers.md

@@ -43,11 +43,13 @@ example() {
 install_services() {
     require postgresql
     [[ $EXAMPLE == crm ]] || return 0
-    require haproxy python3-venv
+    require haproxy pgbouncer npm python3-venv
+    systemctl disable --now pgbouncer
     python3 -m venv /opt/tryton
     /opt/tryton/bin/pip install -q -r "$EXAMPLES/tryton/requirements.txt"
-    install -m 0644 "$EXAMPLES/tryton/tryton.service" /etc/systemd/system/
-    install -d /etc/tryton
+    npm install --prefix /opt/tryton/web --install-strategy=shallow --ignore-scripts tryton-sao@8.0
+    install -m 0644 "$EXAMPLES"/tryton/*.service /etc/systemd/system/
+    install -m 0644 -D -t /etc/tryton "$EXAMPLES/tryton/gunicorn.conf.py"
     example tryton/trytond.conf >/etc/tryton/trytond.conf
 }
 
@@ -71,6 +73,7 @@ END
 
 install_password() {
     install -m 0600 database.password /etc/tryton/password
+    cut -d= -f2 database.password | install -m 0600 /dev/stdin /etc/tryton/pooler-password
 }
 
 # fetch ADDRESS FILE: copy a file from the first machine as soon as it exists there.

@@ -11,7 +11,7 @@ from hamgr.lab.lab import Lab
 if TYPE_CHECKING:
     from tests.integration.lab.harness import Harness
 
-pytest.register_assert_rewrite("tests.integration.lab.harness")
+pytest.register_assert_rewrite("tests.integration.lab.harness", "tests.integration.crm.scenarios")
 
 SUITE_TIMEOUTS_S = {"field": 280, "monitoring": 600, "operations": 900, "security": 280}
 """The default timeout of a test in the suites that need time to start a lab on a busy machine."""

@@ -1,9 +1,10 @@
-"""The whole CRM example on installed nodes: PostgreSQL, Tryton and HAProxy."""
+"""The whole CRM example on installed nodes: PostgreSQL, PgBouncer, Tryton and HAProxy."""
 
 import socket
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from typing import ClassVar
 
 from hamgr.lab import netns
 from hamgr.model.types import Instant
@@ -22,8 +23,8 @@ WEB_VIP = "10.0.0.101"
 class Crm(Postgresql):
     """etc/examples/crm.toml. Tryton has a company, but no opportunities."""
 
-    packages = crm_site.PACKAGES
-    groups, clone_groups = (GROUP, WEB_GROUP), ("tryton", "lb")
+    packages: ClassVar[tuple[str, ...]] = crm_site.PACKAGES
+    groups, clone_groups = (GROUP, WEB_GROUP, "scheduler"), ("tryton", "lb")
 
     def prepare(self, node: Node) -> None:
         super().prepare(node)

@@ -8,7 +8,7 @@ from tests.integration.install.nodes import Node
 from tests.soak.crm import WEB_VIP
 from tests.soak.database import Database
 
-APPLICATION, PROXY = r"trytond", r"^\S*haproxy "
+APPLICATION, PROXY = r"trytond\.application", r"^\S*haproxy "
 
 
 def _users_nodes(database: Database) -> list[Node]:

@@ -55,6 +55,8 @@ class Database(Cluster, ABC):
 
     driver: ClassVar[str]
     data_volume: ClassVar[str]
+    more_volumes: ClassVar[Mapping[str, int]] = {}
+    """The sizes of further disks in MiB, by mount point."""
     server_pattern: ClassVar[str]
     """Matches the command line of the server's main process."""
     errors: ClassVar[tuple[type[Exception], ...]]
@@ -84,6 +86,9 @@ class Database(Cluster, ABC):
     @abstractmethod
     def prepare(self, node: Node) -> None:
         """Do what the driver's page asks for on each node."""
+
+    def prepare_site(self) -> None:  # noqa: B027 - few applications need it
+        """Do what involves several nodes, before hamgr starts."""
 
     @abstractmethod
     def configuration(self) -> str:
@@ -118,6 +123,7 @@ class Database(Cluster, ABC):
         """Install and start hamgr, and wait for a primary with the writers' table."""
         self.site.each(install_package)
         self.site.each(self.prepare)
+        self.prepare_site()
         alerts = f'\n[alerts]\nurls_file = "{_URLS}"\n' if self.options.alerts else ""
         if alerts:
             # A sender whose first alerts fail would keep the cluster degraded for minutes.
@@ -225,7 +231,7 @@ def example(name: str, parameters: Mapping[str, object] | None = None) -> str:
 @contextmanager
 def running(kind: type[D], options: Options | None = None) -> Iterator[D]:
     """Yield a cluster that is ready for `Database.write`. Its replicas may still be joining."""
-    volumes = {STATE_VOLUME: _STATE_MB, kind.data_volume: _DATA_MB}
+    volumes = {STATE_VOLUME: _STATE_MB, kind.data_volume: _DATA_MB, **kind.more_volumes}
     count = 3 + kind.further_machines
     with fresh_nodes(count, kind.packages, volumes, kind.shared()) as site, ExitStack() as stack:
         for node in site.nodes:

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from typing import Any
 
 from hamgr.lab.netns import run
@@ -13,9 +14,9 @@ from tests.integration.install import bmc
 from tests.integration.install.cluster import NODES, Cluster, install_package, status
 from tests.integration.install.nodes import CLIENT_ADDRESS, REPOSITORY, Node, Site, fresh_nodes
 from tests.integration.postgresql import tryton_cache
-from tests.integration.postgresql.crm import SAMPLE
+from tests.integration.postgresql.crm import POOLER_PASSWORD, SAMPLE
 
-PACKAGES = ("postgresql", "haproxy", "nftables", "fence-agents", "ipmitool")
+PACKAGES = ("postgresql", "pgbouncer", "haproxy", "nftables", "fence-agents", "ipmitool")
 KEPT_SITE = os.environ.get("HAMGR_SITE", "")
 """The name of a site to reuse. Its nodes are powered off afterwards, and their disks are kept."""
 WAIT_S = 240
@@ -91,14 +92,16 @@ def install_software(node: Node) -> None:
 
 
 def install_tryton(node: Node, password: str) -> None:
-    """Install the package's example unit and settings. `create_database` provides the programs."""
+    """Install the package's example units and settings. `create_database` provides the programs."""
     examples = "/usr/share/doc/hamgr/examples/tryton"
     node.run(
-        f"install -m 0644 {examples}/tryton.service /etc/systemd/system/; "
-        f"install -m 0644 -D {examples}/trytond.conf /etc/tryton/trytond.conf; "
+        "systemctl disable --now pgbouncer; "
+        f"install -m 0644 {examples}/*.service /etc/systemd/system/; "
+        f"install -m 0644 -D -t /etc/tryton {examples}/*.conf*; "
         f"ln -sfn {REPOSITORY}/tryton {tryton_cache.PREFIX}"
     )
     node.write("/etc/tryton/password", f"PGPASSWORD={password}\n", 0o600)
+    node.write(POOLER_PASSWORD, password, 0o600)
 
 
 @contextmanager
@@ -139,7 +142,12 @@ def create_database(site: Site, node: Node, password: str) -> None:
     """Restore Tryton's tables into Debian's server, which hamgr then adopts."""
     cached = tryton_cache.installation()
     run("cp", "-aT", str(cached.environment), str(site.repository / "tryton"))
-    shutil.copy(cached.dump, site.repository)
+    restore_dump(node, cached.dump, password)
+
+
+def restore_dump(node: Node, dump: Path, password: str) -> None:
+    """Create the role and the database `crm` in Debian's server."""
+    shutil.copy(dump, node.site.repository / "crm.dump")
     node.run(
         "systemctl start postgresql@$(ls /etc/postgresql)-main; "
         f"{_AS_POSTGRES} psql -c \"CREATE ROLE crm LOGIN PASSWORD '{password}'\"; "

@@ -74,7 +74,8 @@ def test_fence(crm):
 
 
 def test_kill_application_server(crm):
-    result = passed(crm, crm.observer("web"), "kill-service tryton --port 80 --path /rpc/")
+    drill = "kill-service tryton --service server --port 80 --path /rpc/"
+    result = passed(crm, crm.observer("web"), drill)
     assert result["probe"] == "http://10.0.0.101:80/rpc/"
     restarts = crm.site[result["fault"]["node"]].journal("-u", "tryton")
     assert "status=9/KILL" in restarts

@@ -50,6 +50,7 @@ _ENVIRONMENT = (
     "DEBIAN_FRONTEND=noninteractive",
 )
 _ROOT_DISK_MB = 4096
+_FUSE = "/dev/fuse"
 _MASKED_UNITS = ("console-getty.service", "timers.target")
 _POWER_SUPPLY = """
 switch=$1 namespace=$2 port=$3 index=$4 mac=$5 address=$6; shift 6
@@ -249,6 +250,8 @@ class Node:
         container = systemd.command(self.name, self.root, self._machine, read_only=read_only)
         # The machine's name must be unique on the host, and the host name must not depend on it.
         container += [f"--machine={self._machine}", f"--hostname={self.name}"]
+        if os.path.exists(_FUSE):
+            container.append(f"--bind={_FUSE}")
         # linkwatch delays carrier changes if both ends of a veth pair have the same index.
         link = (self.name, str(1000 + self.number), f"02:00:00:00:00:{self.number:02x}")
         script = ("sh", "-c", _POWER_SUPPLY, "sh", self.site.switch, self._machine)

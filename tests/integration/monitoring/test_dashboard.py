@@ -3,42 +3,28 @@
 Screenshots are saved in build/screenshots. docs/images/dashboard.png is a copy of failover.png.
 """
 
-import os
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from selenium.webdriver import Chrome, ChromeOptions, ChromeService, Keys
+from selenium.webdriver import Chrome, Keys
 from selenium.webdriver.common.by import By
 
 from hamgr.lab import netns
 from hamgr.lab.spec import GROUP
 from tests.integration.field.support import wait_until
 from tests.integration.monitoring.web_lab import URL, WebLab
+from tests.support.chromium import headless_chromium
 
 SCREENSHOTS = Path(__file__).parents[3] / "build/screenshots"
-OFFLINE_FLAGS = (
-    "--headless",
-    "--disable-gpu",
-    "--disable-quic",
-    "--no-first-run",
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-)
 
 
 @contextmanager
 def dashboard(web: WebLab, node: str) -> Iterator[Chrome]:
     """Open the dashboard on a node. Nothing outside the lab is reachable from there."""
-    options = ChromeOptions()
-    options.binary_location = shutil.which("chromium") or ""
-    for flag in (*OFFLINE_FLAGS, *(["--no-sandbox"] if os.geteuid() == 0 else [])):
-        options.add_argument(flag)
     with (
         netns.entered(web.lab.nodes[node].namespace),
-        Chrome(options, ChromeService(shutil.which("chromedriver"))) as browser,
+        headless_chromium() as browser,
     ):
         browser.get(URL)
         wait_for(browser, "#health.healthy")

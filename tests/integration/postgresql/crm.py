@@ -1,4 +1,4 @@
-"""A lab that runs the shipped CRM example: PostgreSQL, Tryton under systemd, and HAProxy.
+"""A lab that runs the shipped CRM example: PostgreSQL, PgBouncer, Tryton and HAProxy.
 
 with running_crm("crm") as crm:
     client = crm.write()
@@ -11,6 +11,7 @@ with running_crm("crm") as crm:
 import itertools
 import shutil
 import socket
+import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -24,13 +25,15 @@ from tests.integration.field.support import active_nodes
 from tests.integration.install.images import ROOT
 from tests.integration.postgresql import tryton, tryton_cache
 from tests.integration.postgresql import writer as sql_client
+from tests.integration.postgresql.application_cache import Installation
 from tests.integration.postgresql.cluster import AS_POSTGRES, Cluster, prepared_cluster
-from tests.integration.postgresql.tryton_cache import FILES, PREFIX, Installation
+from tests.integration.postgresql.tryton_cache import FILES, PREFIX
 from tests.integration.postgresql.writer import Commit, Writer
 
 SAMPLE = (ROOT / "etc/examples/crm.toml").read_text()
 WEB_GROUP, WEB_VIP, WEB_PORT = "web", "10.77.1.101", 80
 UNIT = "tryton.service"
+POOLER_PASSWORD = "/etc/tryton/pooler-password"
 
 
 def with_lab_addresses(text: str) -> str:
@@ -113,11 +116,16 @@ def running_crm(
     cached = tryton_cache.installation(progress)
     progress("starting three nodes with systemd and ZooKeeper ...")
     with ExitStack() as stack:
+        # The agents of a lab do not see the containers' files.
+        secret = Path(stack.enter_context(tempfile.TemporaryDirectory()), "password")
+        secret.touch(0o600)
+        secret.write_text(sql_client.PASSWORD)
+        shipped = {file.name: file.read_text() for file in FILES.glob("*.service")}
         cluster = stack.enter_context(
             prepared_cluster(
                 purpose,
-                groups or example(),
-                units={UNIT: (FILES / UNIT).read_text(), **(units or {})},
+                (groups or example()).replace(POOLER_PASSWORD, str(secret)),
+                units=shipped | (units or {}),
                 container_mounts={str(cached.environment): str(PREFIX)},
                 **options,
             )
@@ -146,18 +154,23 @@ def _restore(cluster: Cluster, cached: Installation) -> None:
     control = ["pg_ctlcluster", "--skip-systemctl-redirect", cluster.data.split("/")[-2], "main"]
     cluster.lab.output(node, [*control, "start"])
     cluster.create_schema(node)
+    load_dump(cluster, node, cached)
+    cluster.lab.output(node, [*control, "stop"])
+
+
+def load_dump(cluster: Cluster, node: str, cached: Installation) -> None:
+    """Create Tryton's tables in the writer's database."""
     restore = (str(cluster.programs / "pg_restore"), "--single-transaction", "--no-owner")
     target = (f"--role={sql_client.USER}", f"--dbname={tryton.DATABASE}")
     with_dump = ("sh", "-c", 'cd /; exec "$@" <"$0"', str(cached.dump))
     cluster.lab.output(node, [*with_dump, *AS_POSTGRES, *restore, *target])
-    cluster.lab.output(node, [*control, "stop"])
 
 
 def _configure(directory: Path) -> None:
     shutil.rmtree(directory, ignore_errors=True)  # The overlay shows this machine's own files.
     directory.mkdir()
-    settings = directory / "trytond.conf"
-    settings.write_text(with_lab_addresses((FILES / settings.name).read_text()))
+    for file in FILES.glob("*.conf*"):
+        (directory / file.name).write_text(with_lab_addresses(file.read_text()))
+        (directory / file.name).chmod(0o644)
     (directory / "password").write_text(f"PGPASSWORD={sql_client.PASSWORD}\n")
     directory.chmod(0o755)
-    settings.chmod(0o644)

@@ -1,4 +1,4 @@
-"""`make demo`: the primary's node loses power while a client uses the CRM."""
+"""`make demo`: the primary database moves, and then loses power, while clients use the CRM."""
 
 import signal
 import sys
@@ -11,7 +11,8 @@ import click
 from hamgr.config.web import WebSettings, parse_listener
 from hamgr.lab.spec import CLIENT, LabError, namespace
 from hamgr.model.types import SECOND
-from tests.integration.postgresql import tryton
+from tests.integration.postgresql import tryton, tryton_cache, users
+from tests.integration.postgresql.cluster import GROUP
 from tests.integration.postgresql.crm import WEB_GROUP, WEB_PORT, WEB_VIP, Crm, running_crm
 from tests.integration.postgresql.forwarder import forwarded
 from tests.integration.postgresql.writer import Writer
@@ -26,7 +27,7 @@ _DISK_MB = 1024
 @click.option("--interval-ms", default=100, show_default=True, help="The heartbeat interval.")
 @click.option("--keep", is_flag=True, help="Then serve the dashboard and Tryton until Ctrl-C.")
 def main(interval_ms: int, keep: bool) -> None:
-    """Run Tryton on PostgreSQL in a three-node lab, and cut the power of the primary."""
+    """Run Tryton on PostgreSQL in a three-node lab, move the primary, and cut its power."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     began = time.monotonic()
 
@@ -34,12 +35,14 @@ def main(interval_ms: int, keep: bool) -> None:
         click.echo(f"[{time.monotonic() - began:4.0f} s] {text}")
 
     try:
+        tryton_cache.installation(progress, web_client=keep)
         with running_crm(
             "demo", progress=progress, interval_ms=interval_ms, disk_mb=_DISK_MB
         ) as crm:
             if keep:
                 _restart_processes(crm)  # The dashboard then shows the failover.
-            is_ok, result = cut_power(crm, progress)
+            outcomes = switch_over(crm, progress), cut_power(crm, progress)
+            is_ok, result = all(ok for ok, _ in outcomes), "  ".join(text for _, text in outcomes)
             if keep:
                 progress(result)
                 serve(crm)
@@ -48,6 +51,23 @@ def main(interval_ms: int, keep: bool) -> None:
         is_ok, result = False, str(error)
     click.echo(f"demo: {'ok' if is_ok else 'FAILED'}  {result}")
     raise SystemExit(0 if is_ok else 1)
+
+
+def switch_over(crm: Crm, progress: Callable[[str], None]) -> tuple[bool, str]:
+    """Move the primary. Return whether all requests succeeded, and a summary."""
+    cluster, former = crm.cluster, crm.cluster.primary()
+    progress(f"{users.COUNT} users read and write in Tryton, and repeat no request")
+    with (
+        users.working_users(namespace(crm.lab.spec.name, CLIENT), WEB_VIP) as working,
+        working.observed() as requests,
+    ):
+        _show(crm, former, "switchover", GROUP, "--yes")
+        cluster.primary(other_than=former)
+        cluster.wait_replicating()
+    failed = len(users.failures(requests))
+    result = f"switchover: {failed} of {len(requests)} requests failed"
+    progress(f"{result}; the slowest took {users.longest_s(requests):.2f} s")
+    return not failed and not working.lost(crm.api()), result
 
 
 def cut_power(crm: Crm, progress: Callable[[str], None]) -> tuple[bool, str]:
@@ -81,7 +101,7 @@ def cut_power(crm: Crm, progress: Callable[[str], None]) -> tuple[bool, str]:
     acknowledged, lost = len(crm.commits()), len(crm.lost())
     cluster.assert_nothing_lost()
     return lost == 0, (
-        f"outage {outage_s:.2f} s (SQL {sql_outage_s:.2f} s)  "
+        f"power cut: outage {outage_s:.2f} s (SQL {sql_outage_s:.2f} s)  "
         f"opportunities acknowledged {acknowledged}  found {acknowledged - lost}  lost {lost}"
     )
 
@@ -104,7 +124,7 @@ def serve(crm: Crm) -> None:
         command, name = f"{sys.prefix}/bin/hamgr lab", f"--name {lab.spec.name}"
         click.echo(
             f"\nDashboard: http://127.0.0.1:{dashboard}/\n"
-            f"Tryton, for its desktop client: 127.0.0.1:{server}, database {tryton.DATABASE}, "
+            f"CRM:       http://127.0.0.1:{server}/  database {tryton.DATABASE}, "
             f"user {tryton.USER}, password {tryton.PASSWORD}\n\n"
             "Try these commands as root in another terminal:\n"
             f"  {command} exec {name} n3 -- hamgr status\n"

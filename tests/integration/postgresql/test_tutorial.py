@@ -13,6 +13,7 @@ from tests.integration.install.cluster import VIP, Cluster
 from tests.integration.install.nodes import REPOSITORY, Node, Site, fresh_nodes, wait_for
 from tests.integration.postgresql import tryton_cache
 from tests.integration.postgresql import writer as client
+from tests.integration.postgresql.application_cache import Installation
 from tests.integration.postgresql.crm import SAMPLE
 from tests.integration.postgresql.writer import Writer
 
@@ -20,7 +21,7 @@ log = logging.getLogger(__name__)
 pytestmark = pytest.mark.timeout(1800)
 
 PAGE = "../tutorial/crm.md"
-PACKAGES = ("postgresql", "haproxy", "python3-venv", "curl")
+PACKAGES = ("postgresql", "pgbouncer", "haproxy", "python3-venv", "curl")
 """The nodes reach no mirror, so they have the tutorial's packages already."""
 AS_POSTGRES = "runuser -u postgres -- env -C /"
 
@@ -49,7 +50,7 @@ class Reader:
             self._check_doctor(nodes[0])
         elif "poweroff" in text:
             self._cut_power(nodes[0])
-        else:
+        elif "npm" not in text:  # The nodes reach no registry. The suite crm has the web client.
             if "trytond-admin" in text:  # The command then only updates, which saves minutes.
                 restore = f"pg_restore -1 --no-owner --role=crm -d crm <{REPOSITORY}/crm.dump"
                 nodes[0].run(f"{AS_POSTGRES} {restore}")
@@ -71,7 +72,7 @@ class Reader:
         node.power_off()
 
 
-def install_cluster(site: Site, cached: tryton_cache.Installation) -> None:
+def install_cluster(site: Site, cached: Installation) -> None:
     """Follow the installation guide, and offer Tryton's packages in place of a package index."""
     shutil.copytree(cached.wheels, site.repository / "wheels")
     shutil.copy(cached.dump, site.repository)

@@ -11,13 +11,15 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 PORT, DATABASE = 8000, "crm"
 USER, PASSWORD = "admin", "only-for-the-lab"
 _OPPORTUNITY = "sale.opportunity"
+_SETUP_STEP = "ir.module.config_wizard.item"
 _CONNECT_TIMEOUT_S = 0.1
 """The kernel would wait a second for a lost SYN, which would count as an outage."""
 _RESPONSE_TIMEOUT_S = 60.0
@@ -76,6 +78,9 @@ class Api:
         self.call("res.user", "write", users, {"companies": [("add", [company])]})
         self.call("res.user", "write", users, {"company": company})
         self._context = {"company": company}
+        # Otherwise the web client begins with a setup wizard.
+        steps = self.call(_SETUP_STEP, "search", [], 0, None, None)
+        self.call(_SETUP_STEP, "write", steps, {"state": "done"})
 
     def create_opportunity(self, reference: str) -> int:
         """Create a sales opportunity, and return its id."""
@@ -88,10 +93,8 @@ class Api:
 
     def _request(self, method: str, *parameters: Any) -> Any:
         body = json.dumps({"id": 1, "method": method, "params": parameters}).encode()
-        connection = http.client.HTTPConnection(self._address, self._port)
         try:
-            with self._new_socket() as connection.sock:
-                self._connect(connection.sock)
+            with self._connection() as connection:
                 connection.request("POST", f"/{DATABASE}/rpc/", body, self._headers)
                 response = connection.getresponse()
                 content = response.read()
@@ -103,6 +106,13 @@ class Api:
         if "error" in answer:
             raise ApiError(f"{method}: {answer['error']}")
         return answer["result"]
+
+    @contextmanager
+    def _connection(self) -> Iterator[http.client.HTTPConnection]:
+        connection = http.client.HTTPConnection(self._address, self._port)
+        with self._new_socket() as connection.sock:
+            self._connect(connection.sock)
+            yield connection
 
     def _connect(self, stream: socket.socket) -> None:
         stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

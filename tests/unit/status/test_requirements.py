@@ -49,6 +49,8 @@ def views(node):
     for spec in SPEC.groups:
         holds = node == "n1" and not spec.clone
         state = "promoted" if holds else "started"
+        if spec.name == "scheduler":
+            state = "started" if holds else "stopped"
         yield cluster.group(
             name=spec.name,
             phase="active" if holds else "inactive",
@@ -85,7 +87,7 @@ def agent(node):
         for peer in NODES
         if peer != node
     )
-    plan = replace(cluster.plan(), groups=dict.fromkeys(("crm", "web"), cluster.GROUP))
+    plan = replace(cluster.plan(), groups=dict.fromkeys(("crm", "scheduler", "web"), cluster.GROUP))
     placed = dict.fromkeys(plan.groups, Placement("n1", 7, NODES[1:]))
     return cluster.status(
         cluster.snapshot(node=node, peers=peers, plan=plan, groups=tuple(views(node))),
@@ -229,7 +231,7 @@ def test_any_loss_of_evidence_ends_healthy_on_all_nodes_alike(data, age_s):
             "archive_failing/crm/db/n3",
             False,
         ),
-        (instance("n3", "tryton", crashes=3), "service_crashing/tryton/server/n3", False),
+        (instance("n3", "tryton", crashes=3), "service_crashing/tryton/pooler/n3", False),
         (fields("n3", certificates={"/a": NOW}), "certificate_expiring/n3", False),
         (fields("n3", service_certificates={"/a": NOW}), "certificate_expiring/n3", False),
         (

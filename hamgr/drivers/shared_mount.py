@@ -1,0 +1,243 @@
+"""The `shared-mount` driver, which makes a group's later services depend on a network file system.
+
+Only child processes touch the file system, because a call can hang and resist SIGKILL. See
+docs/reference/drivers/shared-mount.md.
+"""
+
+import asyncio
+import math
+import os
+import pwd
+import re
+import time
+from collections.abc import Coroutine, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple
+
+from msgspec import Meta, Struct
+
+from hamgr.adapters.process.client import CommandResult
+from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
+from hamgr.drivers.settings import Diagnosis, Monitor, ServiceConfig, ServiceKey
+from hamgr.model.effects import RunService
+from hamgr.model.types import SECOND, Duration, ObservedState, ServiceAction
+from hamgr.options.constraints import POSITIVE
+from hamgr.options.issues import Issues
+from hamgr.options.values import Command, TimeSpan
+from hamgr.ports import ServiceDetails
+
+RETRY_S = 2.5
+"""The time between attempts to mount. By default, systemd refuses a sixth start within 10 s."""
+COMMAND_TIMEOUT_S = 20.0
+_UNUSABLE = 3
+_TEST = f"""
+stat --file-system "$1" >/dev/null || exit {_UNUSABLE}
+dd if=/dev/zero of="$1/$2" count=1 conv=fsync oflag=nofollow status=none
+"""
+_AS_USER = 'exec setpriv --reuid "$0" --regid "$(id -g "$0")" --init-groups "$@"'
+
+
+class SharedMountSettings(Struct, frozen=True, kw_only=True):
+    """Keys of a service with `driver = "shared-mount"`."""
+
+    path: Annotated[str, Meta(examples=['"/srv/files"'])]
+    """The mount point, without symbolic links. Each node needs a mount unit or a line in
+    `/etc/fstab` for it. Cannot be changed for an existing service."""
+    user: Annotated[str, Meta(examples=['"www-data"'])]
+    """The application's system user, as whom hamgr writes the file `.hamgr-NODE` in `path`."""
+    copies_command: Command | None = None
+    """Command that exits with status 0 if every copy of the files is online and current. Otherwise
+    the status shows its output."""
+    copies_interval: Annotated[TimeSpan, POSITIVE] = TimeSpan(15 * SECOND)
+    """Time between two runs of `copies_command`."""
+
+
+Service = ServiceConfig[SharedMountSettings]
+
+
+class _Result(NamedTuple):
+    error: str = ""
+    needs_mount: bool = False
+
+
+@dataclass
+class _State:
+    test: asyncio.Task[_Result] | None = None
+    """The latest write. No other begins while it hangs, so processes do not accumulate."""
+    copies: asyncio.Task[None] | None = None
+    copies_due: float = 0.0
+    copies_error: str = "the copies have not been checked yet"
+
+
+class SharedMountDriver(AsyncDriver[SharedMountSettings]):
+    """Mounts a file system through systemd, and keeps testing it. A stop leaves it mounted."""
+
+    settings_type = SharedMountSettings
+    immutable_keys = ("path",)
+    accepts_secrets = False
+    default_monitor = Monitor(timeout=TimeSpan(20 * SECOND), fall=2)
+
+    @classmethod
+    def validate(cls, services: Sequence[Service], issues: Issues) -> None:
+        """Report invalid names."""
+        for service in services:
+            if not re.fullmatch(r"(/\w[\w.@+-]*)+", service.settings.path, re.ASCII):
+                issues.error(
+                    (*service.path, "path"),
+                    'is not a plain absolute path; write one such as "/srv/files", without spaces '
+                    "or a final /",
+                )
+            if not re.fullmatch(r"[A-Za-z_][\w.@-]*", service.settings.user, re.ASCII):
+                issues.error(
+                    (*service.path, "user"), 'is not a user name; write one such as "www-data"'
+                )
+
+    @classmethod
+    def stop_time(cls, settings: SharedMountSettings) -> Duration:
+        """Return 0, because all nodes may have the mount."""
+        return 0
+
+    @classmethod
+    def missing_prerequisites(cls, services: Sequence[Service]) -> Iterator[Diagnosis]:
+        """Report a missing user or program."""
+        for service in services:
+            user, command = service.settings.user, service.settings.copies_command
+            try:
+                pwd.getpwnam(user)
+            except KeyError:
+                remedy = "create it with the same numeric ID on each node"
+                yield Diagnosis(service.key, "user", f"user {user} does not exist", remedy)
+            if command and not os.access(command[0], os.X_OK):
+                error = f"{command[0]} is missing or not executable"
+                yield Diagnosis(service.key, "copies_command", error, "install it on each node")
+
+    def __init__(self, context: DriverContext) -> None:
+        super().__init__(context)
+        self._states: dict[ServiceKey, _State] = {}
+        self._background: set[asyncio.Task[Any]] = set()
+
+    def configure(self, services: Sequence[Service]) -> None:
+        """Replace the services."""
+        super().configure(services)
+        self._states = {key: self._states.get(key, _State()) for key in self.services}
+        for key in self.services.keys() - self.details.keys():
+            self.report_details(key, ServiceDetails(warning="the mount has not been tested yet"))
+
+    async def close(self) -> None:
+        """Abandon the running tests."""
+        for task in self._background:
+            task.cancel()
+        await super().close()
+
+    async def execute(self, service: Service, effect: RunService) -> ActionResult:
+        """Perform an action."""
+        marker = self.context.run_dir / "@".join(service.key)
+        if effect.action is ServiceAction.STOP:
+            marker.unlink(missing_ok=True)
+            return ActionResult(True, ObservedState.STOPPED)
+        if effect.action is ServiceAction.PROBE:
+            is_started = marker.exists() and await _is_mounted(service.settings.path)
+            return ActionResult(
+                True, ObservedState.STARTED if is_started else ObservedState.STOPPED
+            )
+        if effect.action is ServiceAction.START:
+            if refusal := await self._start(service):
+                return ActionResult(False, ObservedState.STOPPED, refusal)
+            marker.parent.mkdir(exist_ok=True)
+            marker.touch()
+        else:
+            # A hung or full file system affects all nodes, so a restart would stop them all.
+            result = await self._examine(service, effect.timeout / SECOND / 2)
+            if result is not None and result.needs_mount:
+                return ActionResult(False, ObservedState.FAILED, result.error)
+        return ActionResult(True, ObservedState.STARTED)
+
+    def describe_timeout(self, effect: RunService) -> str:
+        """Return why the file system cannot be used."""
+        return self.details.get((effect.group, effect.service), ServiceDetails()).problem
+
+    async def _start(self, service: Service) -> str:
+        """Wait until the file system answers. Return why it must not be used, or ""."""
+        path = service.settings.path
+        shown = await self._run("/bin/systemctl", "show", "--property=What", "--value", path)
+        if not shown.ok:
+            return f"systemd does not describe {path}: {shown.reason}"
+        if shown.output.startswith("/dev/"):
+            return (
+                f"{path} is on a block device, which this driver would never unmount; use the "
+                "driver systemd with its mount unit"
+            )
+        self._states[service.key] = _State(test=self._states[service.key].test)
+        mount_at = 0.0
+        while (result := await self._examine(service, RETRY_S)) is None or result.needs_mount:
+            if result is not None:
+                await asyncio.sleep(mount_at - time.monotonic())
+                mount_at = time.monotonic() + RETRY_S
+                # A restart would also restart the units that require the mount.
+                await self._run("/bin/systemctl", "stop", path)
+                await self._run("/bin/systemctl", "start", path)
+        return ""
+
+    async def _examine(self, service: Service, within_s: float) -> _Result | None:
+        """Test the file system, and report its details. Return None if it hangs."""
+        settings, state = service.settings, self._states[service.key]
+        if state.test is None or state.test.done():
+            state.test = self._spawn(self._test(service))
+        test = state.test
+        await asyncio.wait([test], timeout=within_s)
+        result = test.result() if test.done() else None
+        is_due = time.monotonic() >= state.copies_due and not (result and result.needs_mount)
+        if is_due and (state.copies is None or state.copies.done()):
+            state.copies = self._spawn(self._check_copies(settings, state))
+        hung = f"a write to {settings.path} hangs; check the file servers and their disks"
+        details = ServiceDetails(
+            problem=hung if result is None else result.error,
+            warning=state.copies_error if settings.copies_command else "",
+        )
+        self.report_details(service.key, details)
+        return result
+
+    async def _test(self, service: Service) -> _Result:
+        path, user = service.settings.path, service.settings.user
+        if not await _is_mounted(path):
+            return _Result(f"{path} is not mounted; see `systemctl status {path}`", True)
+        script = ("/bin/sh", "-c", _TEST, "sh", path, f".hamgr-{self.context.node}")
+        result = await self._run("/bin/sh", "-c", _AS_USER, user, *script, timeout_s=math.inf)
+        if result.ok:
+            return _Result()
+        error = f"user {user} cannot write to {path}: {result.summary or result.status}"
+        return _Result(error, result.code == _UNUSABLE)
+
+    async def _check_copies(self, settings: SharedMountSettings, state: _State) -> None:
+        if not settings.copies_command:
+            return
+        result = await self._run(*settings.copies_command)
+        if not (result.ok or result.abort_reason or state.copies_error):
+            await asyncio.sleep(RETRY_S)  # A file that is being written can appear outdated.
+            result = await self._run(*settings.copies_command)
+        error = f"a copy of {settings.path} is missing or unverified: {result.reason}"
+        state.copies_error = "" if result.ok else error
+        state.copies_due = time.monotonic() + settings.copies_interval / SECOND
+
+    def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        task = asyncio.create_task(work)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+        return task
+
+    async def _run(self, *argv: str, timeout_s: float = COMMAND_TIMEOUT_S) -> CommandResult:
+        finished: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
+        runner = self.context.runner
+        number = runner.start(argv, {}, timeout_s, finished.set_result, kill_children=True)
+        try:
+            return await asyncio.shield(finished)
+        finally:
+            runner.cancel(number)
+
+
+async def _is_mounted(path: str) -> bool:
+    """Return whether a mount point has a file system other than an automounter (proc(5))."""
+    table = await asyncio.to_thread(Path("/proc/thread-self/mountinfo").read_bytes)
+    lines = os.fsdecode(table).split("\n")
+    return any(line.split(" ")[4:5] == [path] and " - autofs " not in line for line in lines)

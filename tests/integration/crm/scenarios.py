@@ -1,0 +1,141 @@
+"""The tests that both CRMs must pass."""
+
+import os
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import ClassVar, TypeVar
+
+import pytest
+
+from hamgr.lab import netns
+from tests.integration.crm.browsers import BrowserUser
+from tests.integration.crm.clients import ERRORS, Client
+from tests.integration.crm.sites import CrmSite
+from tests.integration.install.nodes import wait_for
+from tests.soak.background import repeating
+from tests.soak.crm import WEB_VIP
+from tests.soak.database import running
+from tests.support.chromium import headless_chromium
+
+T = TypeVar("T")
+FILE_BYTES = 150_000
+
+
+def eventually(request: Callable[[], T], what: str) -> T:
+    """Repeat a request until it succeeds with a true result."""
+    errors = []
+
+    def attempt() -> T | None:
+        try:
+            return request()
+        except ERRORS as error:
+            errors.append(error)
+            return None
+
+    try:
+        return wait_for(attempt, what)
+    except TimeoutError as error:
+        raise TimeoutError(f"{error}: {errors[-1:]}") from None
+
+
+class Uploads:
+    """Remembers the files that the CRM has acknowledged."""
+
+    def __init__(self, client: Client) -> None:
+        self.client, self.files = client, list[tuple[int, bytes]]()
+
+    def attempt(self) -> None:
+        content = secrets.token_bytes(FILE_BYTES)
+        with suppress(*ERRORS):
+            self.files.append((self.client.upload(content), content))
+
+    def wait_more(self, count: int = 4) -> None:
+        wanted = len(self.files) + count
+        wait_for(lambda: len(self.files) >= wanted, "further uploads")
+
+    def damaged(self) -> list[int]:
+        """Return the files that have other content. Raises TimeoutError for a missing one."""
+
+        def download(number: int) -> bytes:
+            return eventually(lambda: [self.client.download(number)], f"file {number}")[0]
+
+        return [number for number, content in list(self.files) if download(number) != content]
+
+
+class Scenarios:
+    site_type: ClassVar[type[CrmSite]]
+    user_type: ClassVar[type[BrowserUser]]
+    client_type: ClassVar[Callable[[str], Client]]
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def installed(cls) -> Iterator[CrmSite]:
+        with running(cls.site_type) as crm:
+            crm.wait_healthy()
+            yield crm
+
+    @pytest.fixture
+    def crm(self, installed: CrmSite) -> Iterator[CrmSite]:
+        """The healthy cluster. The test runs on the client's network."""
+        try:
+            with installed.single_scheduler(), netns.entered(installed.site.switch):
+                yield installed
+                installed.site.heal()
+                installed.wait_healthy()
+        finally:
+            print(installed.journals())  # noqa: T201 - pytest shows this only for a failed test
+            if target := os.environ.get("HAMGR_TEST_LOGS"):
+                installed.save_journals(Path(target, installed.example_name))
+
+    def client(self) -> Client:
+        return eventually(lambda: type(self).client_type(WEB_VIP), "a login")
+
+    @contextmanager
+    def uploading(self) -> Iterator[Uploads]:
+        """Upload files before, during and after the block. All acknowledged ones must survive."""
+        uploads = Uploads(self.client())
+        with repeating(uploads.attempt, 0.5):
+            uploads.wait_more()
+            yield uploads
+            uploads.wait_more()
+        assert uploads.damaged() == []
+
+    def test_user_keeps_the_login_and_the_file_after_a_power_cut(
+        self, crm: CrmSite, tmp_path: Path
+    ) -> None:
+        name, file = f"Acme {secrets.token_hex(4)}", tmp_path / "contract.zip"
+        file.write_bytes(secrets.token_bytes(FILE_BYTES))
+        with headless_chromium() as browser:
+            user = self.user_type(browser, f"http://{WEB_VIP}", tmp_path / "downloads")
+            user.log_in()
+            user.create_customer(name)
+            user.upload(file)
+            node = crm.last_backend(user.upload_path)
+            crm.gather(node)
+            node.power_off()
+            crm.holder(other_than=node)
+            has_run = eventually(self.client().start_job, "a new job")
+            user.open_customer(name)
+            assert user.download() == file.read_bytes()
+        eventually(has_run, "the job to run on another node")
+
+    def test_partition_loses_no_upload(self, crm: CrmSite) -> None:
+        node = crm.holder()
+        crm.gather(node)
+        with self.uploading() as uploads:
+            crm.site.partition(node.name)
+            crm.holder(other_than=node)
+            wait_for(lambda: any(map(crm.runs_jobs, crm.others(node))), "another scheduler")
+            uploads.wait_more()
+            crm.site.heal()
+        crm.wait_healthy()
+        assert uploads.damaged() == []
+
+    def test_power_cut_of_all_nodes_loses_no_upload(self, crm: CrmSite) -> None:
+        with self.uploading() as uploads:
+            # The cut follows an acknowledgement at once, before anything else flushes the disks.
+            uploads.attempt()
+            crm.site.power_off()
+            crm.site.heal()

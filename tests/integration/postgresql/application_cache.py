@@ -1,0 +1,106 @@
+"""Installs a Python application and initializes its database once, because that takes minutes."""
+
+import fcntl
+import hashlib
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from hamgr.lab.lab import Progress
+from hamgr.lab.netns import run
+from tests.integration.install.images import CACHE, HOST_RELEASE
+from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, programs
+from tests.integration.postgresql.writer import DATABASE, USER
+
+READABLE = ("sh", "-c", 'umask 022; exec "$@"', "sh")
+"""Prefix for a command whose files the server's user must be able to read."""
+
+
+class Installation(NamedTuple):
+    """An application's files in the cache. They must not be modified."""
+
+    wheels: Path
+    """All packages, for nodes that cannot reach a package index."""
+    environment: Path
+    """A virtual environment whose scripts work when it is mounted at the application's prefix."""
+    dump: Path
+    """The initialized database, for pg_restore."""
+
+
+Step = tuple[Path, str, Callable[[], None]]
+"""A file, a description, and the function that creates the file when all its work is done."""
+
+
+def locate(name: str, inputs: bytes) -> Installation:
+    """Return the paths for an installation that depends on `inputs`."""
+    directory = CACHE / f"{name}-{HOST_RELEASE}-{hashlib.sha256(inputs).hexdigest()[:16]}"
+    directory.mkdir(parents=True, exist_ok=True)
+    return Installation(directory / "wheels", directory / "environment", directory / "crm.dump")
+
+
+def complete(cached: Installation, steps: Iterable[Step], progress: Progress) -> None:
+    """Run the steps whose files are missing. Raises LabError."""
+    with cached.dump.parent.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        for result, description, build in steps:
+            if not result.exists():
+                progress(f"{description} ...")
+                began = time.monotonic()
+                build()
+                progress(f"done in {time.monotonic() - began:.0f} s; cached in {result}")
+
+
+def install(cached: Installation, requirements: Path, prefix: Path) -> None:
+    """Create the wheels and the environment."""
+    unfinished = cached.environment.with_suffix(".unfinished")
+    shutil.rmtree(unfinished, ignore_errors=True)
+    run(*READABLE, sys.executable, "-m", "venv", str(unfinished))
+    pip = (*READABLE, str(unfinished / "bin/pip"), "-qq", "--disable-pip-version-check")
+    run(*pip, "wheel", f"--wheel-dir={cached.wheels}", "-r", str(requirements))
+    run(*pip, "install", "--no-index", f"--find-links={cached.wheels}", "-r", str(requirements))
+    for script in unfinished.glob("bin/*"):
+        if script.is_file() and not script.is_symlink():
+            script.write_bytes(script.read_bytes().replace(bytes(unfinished), bytes(prefix)))
+    unfinished.rename(cached.environment)
+
+
+def script(cached: Installation, name: str) -> tuple[str, ...]:
+    """Return the command that runs one of the environment's scripts on this machine."""
+    return str(cached.environment / "bin/python"), str(cached.environment / "bin" / name)
+
+
+@contextmanager
+def dumped_database(cached: Installation) -> Iterator[Path]:
+    """Yield the socket directory of an empty database, and afterwards store it as the dump."""
+    binaries, unfinished = programs(DEBIAN_VERSION), cached.dump.with_suffix(".unfinished")
+    with _temporary_server() as sockets:
+        server = (f"--host={sockets}", "--username=postgres")
+        run(str(binaries / "createuser"), *server, USER)
+        run(str(binaries / "createdb"), *server, f"--owner={USER}", DATABASE)
+        yield sockets
+        run(str(binaries / "pg_dump"), *server, "-Fc", f"--file={unfinished}", DATABASE)
+    unfinished.rename(cached.dump)
+
+
+@contextmanager
+def _temporary_server() -> Iterator[Path]:
+    """Run a PostgreSQL server without a TCP port, and yield the directory of its socket."""
+    with tempfile.TemporaryDirectory(prefix="hamgr-dump-") as name:
+        shutil.chown(name, "postgres", "postgres")
+
+        def postgres(program: str, *arguments: str) -> None:
+            path = str(programs(DEBIAN_VERSION) / program)
+            run(*AS_POSTGRES, "env", "-C", name, path, "-D", f"{name}/data", *arguments)
+
+        postgres("initdb", "--no-sync", "--auth=trust", "--encoding=UTF8", "--locale=C.UTF-8")
+        options = f"-c listen_addresses= -c fsync=off -k {name}"
+        postgres("pg_ctl", "start", f"--log={name}/log", "-o", options)
+        try:
+            yield Path(name)
+        finally:
+            postgres("pg_ctl", "stop", "--mode=fast")

@@ -1,0 +1,20 @@
+"""The keys of the driver shared-mount, in the example that uses it."""
+
+from pathlib import Path
+
+import pytest
+
+from hamgr.config.load import parse
+
+SAMPLE = (Path(__file__).parents[3] / "etc/examples/creme.toml").read_text()
+
+
+def test_example_is_valid():
+    result = parse(SAMPLE)
+    assert (result.errors, result.warnings) == ((), ())
+
+
+@pytest.mark.parametrize("path", ["files", "/", "/srv/files/", "/srv/../files", "/srv/my files"])
+def test_path_must_be_as_the_kernel_lists_it(path):
+    [error] = parse(SAMPLE.replace('"/srv/files"', f'"{path}"')).errors
+    assert "path" in str(error)
