@@ -2,14 +2,13 @@
 
 import os
 from collections.abc import Collection
-from importlib.resources import files
 from ipaddress import ip_address
 from typing import Any
 
-from litestar import Litestar, Response, Router, get
+from litestar import Litestar, Router
 from litestar.connection import ASGIConnection
 from litestar.exceptions import PermissionDeniedException
-from litestar.handlers import BaseRouteHandler, HTTPRouteHandler
+from litestar.handlers import BaseRouteHandler
 from litestar.openapi import OpenAPIConfig
 from litestar.openapi.plugins import JsonRenderPlugin
 from litestar.openapi.spec import Components, SecurityScheme
@@ -17,9 +16,10 @@ from litestar.types import Guard
 
 import hamgr
 from hamgr.api.actions import SECURITY_SCHEME, action_router
+from hamgr.api.dashboard.pages import dashboard_router
 from hamgr.api.login import PASSWORD_SCHEME, password_guard
 from hamgr.api.metrics import metrics_router
-from hamgr.api.queries import query_router
+from hamgr.api.queries import Queries, query_router
 from hamgr.api.roles import role_router
 from hamgr.config.schema import Config
 from hamgr.monitoring.collector import Collector
@@ -34,11 +34,6 @@ HEADERS = {
     ),
 }
 _REQUEST_BYTES_MAX = 4096
-_ASSETS = {
-    "/": ("hamgr.api", "static/index.html", "text/html"),
-    "/dashboard.js": ("hamgr.api", "static/dashboard.js", "text/javascript"),
-    "/style.css": ("hamgr.monitoring", "style.css", "text/css"),
-}
 
 
 def full_app(config: Config, source: AgentSource, collector: Collector) -> Litestar:
@@ -47,12 +42,13 @@ def full_app(config: Config, source: AgentSource, collector: Collector) -> Lites
     names = ("localhost", machine, machine.partition(".")[0], *config.node, *config.web.host_names)
     guard = _host_guard({name.lower() for name in names})
     password_file = config.web.password_file
+    queries = Queries(source)
     readers = Router(
         "/",
         route_handlers=[
-            query_router(config.web, source, collector),
+            query_router(config.web, source, collector, queries),
             metrics_router(config.cluster.name, collector),
-            *map(_asset, _ASSETS),
+            dashboard_router(config, collector, queries),
         ],
         guards=[guard, password_guard(password_file)] if password_file else [guard],
         security=[{PASSWORD_SCHEME: []}] if password_file else None,
@@ -83,17 +79,6 @@ def probe_app(config: Config, source: AgentSource, collector: Collector) -> Lite
     """Return the endpoints for load balancers and Prometheus."""
     routers = [role_router(source), metrics_router(config.cluster.name, collector)]
     return Litestar(routers, openapi_config=None, logging_config=None)
-
-
-def _asset(path: str) -> HTTPRouteHandler:
-    package, name, media_type = _ASSETS[path]
-    content = (files(package) / name).read_bytes()
-
-    @get(path, include_in_schema=False, name=name)
-    async def asset() -> Response[bytes]:
-        return Response(content, media_type=media_type)
-
-    return asset
 
 
 def _host_guard(names: Collection[str]) -> Guard:

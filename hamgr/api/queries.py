@@ -18,10 +18,8 @@ from hamgr.config.web import WebSettings
 from hamgr.engine.inspect import Explanation
 from hamgr.monitoring import presentation
 from hamgr.monitoring.collector import Collector
-from hamgr.monitoring.plots import TITLES, plot_uri
 from hamgr.monitoring.report import Report, parse_time
 from hamgr.monitoring.source import AgentSource
-from hamgr.monitoring.store import ObservedOutage
 from hamgr.operations.tracking import OperationReport
 from hamgr.operations.tracking import reports as operation_reports
 from hamgr.status.model import ClusterStatus
@@ -29,7 +27,6 @@ from hamgr.status.model import ClusterStatus
 T = TypeVar("T")
 Since = Annotated[str, Parameter(description="An age such as 24h, or an ISO 8601 time.")]
 Target = Annotated[str, Parameter(description="The target of a switchover.", max_length=253)]
-_DASHBOARD_FAILOVERS_MAX = 20
 
 
 class CurrentStatus(Struct, frozen=True, kw_only=True):
@@ -50,24 +47,41 @@ class Placement(Struct, frozen=True, kw_only=True):
     """What `hamgr switchover` would warn of."""
 
 
-class GroupHistory(Struct, frozen=True, kw_only=True):
-    """A group's report, formatted for the dashboard."""
+class Queries:
+    """The costly queries. The API and the dashboard share their limits.
 
-    name: str
-    figures: dict[str, str]
-    plots: dict[str, str]
-    """Data URIs of SVG images, by title."""
-    failovers: tuple[ObservedOutage, ...]
-    drills: list[str]
+    The methods raise ServiceUnavailableException.
+    """
+
+    def __init__(self, source: AgentSource) -> None:
+        self._source = source
+        self._placements, self._reports = RequestQueue(2), RequestQueue(1)
+
+    async def explain(self, group: str, node: str = "") -> Explanation:
+        """Return the agent's explanation of a group's placement."""
+        try:
+            async with self._placements.admitted():
+                reply = await self._source.forward({"do": "explain", "group": group, "node": node})
+        except (AgentDown, AgentRefused) as error:
+            raise ServiceUnavailableException(str(error)) from None
+        return decode(reply["explanation"], Explanation)
+
+    async def read(self, reader: Callable[[], T]) -> T:
+        """Return the result of a function that reads the database. It runs in a thread."""
+        try:
+            async with self._reports.admitted():
+                return await asyncio.to_thread(reader)
+        except sqlite3.Error as error:
+            raise ServiceUnavailableException(f"cannot read the measurements: {error}") from None
 
 
-def query_router(settings: WebSettings, source: AgentSource, collector: Collector) -> Router:
+def query_router(
+    settings: WebSettings, source: AgentSource, collector: Collector, queries: Queries
+) -> Router:
     """Return the read-only endpoints below /api/v1."""
-    placements, reports = RequestQueue(2), RequestQueue(1)
 
     async def rendered(since: str, render: Callable[[Report], T]) -> T:
-        async with reports.admitted():
-            return await asyncio.to_thread(lambda: render(_build_report(collector, since)))
+        return await queries.read(lambda: render(_build_report(collector, since)))
 
     @get("/status", summary="Nodes, groups, services and problems")
     async def status() -> CurrentStatus:
@@ -86,12 +100,7 @@ def query_router(settings: WebSettings, source: AgentSource, collector: Collecto
     async def placement(group: FromPath[str], to: Target = "") -> Placement:
         if not any(row.name == group for row in collector.latest.status.groups):
             raise NotFoundException("no group has this name; see `hamgr status`")
-        try:
-            async with placements.admitted():
-                reply = await source.forward({"do": "explain", "group": group, "node": to})
-        except (AgentDown, AgentRefused) as error:
-            raise ServiceUnavailableException(str(error)) from None
-        explanation = decode(reply["explanation"], Explanation)
+        explanation = await queries.explain(group, to)
         return Placement(lines=explanation.lines, warnings=tuple(switchover_warnings(explanation)))
 
     unavailable = [ServiceUnavailableException]
@@ -116,11 +125,7 @@ def query_router(settings: WebSettings, source: AgentSource, collector: Collecto
     async def report_page(since: Since = "24h") -> str:
         return await rendered(since, presentation.as_html)
 
-    @get("/history", include_in_schema=False)
-    async def history(since: Since = "1h") -> list[GroupHistory]:
-        return await rendered(since, _histories)
-
-    handlers = [status, placement, operations, report, report_page, history]
+    handlers = [status, placement, operations, report, report_page]
     return Router("/api/v1", route_handlers=handlers, tags=["queries"])
 
 
@@ -132,20 +137,4 @@ def _build_report(collector: Collector, since: str) -> Report:
         raise ValidationException(str(error)) from None
     if start >= now:
         raise ValidationException("since must be in the past")
-    try:
-        return collector.report(start, now)
-    except sqlite3.Error as error:
-        raise ServiceUnavailableException(f"cannot read the measurements: {error}") from None
-
-
-def _histories(built: Report) -> list[GroupHistory]:
-    return [
-        GroupHistory(
-            name=group.name,
-            figures=dict(presentation.figures(group)),
-            plots={TITLES[plot.metric]: plot_uri(built, plot) for plot in group.plots},
-            failovers=group.failovers[-_DASHBOARD_FAILOVERS_MAX:],
-            drills=presentation.drill_lines(group)[-_DASHBOARD_FAILOVERS_MAX:],
-        )
-        for group in built.groups
-    ]
+    return collector.report(start, now)

@@ -50,7 +50,8 @@ class WebServer:
         web = config.web
         self._configure_log(config)
         self._collector.retention_days = web.retention_days
-        if (settings := (web, config.cluster.name, tuple(config.node))) != self._app_settings:
+        settings = web, config.cluster, config.node
+        if settings != self._app_settings:
             self._app_settings = settings
             self._probe.app = probe_app(config, self._source, self._collector)
             self._main.app = full_app(config, self._source, self._collector)

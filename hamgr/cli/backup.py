@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from hamgr.cli import completion, screen
-from hamgr.cli.database_output import EXIT_HELP, format_size, reported_errors
+from hamgr.cli.database_output import EXIT_HELP, reported_errors
 from hamgr.cli.layout import styled_table
 from hamgr.cli.operation import operation_options, run_operation
 from hamgr.cli.options import EXIT_REFUSED, json_option, run_dir_option
@@ -24,6 +24,7 @@ from hamgr.operations.execution import OperationError
 from hamgr.operations.restore import RestoreDatabase
 from hamgr.options.times import format_period, format_time
 from hamgr.replication.backups import BACKUP_JOB, DRILL_JOB, Task, TaskKind
+from hamgr.status.formatting import format_size
 from hamgr.status.inputs import StatusInputs
 
 EXIT_DRILL_FAILED = 2

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from hamgr.cli import backup, completion, screen
-from hamgr.cli.database_output import EXIT_HELP, format_size, reported_errors
+from hamgr.cli.database_output import EXIT_HELP, reported_errors
 from hamgr.cli.layout import styled_table
 from hamgr.cli.operation import operation_options, run_operation
 from hamgr.cli.options import json_option, run_dir_option
@@ -20,6 +20,7 @@ from hamgr.operations.database import RestartDatabase
 from hamgr.replication.model import State
 from hamgr.replication.summary import Summary
 from hamgr.status.databases import no_candidate_message
+from hamgr.status.formatting import format_size
 
 
 def _operation_options(command: Callable[..., None]) -> Callable[..., None]:

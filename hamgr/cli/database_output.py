@@ -26,11 +26,3 @@ def reported_errors() -> Iterator[None]:
         screen.fail(f"refused: {error}", EXIT_REFUSED)
     except (DatabaseTimeoutError, AgentDown) as error:
         screen.fail(f"error: {error}", EXIT_UNKNOWN)
-
-
-def format_size(count: int) -> str:
-    """Return a number of bytes in the largest of PostgreSQL's units that it fills."""
-    for unit, size in (("GB", 1 << 30), ("MB", 1 << 20), ("kB", 1 << 10)):
-        if count >= size:
-            return f"{count / size:.1f} {unit}"
-    return f"{count} B"

@@ -7,7 +7,6 @@ from datetime import datetime
 from rich.text import Text
 
 from hamgr.cli.layout import printable, styled_table, wrap
-from hamgr.control import OutageCause
 from hamgr.model.types import InstanceState
 from hamgr.ports import BackendState
 from hamgr.replication import backups
@@ -22,6 +21,7 @@ from hamgr.status.model import (
     RequirementState,
     ServiceRole,
 )
+from hamgr.status.verdict import CAUSES, unserved_groups
 
 COLOURS = {
     Health.HEALTHY: "green",
@@ -31,13 +31,6 @@ COLOURS = {
 }
 PROBLEM_LINES_MAX = 11
 """The lines that problems may fill on a terminal, unless --verbose is given."""
-_CAUSES = {
-    OutageCause.NODE_FAILURE: "node failure",
-    OutageCause.LEASE_EXPIRED: "lease expired",
-    OutageCause.LOCAL_FAILURE: "failed service, check or link",
-    OutageCause.PLANNED: "planned",
-    OutageCause.UNKNOWN: "cause unknown",
-}
 
 
 def verdict(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
@@ -64,7 +57,7 @@ def verdict(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
         lines.append(
             line(
                 f"last failover: {last.group} from {last.origin} to {last.target}, "
-                f"{format_duration(last.ago_s)} ago ({_CAUSES[last.cause]}), "
+                f"{format_duration(last.ago_s)} ago ({CAUSES[last.cause]}), "
                 f"down for {format_duration(last.down_s)}"
             )
         )
@@ -102,9 +95,7 @@ def _headline(status: ClusterStatus) -> str:
     cluster, problems = f"cluster {status.cluster or '(unknown)'}", status.problems
     if any(each.code is ProblemCode.NO_QUORUM for each in problems):
         text = f"{status.node} has lost contact with the majority of {cluster}"
-    elif down := dict.fromkeys(
-        each.subject.partition("/")[0] for each in problems if each.is_outage
-    ):
+    elif down := unserved_groups(status):
         text = f"{cluster} does not serve the users of {', '.join(down)}"
     elif any(each.state is RequirementState.VIOLATED for each in problems):
         text = f"{cluster} has {plural(len(problems), 'problem')}"

@@ -7,7 +7,7 @@ import os
 import sqlite3
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -217,10 +217,17 @@ class Collector:
         else:
             self._publish_errors.update("")
 
-    def report(self, since: float, until: float) -> Report:
-        """Return the report for a period. Blocks, and raises sqlite3.Error."""
+    def report(
+        self, since: float, until: float, measured: Collection[GroupName] | None = None
+    ) -> Report:
+        """Return the result of `build_report`. Blocks, and raises sqlite3.Error."""
         with closing(Store(self._state_dir, read_only=True)) as store:
-            return build_report(store, since, until)
+            return build_report(store, since, until, measured)
+
+    def entries(self, since: float, until: float) -> list[Entry]:
+        """Return the event log of a period. Blocks, and raises sqlite3.Error."""
+        with closing(Store(self._state_dir, read_only=True)) as store:
+            return store.entries(since, until)
 
     async def _observe(self) -> tuple[Observation, list[tuple[Timeline, float]]]:
         try:

@@ -41,7 +41,7 @@ def incidents(
     entries: Sequence[Entry], states: Mapping[GroupName, Sequence[Interval]]
 ) -> list[Incident]:
     """Return the incidents, oldest first. `entries` must be ordered by their beginning."""
-    distinct = list(_distinct(entries))
+    distinct = list(distinct_entries(entries))
     events = [
         each
         for each in distinct
@@ -73,7 +73,7 @@ def incidents(
     return sorted((*map(_incident, related), *changes), key=lambda each: each.began)
 
 
-def _distinct(entries: Sequence[Entry]) -> Iterator[Entry]:
+def distinct_entries(entries: Sequence[Entry]) -> Iterator[Entry]:
     """Yield the first account of each event."""
     seen_until: dict[tuple[str, str, int], float] = {}
     for entry in entries:

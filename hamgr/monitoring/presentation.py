@@ -59,7 +59,7 @@ def as_html(report: Report) -> str:
 def figures(group: GroupReport) -> Iterator[tuple[str, str]]:
     """Yield the label and the formatted value of each figure of a group."""
     uptime = group.uptime_percent
-    yield "uptime", _percent(uptime)
+    yield "uptime", format_uptime(uptime)
     yield "downtime", NO_DATA if uptime is None else format_duration(group.down_s)
     yield "unknown", format_duration(group.unknown_s)
     response = NO_DATA
@@ -92,14 +92,14 @@ def _summary(report: Report) -> Iterator[str]:
         if checked
         else "the probes of all groups"
     )
-    yield f"Users served: {_percent(summary.uptime_percent)}, according to {basis}"
+    yield f"Users served: {format_uptime(summary.uptime_percent)}, according to {basis}"
     if summary.outages:
         total, longest = format_duration(summary.down_s), format_duration(summary.longest_s)
         yield f"Outages: {summary.outages}, {total} in total, the longest {longest}"
     rows = [("GROUP", "UPTIME", "DOWNTIME", "UNKNOWN")] + [
         (
             g.name,
-            _percent(g.uptime_percent),
+            format_uptime(g.uptime_percent),
             format_duration(g.down_s),
             format_duration(g.unknown_s),
         )
@@ -111,8 +111,8 @@ def _summary(report: Report) -> Iterator[str]:
         yield name.ljust(width) + "".join(value.rjust(13) for value in values)
 
 
-def _percent(uptime: float | None) -> str:
-    # Rounding down keeps a group with any downtime from showing 100 %.
+def format_uptime(uptime: float | None) -> str:
+    """Format a percentage. It is rounded down, so that any downtime gives less than 100 %."""
     return NO_DATA if uptime is None else f"{math.floor(uptime * 1e4) / 1e4:.4f} %"
 
 

@@ -3,7 +3,7 @@
 import math
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import groupby, pairwise
 from statistics import fmean
@@ -109,16 +109,26 @@ def parse_time(text: str, now: float) -> float:
         ) from None
 
 
-def build_report(store: Store, since: float, until: float) -> Report:
-    """Return the report for a period, which must not be empty. Raises sqlite3.Error."""
-    step_s = math.ceil((until - since) / STEPS_MAX / BUCKET_S) * BUCKET_S
-    steps = range(int(since) // step_s * step_s, math.ceil(until), step_s)
-    points = store.points(since, until, step_s)
+def build_report(
+    store: Store, since: float, until: float, measured: Collection[GroupName] | None = None
+) -> Report:
+    """Return the report for a period, which must not be empty. Raises sqlite3.Error.
+
+    Only the groups in `measured`, by default all, get measurements and plots. The plots begin with
+    the first data of the period.
+    """
+    seen = store.groups(since, until)
+    measured = seen if measured is None else measured
+    first = min((seen[name][0] for name in measured or seen if name in seen), default=since)
+    first = max(since, min(first, until - 1))
+    step_s = math.ceil((until - first) / STEPS_MAX / BUCKET_S) * BUCKET_S
+    steps = range(int(first) // step_s * step_s, math.ceil(until), step_s)
+    points = store.points(since, until, step_s) if measured else {}
     # A power cut of all nodes is recognized by what precedes and follows it.
     context = store.surrounding(since, until)
     periods, entries = store.periods(*context), store.entries(context[0], context[1] + BOOT_S)
     groups, states = [], {}
-    for name, (first_seen, last_seen) in store.groups(since, until).items():
+    for name, (first_seen, last_seen) in seen.items():
         outages = store.outages(name, since, until)
         start, end = max(since, first_seen), min(until, last_seen + _GROUP_SEEN_S)
         active = list(intervals(periods, store.outages(name, *context), *context))
@@ -127,7 +137,8 @@ def build_report(store: Store, since: float, until: float) -> Report:
         failovers = _failovers(periods, outages, clip(active, start, end))
         if since <= first_seen and _begins_with_first_start(known, failovers):
             del known[0]
-        group = _group(name, until - since, known, failovers, own, steps)
+        plotted = (own, steps) if name in measured else ({}, range(0))
+        group = _group(name, until - since, known, failovers, *plotted)
         groups.append(replace(group, drills=store.drills(name, since, until)))
     return Report(
         since=since,
@@ -299,7 +310,7 @@ def _group(
         response_time_max_ms=max((point.maximum for point in response_times), default=None),
         error_rate_percent=_weighted_mean(errors, 100),
         throughput_per_s=_mean(throughput.values()),
-        plots=tuple(_plots(name, known, points, steps)),
+        plots=tuple(_plots(name, known, points, steps)) if steps else (),
     )
 
 

@@ -31,7 +31,7 @@ def of_stopping_agent(status: AgentStatus) -> Iterator[str]:
     node, plan = status.node, status.snapshot.plan if status.snapshot else None
     names = plan.voters.names if plan else tuple(n.name for n in status.spec.nodes if n.voter)
     running = {node, *(peer.node for peer in reachable_peers(status))}.intersection(names)
-    if absent := _loses_majority(node, running, len(names), nodes_in_standby(status)):
+    if absent := loses_majority(node, running, len(names), nodes_in_standby(status)):
         yield f"the voters {', '.join(names)} would have no majority without {absent}"
     for key, summary in database_summaries(status, node).items():
         if summary is None or node in working_members(summary):
@@ -46,11 +46,11 @@ def of_stopping_server(
         found = ensemble.read(config)
         names = {zookeeper.server_id(config, name): name for name in config.node}
         serving = {names.get(number, f"server {number}") for number in found.serving}
-        if absent := _loses_majority(node, serving, len(found.newest.hosts), standby):
+        if absent := loses_majority(node, serving, len(found.newest.hosts), standby):
             yield f"ZooKeeper would have no quorum without {absent}"
 
 
-def _loses_majority(
+def loses_majority(
     node: NodeName, running: set[NodeName], total: int, standby: Collection[NodeName]
 ) -> str:
     """Return the nodes and the remedy if stopping `node` can end a majority of `total`, or ""."""

@@ -21,3 +21,11 @@ def format_duration(seconds: float | None) -> str:
 def plural(count: int, noun: str) -> str:
     """Return a count followed by a regular noun: "1 node", "2 nodes"."""
     return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
+def format_size(count: int) -> str:
+    """Return a number of bytes in the largest of PostgreSQL's units that it fills."""
+    for unit, size in (("GB", 1 << 30), ("MB", 1 << 20), ("kB", 1 << 10)):
+        if count >= size:
+            return f"{count / size:.1f} {unit}"
+    return f"{count} B"

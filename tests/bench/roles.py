@@ -48,7 +48,11 @@ def measure_hamgr(runs: int, seconds: int, interval_ms: int) -> tuple[list[float
 
         before, url = leases(), f"http://{address(primary, 1)}:{PROBE_PORT}/groups/{GROUP}/primary"
         rates = [requests_per_second(lab, url, seconds) for _ in range(runs)]
-        for path in ("/", "/metrics", "/api/v1/history"):  # These load the remaining modules.
+        for path in (
+            "/",
+            "/metrics",
+            "/api/v1/report.html?since=1h",
+        ):  # These load the remaining modules.
             assert web.request(primary, path).status == 200
         pids = lab.nodes[primary].cgroup.below("web").pids()
         memory = "".join(Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in pids)

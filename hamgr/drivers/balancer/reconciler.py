@@ -30,8 +30,8 @@ from hamgr.drivers.balancer.provider import (
     ProviderError,
     Traffic,
 )
-from hamgr.drivers.balancer.request_errors import RequestErrors
 from hamgr.drivers.balancer.proxy import Proxy
+from hamgr.drivers.balancer.request_errors import RequestErrors
 from hamgr.drivers.balancer.settings import HealthCheck, ProxySettings, Role
 from hamgr.drivers.balancer.weights import Weights
 from hamgr.model.types import SECOND, ObservedState

@@ -71,7 +71,7 @@ _FAULTS_PER_SWITCHOVER = 3
 _RECOVERED_WITHIN_S = 120.0
 _SAMPLE_INTERVAL_S = 2.0
 _OPPORTUNITIES_PER_SECOND = 2
-_WEB_PATHS = ("/metrics", "/api/v1/status", "/api/v1/history", "/")
+_WEB_PATHS = ("/metrics", "/api/v1/status", "/api/v1/report.html?since=1h", "/")
 _LOGS = Path("build/endurance")
 _ERRORS = (Miss, LabError, AssertionError, OSError)
 

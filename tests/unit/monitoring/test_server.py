@@ -279,9 +279,9 @@ def test_password_protects_reading_but_not_the_probe_listener(
     async def run() -> None:
         async with running(replace(config, web=web), tmp_path):
             main, probe = await connect(web.listen), await connect(web.probe_listen)
-            for path in ("/", "/metrics", "/api/v1/status"):
+            for path in ("/", "/nodes", "/incidents", "/metrics", "/api/v1/status"):
                 assert await get(main, path, headers=login) == status
-            for path in ("report", "report.html", "history", "groups/crm/placement"):
+            for path in ("report", "report.html", "operations", "groups/crm/placement"):
                 for headers in ("", "Authorization: Basic é\r\n"):
                     assert await get(main, f"/api/v1/{path}", headers=headers) == max(status, 401)
             assert await get(probe) == 200

@@ -1,0 +1,47 @@
+"""Reads from the evaluated requirements whether users are served."""
+
+from hamgr.control import OutageCause
+from hamgr.model.types import GroupName, InstanceState
+from hamgr.status.codes import OUTAGES
+from hamgr.status.model import ClusterStatus, Health, ProblemCode, RequirementState
+
+CAUSES = {
+    OutageCause.NODE_FAILURE: "node failure",
+    OutageCause.LEASE_EXPIRED: "lease expired",
+    OutageCause.LOCAL_FAILURE: "failed service, check or link",
+    OutageCause.PLANNED: "planned",
+    OutageCause.UNKNOWN: "cause unknown",
+}
+
+
+def can_judge(status: ClusterStatus) -> bool:
+    """Return whether the status describes the cluster, and not only a node without contact."""
+    return not any(
+        each.severity is Health.UNKNOWN
+        or each.code in (ProblemCode.NO_QUORUM, ProblemCode.ISOLATED)
+        for each in status.problems
+    )
+
+
+def unserved_groups(status: ClusterStatus) -> list[GroupName]:
+    """Return the groups that have an outage."""
+    names = (each.subject.partition("/")[0] for each in status.problems if each.is_outage)
+    return list(dict.fromkeys(names))
+
+
+def unverified_groups(status: ClusterStatus) -> list[GroupName]:
+    """Return the groups for which some evidence that they serve is missing."""
+    silent = {p.subject for p in status.problems if p.code is ProblemCode.NODE_STATUS_MISSING}
+    unknown = {
+        each.subject.partition("/")[0]
+        for each in status.problems
+        if each.code in OUTAGES and each.state is RequirementState.UNKNOWN
+    }
+    return [
+        group.name
+        for group in status.groups
+        if group.name in unknown
+        or silent.union(
+            row.node for row in group.services if row.state is InstanceState.BLOCKED
+        ).issuperset(group.active or ())
+    ]
