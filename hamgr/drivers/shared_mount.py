@@ -8,7 +8,6 @@ import asyncio
 import math
 import os
 import pwd
-import re
 import time
 from collections.abc import Coroutine, Iterator, Sequence
 from dataclasses import dataclass
@@ -22,8 +21,7 @@ from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
 from hamgr.drivers.settings import Diagnosis, Monitor, ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, Duration, ObservedState, ServiceAction
-from hamgr.options.constraints import POSITIVE
-from hamgr.options.issues import Issues
+from hamgr.options.constraints import POSITIVE, Pattern
 from hamgr.options.values import Command, TimeSpan
 from hamgr.ports import ServiceDetails
 
@@ -36,15 +34,17 @@ stat --file-system "$1" >/dev/null || exit {_UNUSABLE}
 dd if=/dev/zero of="$1/$2" count=1 conv=fsync oflag=nofollow status=none
 """
 _AS_USER = 'exec setpriv --reuid "$0" --regid "$(id -g "$0")" --init-groups "$@"'
+_PLAIN_PATH = Pattern(r"(/\w[\w.@+-]*)+", "a plain absolute path, without spaces or a final /")
+_USER = Pattern(r"[A-Za-z_][\w.@-]*", "the name of a user")
 
 
 class SharedMountSettings(Struct, frozen=True, kw_only=True):
     """Keys of a service with `driver = "shared-mount"`."""
 
-    path: Annotated[str, Meta(examples=['"/srv/files"'])]
+    path: Annotated[str, Meta(examples=['"/srv/files"']), _PLAIN_PATH]
     """The mount point, without symbolic links. Each node needs a mount unit or a line in
     `/etc/fstab` for it. Cannot be changed for an existing service."""
-    user: Annotated[str, Meta(examples=['"www-data"'])]
+    user: Annotated[str, Meta(examples=['"www-data"']), _USER]
     """The application's system user, as whom hamgr writes the file `.hamgr-NODE` in `path`."""
     copies_command: Command | None = None
     """Command that exits with status 0 if every copy of the files is online and current. Otherwise
@@ -77,21 +77,6 @@ class SharedMountDriver(AsyncDriver[SharedMountSettings]):
     immutable_keys = ("path",)
     accepts_secrets = False
     default_monitor = Monitor(timeout=TimeSpan(20 * SECOND), fall=2)
-
-    @classmethod
-    def validate(cls, services: Sequence[Service], issues: Issues) -> None:
-        """Report invalid names."""
-        for service in services:
-            if not re.fullmatch(r"(/\w[\w.@+-]*)+", service.settings.path, re.ASCII):
-                issues.error(
-                    (*service.path, "path"),
-                    'is not a plain absolute path; write one such as "/srv/files", without spaces '
-                    "or a final /",
-                )
-            if not re.fullmatch(r"[A-Za-z_][\w.@-]*", service.settings.user, re.ASCII):
-                issues.error(
-                    (*service.path, "user"), 'is not a user name; write one such as "www-data"'
-                )
 
     @classmethod
     def stop_time(cls, settings: SharedMountSettings) -> Duration:

@@ -4,6 +4,7 @@
 that it can stand for "unset". Rules that concern several keys are written as code.
 """
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -68,6 +69,21 @@ class OneOf(FieldConstraint):
         return " or ".join(map(_literal, self._choices))
 
 
+@dataclass(frozen=True)
+class Pattern(FieldConstraint):
+    """A regular expression that must match the whole of a string, with ASCII character classes."""
+
+    expression: str
+    description: str
+
+    def admits(self, value: str) -> bool:
+        """Return whether the value matches."""
+        return re.fullmatch(self.expression, value, re.ASCII) is not None
+
+    def __str__(self) -> str:
+        return self.description
+
+
 class _Positive(FieldConstraint):
     remedy = 'write a duration such as "5s"'
 
@@ -94,6 +110,7 @@ POSITIVE = _Positive()
 ABSOLUTE_PATH = _AbsolutePath()
 PORT = Range(1, 65535)
 UNPRIVILEGED_PORT = Range(1024, 65535)
+UNPRIVILEGED_USER = Pattern(r"(?!root$)[A-Za-z_][\w.-]*", "the name of a user other than root")
 
 
 @dataclass(frozen=True)

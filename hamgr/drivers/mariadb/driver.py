@@ -102,11 +102,11 @@ class MariadbDriver(SelfElectingDriver[MariadbSettings]):
         for service in services:
             settings, path = service.settings, service.path
             used += (*settings.ports, settings.socket)
-            if any(used.count(port) > 1 or not 1024 <= port < 2**16 for port in settings.ports[1:]):
-                text = "is not valid; write the first of three unused ports from 1024 to 65535"
+            if any(used.count(port) > 1 for port in settings.ports[1:]):
+                text = "overlaps other ports; write the first of three unused ports"
                 issues.error((*path, "group_port"), text)
-            if used.count(settings.socket) > 1 or not settings.socket.startswith("/"):
-                issues.error((*path, "socket"), "is not valid; write an unused absolute path")
+            if used.count(settings.socket) > 1:
+                issues.error((*path, "socket"), "is also used by another service; choose another")
             _validate_cluster(service, issues)
 
 

@@ -7,7 +7,12 @@ from typing import Annotated
 from msgspec import Struct, convert
 
 from hamgr.model.types import MILLISECOND, SECOND, NodeName
-from hamgr.options.constraints import Range
+from hamgr.options.constraints import (
+    ABSOLUTE_PATH,
+    UNPRIVILEGED_PORT,
+    UNPRIVILEGED_USER,
+    Range,
+)
 from hamgr.options.values import Scalar, TimeSpan
 
 ARBITRATOR_NAME = "(arbitrator)"
@@ -32,21 +37,21 @@ class MariadbSettings(Struct, frozen=True, kw_only=True):
     limits: dict[str, int] = {}
     """[Limits of the server's unit](systemd-units.md#limits), such as `open_files`. They apply when
     the server starts."""
-    port: int = 3306
+    port: Annotated[int, UNPRIVILEGED_PORT] = 3306
     """TCP port of the server. hamgr uses the UDP port with the same number."""
-    group_port: int = 4567
+    group_port: Annotated[int, Range(1024, 65533)] = 4567
     """TCP port of the replication. State transfers use the next two ports."""
-    user: str = "mysql"
+    user: Annotated[str, UNPRIVILEGED_USER] = "mysql"
     """System user that runs the server or the arbitrator. hamgr logs in under the same name."""
-    program: str = "/usr/sbin/mariadbd"
+    program: Annotated[str, ABSOLUTE_PATH] = "/usr/sbin/mariadbd"
     """The server's program."""
-    provider: str = "/usr/lib/galera/libgalera_smm.so"
+    provider: Annotated[str, ABSOLUTE_PATH] = "/usr/lib/galera/libgalera_smm.so"
     """The Galera library."""
-    data_directory: str = "/var/lib/mysql"
+    data_directory: Annotated[str, ABSOLUTE_PATH] = "/var/lib/mysql"
     """Data directory. It must exist and belong to `user`."""
-    socket: str = "/run/mysqld/mysqld.sock"
+    socket: Annotated[str, ABSOLUTE_PATH] = "/run/mysqld/mysqld.sock"
     """The server's Unix socket."""
-    config_file: str = "/etc/mysql/my.cnf"
+    config_file: Annotated[str, ABSOLUTE_PATH] = "/etc/mysql/my.cnf"
     """The server's option file."""
 
     @property

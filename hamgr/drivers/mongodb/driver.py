@@ -1,6 +1,5 @@
 """The driver class, which connects the MongoDB modules to the agent and the CLI."""
 
-import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -10,7 +9,6 @@ from hamgr.drivers.self_electing import settings as shared
 from hamgr.drivers.self_electing.driver import SelfElectingDriver
 from hamgr.drivers.settings import Diagnosis, Offer, ServiceConfig
 from hamgr.drivers.units.definition import UNLIMITED, Profile
-from hamgr.model.types import SECOND
 from hamgr.options.issues import Issues
 
 
@@ -53,14 +51,9 @@ class MongodbDriver(SelfElectingDriver[MongodbSettings]):
         """Report configuration errors."""
         shared.validate(services, issues, MANAGED_OPTIONS, ("password", "key"))
         for service in services:
-            settings, path = service.settings, service.path
             if not service.promotable:
                 issues.error(
-                    (*path, "promotable"),
+                    (*service.path, "promotable"),
                     "a replica set has a primary and replicas; set promotable = true, in a group "
                     "that is not a clone",
                 )
-            if not re.fullmatch(r"\w[\w.-]*", settings.replica_set, re.ASCII):
-                issues.error((*path, "replica_set"), 'is not valid; write a name like "rs0"')
-            if settings.election_timeout < SECOND:
-                issues.error((*path, "election_timeout"), 'is too short; write at least "1s"')

@@ -5,7 +5,13 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from hamgr.model.types import SECOND
-from hamgr.options.constraints import Range
+from hamgr.options.constraints import (
+    ABSOLUTE_PATH,
+    UNPRIVILEGED_PORT,
+    UNPRIVILEGED_USER,
+    Pattern,
+    Range,
+)
 from hamgr.options.values import Scalar, TimeSpan
 
 MANAGED_OPTIONS = frozenset(
@@ -29,9 +35,9 @@ MANAGED_OPTIONS = frozenset(
 class Tls(Struct, frozen=True, kw_only=True):
     """A service's `tls` table. The server's user must be able to read its files."""
 
-    ca_file: Annotated[str, Meta(examples=['"/etc/mongodb/ca.pem"'])]
+    ca_file: Annotated[str, Meta(examples=['"/etc/mongodb/ca.pem"']), ABSOLUTE_PATH]
     """Certificate of the authority that issued the certificates of all nodes."""
-    pem_file: Annotated[str, Meta(examples=['"/etc/mongodb/server.pem"'])]
+    pem_file: Annotated[str, Meta(examples=['"/etc/mongodb/server.pem"']), ABSOLUTE_PATH]
     """This node's certificate and private key. The certificate must name the node's first address,
     and be valid for both servers and clients."""
 
@@ -39,9 +45,9 @@ class Tls(Struct, frozen=True, kw_only=True):
 class MongodbSettings(Struct, frozen=True, kw_only=True):
     """The keys of a service with `driver = "mongodb"`."""
 
-    replica_set: str = "rs0"
+    replica_set: Annotated[str, Pattern(r"\w[\w.-]*", 'a name such as "rs0"')] = "rs0"
     """Name of the replica set."""
-    election_timeout: TimeSpan = TimeSpan(2 * SECOND)
+    election_timeout: Annotated[TimeSpan, Range(TimeSpan(SECOND))] = TimeSpan(2 * SECOND)
     """Time without the primary after which the members elect another. It applies when hamgr
     initiates the replica set. MongoDB's own default is 10 seconds."""
     flush_timeout: Annotated[TimeSpan, Range(TimeSpan(6 * SECOND))] = TimeSpan(8 * SECOND)
@@ -56,15 +62,15 @@ class MongodbSettings(Struct, frozen=True, kw_only=True):
     tls: Tls | None = None
     """Your own certificates, with which clients must use TLS too. By default, hamgr issues
     certificates for the members."""
-    port: int = 27017
+    port: Annotated[int, UNPRIVILEGED_PORT] = 27017
     """TCP port of the server. hamgr uses the UDP port with the same number."""
-    user: str = "mongodb"
+    user: Annotated[str, UNPRIVILEGED_USER] = "mongodb"
     """System user that runs the server."""
-    program: str = "/usr/bin/mongod"
+    program: Annotated[str, ABSOLUTE_PATH] = "/usr/bin/mongod"
     """The server's program."""
-    data_directory: str = "/var/lib/mongodb"
+    data_directory: Annotated[str, ABSOLUTE_PATH] = "/var/lib/mongodb"
     """Data directory. It must exist and belong to `user`."""
-    config_file: str = ""
+    config_file: Annotated[str, ABSOLUTE_PATH] = ""
     """A configuration file for the server, such as `"/etc/mongod.conf"`. By default it has none."""
 
     @property

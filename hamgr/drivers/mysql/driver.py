@@ -65,7 +65,5 @@ class MysqlDriver(SelfElectingDriver[MysqlSettings]):
                     "a MySQL group has a primary and replicas; set promotable = true, or "
                     "multi_primary = true in a clone group",
                 )
-            if not 1024 <= settings.group_port <= 65535 or settings.group_port == settings.port:
-                issues.error(
-                    (*path, "group_port"), "is not valid; write an unused port from 1024 to 65535"
-                )
+            if settings.group_port == settings.port:
+                issues.error((*path, "group_port"), "is the same as port; choose another")

@@ -6,7 +6,12 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from hamgr.model.types import SECOND
-from hamgr.options.constraints import Range
+from hamgr.options.constraints import (
+    ABSOLUTE_PATH,
+    UNPRIVILEGED_PORT,
+    UNPRIVILEGED_USER,
+    Range,
+)
 from hamgr.options.values import Scalar, TimeSpan
 
 PLUGINS = ("--plugin_load_add=group_replication.so", "--plugin_load_add=mysql_clone.so")
@@ -59,11 +64,11 @@ DEFAULT_OPTIONS: dict[str, Scalar] = {
 class Tls(Struct, frozen=True, kw_only=True):
     """A service's `tls` table. The server's user must be able to read its files."""
 
-    ca_file: Annotated[str, Meta(examples=['"/etc/mysql/ca.pem"'])]
+    ca_file: Annotated[str, Meta(examples=['"/etc/mysql/ca.pem"']), ABSOLUTE_PATH]
     """Certificate of the authority that issued the certificates of all nodes."""
-    cert_file: Annotated[str, Meta(examples=['"/etc/mysql/server.pem"'])]
+    cert_file: Annotated[str, Meta(examples=['"/etc/mysql/server.pem"']), ABSOLUTE_PATH]
     """This node's certificate, for use as both server and client."""
-    key_file: Annotated[str, Meta(examples=['"/etc/mysql/server.key"'])]
+    key_file: Annotated[str, Meta(examples=['"/etc/mysql/server.key"']), ABSOLUTE_PATH]
     """The private key of `cert_file`."""
 
 
@@ -82,19 +87,19 @@ class MysqlSettings(Struct, frozen=True, kw_only=True):
     the server starts."""
     tls: Tls | None = None
     """Your own certificates, for clients and members. By default, hamgr issues certificates."""
-    port: int = 3306
+    port: Annotated[int, UNPRIVILEGED_PORT] = 3306
     """TCP port of the server. hamgr uses the UDP port with the same number."""
-    group_port: int = 33061
+    group_port: Annotated[int, UNPRIVILEGED_PORT] = 33061
     """TCP port of an adopted or upgraded group that still uses the XCom communication stack."""
-    user: str = "mysql"
+    user: Annotated[str, UNPRIVILEGED_USER] = "mysql"
     """System user that runs the server."""
-    program: str = "/usr/sbin/mysqld"
+    program: Annotated[str, ABSOLUTE_PATH] = "/usr/sbin/mysqld"
     """The server's program."""
-    data_directory: str = "/var/lib/mysql"
+    data_directory: Annotated[str, ABSOLUTE_PATH] = "/var/lib/mysql"
     """Data directory. It must exist and belong to `user`."""
     socket: str = ""
     """The server's Unix socket. The default is `mysql.sock` in the data directory."""
-    config_file: str = ""
+    config_file: Annotated[str, ABSOLUTE_PATH] = ""
     """An option file for the server, such as `"/etc/mysql/my.cnf"`. By default it reads none."""
 
     @property

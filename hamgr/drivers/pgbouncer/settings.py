@@ -11,7 +11,7 @@ from hamgr.drivers.balancer.settings import parse_endpoint
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.drivers.units.definition import validate_limits
 from hamgr.model.types import SECOND
-from hamgr.options.constraints import ABSOLUTE_PATH, Range
+from hamgr.options.constraints import ABSOLUTE_PATH, UNPRIVILEGED_USER, Range
 from hamgr.options.issues import Issues
 from hamgr.options.values import Scalar, TimeSpan
 
@@ -36,10 +36,14 @@ class PgbouncerSettings(Struct, frozen=True, kw_only=True):
     """Maximum number of server connections of each node, for each pair of role and database."""
     max_connections: Annotated[int, Range(1, 50000)] = 1000
     """Maximum number of client connections on each node."""
-    drain_timeout: TimeSpan = TimeSpan(5 * SECOND)
+    drain_timeout: Annotated[TimeSpan, Range(TimeSpan(0), TimeSpan(30 * SECOND))] = TimeSpan(
+        5 * SECOND
+    )
     """How long a planned move tries to find a moment without transactions. It then aborts those
     that remain."""
-    pause_timeout: TimeSpan = TimeSpan(15 * SECOND)
+    pause_timeout: Annotated[TimeSpan, Range(TimeSpan(0), TimeSpan(60 * SECOND))] = TimeSpan(
+        15 * SECOND
+    )
     """Time after which a pause ends even if no primary is up."""
     check_database: str = "postgres"
     """The database in which hamgr tests the login of each role in `secrets`."""
@@ -56,7 +60,7 @@ class PgbouncerSettings(Struct, frozen=True, kw_only=True):
     limits: dict[str, int] = {}
     """[Limits of the server's unit](systemd-units.md#limits), such as `open_files`. They apply when
     the server starts."""
-    user: str = "postgres"
+    user: Annotated[str, UNPRIVILEGED_USER] = "postgres"
     """System user that runs PgBouncer. The members of its primary group can read the passwords.
     Cannot be changed for an existing service."""
 
@@ -128,18 +132,13 @@ def _check_credentials(service: Service, issues: Issues) -> None:
         issues.error((*path, "secrets", role), "is reserved for the console; use another role")
     if settings.key_file and not settings.cert_file:
         issues.error((*path, "key_file"), "has no effect without cert_file; add that key")
-    if settings.user == "root" or not re.fullmatch(r"[\w.-]+", settings.user, re.ASCII):
-        issues.error((*path, "user"), 'is not an unprivileged user; write one such as "postgres"')
 
 
 def _check_values(service: Service, issues: Issues) -> None:
     settings, path = service.settings, service.path
-    if settings.drain_timeout > 30 * SECOND:
-        issues.error((*path, "drain_timeout"), 'is too long; write at most "30s"')
-    elif not settings.drain_timeout < settings.pause_timeout <= 60 * SECOND:
-        issues.error(
-            (*path, "pause_timeout"), 'is out of range; write more than drain_timeout, up to "1m"'
-        )
+    is_known = not issues.rejected((*path, "drain_timeout"))
+    if is_known and settings.pause_timeout <= settings.drain_timeout:
+        issues.error((*path, "pause_timeout"), "is too short; write more than drain_timeout")
     for name, value in settings.parameters.items():
         here = (*path, "parameters", name)
         if _MANAGED.fullmatch(name):

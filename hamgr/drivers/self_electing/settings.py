@@ -69,7 +69,7 @@ def validate(
         for key in ("port", "data_directory"):
             if (other := seen.setdefault(getattr(settings, key), name)) != name:
                 issues.error((*path, key), f"is also used by {other}; choose another value")
-        _validate_values(service, issues, has_arbitrator=service.key in arbitrated)
+        _validate_size(service, issues, has_arbitrator=service.key in arbitrated)
         validate_limits(service, issues)
         if "password" in secrets and "password" not in service.secrets:
             issues.error(
@@ -87,8 +87,7 @@ def validate(
                 issues.error(here, "is set by hamgr; remove it")
 
 
-def _validate_values(service: ServiceConfig[Any], issues: Issues, *, has_arbitrator: bool) -> None:
-    settings: ServerSettings = service.settings
+def _validate_size(service: ServiceConfig[Any], issues: Issues, *, has_arbitrator: bool) -> None:
     path, count = service.path, len(service.nodes)
     if count > MEMBERS_MAX:
         issues.error((*path, "driver"), f"allows at most {MEMBERS_MAX} nodes; remove some")
@@ -98,14 +97,6 @@ def _validate_values(service: ServiceConfig[Any], issues: Issues, *, has_arbitra
             "the database needs a majority of its members, so it survives no failure with fewer "
             "than 3 nodes; add nodes to the group",
         )
-    if not 1024 <= settings.port <= 65535:
-        issues.error((*path, "port"), "is not valid; write a number from 1024 to 65535")
-    if not re.fullmatch(r"[a-z_][\w-]*", settings.user) or settings.user == "root":
-        issues.error((*path, "user"), "is not valid; write the name of a user other than root")
-    paths = {"program": settings.program, "data_directory": settings.data_directory}
-    for key, value in (paths | settings.files).items():
-        if not value.startswith("/"):
-            issues.error((*path, *key.split(".")), "is not valid; write an absolute path")
 
 
 def prerequisites(settings: ServerSettings) -> Iterator[tuple[str, str, str]]:
