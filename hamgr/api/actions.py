@@ -22,7 +22,7 @@ from hamgr.api.login import RefusalLog
 from hamgr.api.operations import operation_handlers
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.operations import GRACE_S, OperationResult, new_request_id
+from hamgr.client.operator_requests import GRACE_S, OperationResult, new_request_id
 from hamgr.control import ActionCommand, ErrorCode
 from hamgr.model import records
 from hamgr.model.types import RequestKind

@@ -12,7 +12,7 @@ from litestar.params import JSONBody
 from msgspec import Meta, Struct
 
 from hamgr.client.agent import AgentDown
-from hamgr.client.operations import new_request_id
+from hamgr.client.operator_requests import new_request_id
 from hamgr.model import records
 from hamgr.model.operation import OperationState, Timeout
 from hamgr.model.types import RequestKind

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from hamgr.api.admission import RequestQueue
 from hamgr.client.agent import AgentDown, AgentRefused, decode
-from hamgr.client.operations import switchover_warnings
+from hamgr.client.operator_requests import switchover_warnings
 from hamgr.config.web import WebSettings
 from hamgr.engine.inspect import Explanation
 from hamgr.monitoring import presentation

@@ -18,6 +18,7 @@ from hamgr.adapters.net.neighbours import known_macs
 from hamgr.adapters.net.probe import probe_address
 from hamgr.adapters.process.worker_server import Handler, run_blocking
 from hamgr.adapters.zookeeper_commands import FORBIDDEN, membership, parsed, query
+from hamgr.checks.probe_batch import sweep
 from hamgr.checks.settings import (
     BODY_BYTES_MAX,
     SERVER_TIMEOUT_S,
@@ -27,7 +28,6 @@ from hamgr.checks.settings import (
     ServerQuery,
     Sweep,
 )
-from hamgr.checks.sweep import sweep
 from hamgr.model.probes import ProbeReply
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, client_context

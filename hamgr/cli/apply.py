@@ -29,7 +29,7 @@ from hamgr.cli.requests import cancelled, echo_outcome, elapsed_s, exit_status
 from hamgr.client.agent import AgentRefused
 from hamgr.client.apply import ApplyOptions, ConfigDiff, apply_diff, compare, rehearse
 from hamgr.client.configuration import ChangeRefused, ConfigClient, StateUnknown
-from hamgr.client.operations import OperationResult
+from hamgr.client.operator_requests import OperationResult
 from hamgr.config.load import ParseResult, digest, read
 from hamgr.config.node_file import update_file
 from hamgr.config.revisions import outdated_reason, split_header

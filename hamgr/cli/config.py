@@ -75,7 +75,7 @@ def check(file: Path, as_json: bool, no_files: bool, before_init: bool) -> None:
 
 
 def _read_before_init(file: Path) -> ParseResult:
-    from hamgr.provision.document import parse_completed
+    from hamgr.provision.config_text import parse_completed
     from hamgr.provision.files import ProvisionError
 
     try:
@@ -129,11 +129,11 @@ def complete(context: click.Context, file: Path, timing: str | None) -> None:
     Exit status: 0 shown; 1 FILE is invalid.
     """
     from hamgr.cli.provision import parse_interval
-    from hamgr.provision import document, files
+    from hamgr.provision import config_text, files
 
     interval = parse_interval(context, context.command.params[1], timing)
     try:
-        text = document.complete(files.read_text(file), str(file), interval, None)
+        text = config_text.complete(files.read_text(file), str(file), interval, None)
         if errors := parse(text).errors:
             screen.fail(ConfigError(str(file), _read_before_init(file).errors or errors), 1)
     except files.ProvisionError as error:

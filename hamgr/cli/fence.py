@@ -13,7 +13,7 @@ from hamgr.cli import completion, screen
 from hamgr.cli.layout import styled_table
 from hamgr.cli.options import EXIT_OK, EXIT_REFUSED, EXIT_UNKNOWN
 from hamgr.cli.requests import echo_outcome, elapsed_s, request_options, run_request
-from hamgr.client.operations import OperationResult, new_request_id, run_fence_test
+from hamgr.client.operator_requests import OperationResult, new_request_id, run_fence_test
 from hamgr.control import FenceCycle, FenceTestResult
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind

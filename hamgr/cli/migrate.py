@@ -15,7 +15,7 @@ from hamgr.files import make_directory, write_file
 from hamgr.importer.draft import SECRETS_DIRECTORY, Options, Result
 from hamgr.importer.notes import InputError, Kind
 from hamgr.options.values import TimeSpan
-from hamgr.provision.document import NodeEntry
+from hamgr.provision.config_text import NodeEntry
 
 EXIT_UNREADABLE = 1
 EXIT_INCOMPLETE = 2

@@ -21,7 +21,7 @@ from hamgr.status.model import (
     RequirementState,
     ServiceRole,
 )
-from hamgr.status.verdict import CAUSES, unserved_groups
+from hamgr.status.user_impact import CAUSES, unserved_groups
 
 COLOURS = {
     Health.HEALTHY: "green",

@@ -24,8 +24,8 @@ from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, client_context, expiry_dates, read_password
 from hamgr.options.values import TimeSpan
 from hamgr.provision import bundle as bundles
-from hamgr.provision import document, files, host, zookeeper
-from hamgr.provision.document import ExistingEnsemble, NodeEntry
+from hamgr.provision import config_text, files, host, zookeeper
+from hamgr.provision.config_text import ExistingEnsemble, NodeEntry
 from hamgr.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
 
 _JOIN_TIMEOUT_S = 120
@@ -71,13 +71,13 @@ def parse_nodes(_: click.Context, option: click.Parameter, texts: Sequence[str])
 
 def parse_interval(_: click.Context, __: click.Parameter, text: str | None) -> TimeSpan | None:
     """Convert the value of --timing. Raises click.BadParameter."""
-    if text is None or text in document.PRESETS:
-        return document.PRESETS.get(text or "")
+    if text is None or text in config_text.PRESETS:
+        return config_text.PRESETS.get(text or "")
     try:
         return TimeSpan.parse(text)
     except ValueError:
         raise click.BadParameter(
-            f'"{text}" is not {", ".join(document.PRESETS)} or an interval such as 250ms'
+            f'"{text}" is not {", ".join(config_text.PRESETS)} or an interval such as 250ms'
         ) from None
 
 
@@ -170,12 +170,16 @@ def init(
         ensemble = _existing_ensemble(changes, connect_string, access)
         own_file = changes.locate(files.CONFIG)
         if from_file:
-            text = document.complete(files.read_text(from_file), str(from_file), interval, ensemble)
+            text = config_text.complete(
+                files.read_text(from_file), str(from_file), interval, ensemble
+            )
             config = _validated_file(text, from_file)
         elif describes_cluster or ensemble or interval or changes.read(files.CONFIG) is None:
             text = _composed(name, [*nodes, *witnesses], vips)
-            text = document.complete(text, "the options", interval or _default_interval(), ensemble)
-            config = document.validated(text, None)
+            text = config_text.complete(
+                text, "the options", interval or _default_interval(), ensemble
+            )
+            config = config_text.validated(text, None)
         else:
             text, config = setup.installed(changes)
         local = host.local_node(config, wanted)
@@ -222,7 +226,7 @@ def join(file: Path, wanted: str | None, root: Path, no_start: bool) -> None:
     with _refusals():
         data = sys.stdin.buffer.read() if str(file) == "-" else bundles.read(file)
         bundle = bundles.decode(data, str(file))
-        offered = document.validated(bundle.configuration, f"the configuration in {file}")
+        offered = config_text.validated(bundle.configuration, f"the configuration in {file}")
         local = host.local_node(offered, wanted)
         config = setup.join(changes, local, bundle, offered)
         admission = (
@@ -341,7 +345,7 @@ def _refusals() -> Iterator[None]:
 
 
 def _default_interval() -> TimeSpan:
-    return document.PRESETS["virtual-machine" if host.is_virtual_machine() else "bare-metal"]
+    return config_text.PRESETS["virtual-machine" if host.is_virtual_machine() else "bare-metal"]
 
 
 def _composed(name: str | None, nodes: list[NodeEntry], vips: Sequence[str]) -> str:
@@ -349,7 +353,7 @@ def _composed(name: str | None, nodes: list[NodeEntry], vips: Sequence[str]) -> 
     if not screen.is_interactive():
         if not nodes:
             raise click.UsageError("give each node as --node NAME=ADDRESS, or use --from-file")
-        return document.compose(name or DEFAULT_NAME, nodes, vips)
+        return config_text.compose(name or DEFAULT_NAME, nodes, vips)
     if not nodes:
         name = name or click.prompt("Cluster name", default=DEFAULT_NAME)
         click.echo(
@@ -362,7 +366,7 @@ def _composed(name: str | None, nodes: list[NodeEntry], vips: Sequence[str]) -> 
     if not vips:
         question = "VIP, such as 10.0.0.100/24 (empty for none)"
         vips = click.prompt(question, default="", show_default=False).split()
-    return document.compose(name or DEFAULT_NAME, nodes, vips)
+    return config_text.compose(name or DEFAULT_NAME, nodes, vips)
 
 
 def _ask_node(question: str, *, optional: bool) -> NodeEntry | None:
@@ -378,7 +382,7 @@ def _ask_node(question: str, *, optional: bool) -> NodeEntry | None:
 def _validated_file(text: str, source: Path) -> Config:
     """Validate a completed file. Its line numbers differ from those of the source."""
     try:
-        return document.validated(text, None)
+        return config_text.validated(text, None)
     except ProvisionError as error:
         lines = (f"{source}: {line}" for line in str(error).splitlines())
         raise ProvisionError("\n".join(lines)) from None

@@ -9,7 +9,7 @@ import click
 from hamgr.cli import completion, screen
 from hamgr.cli.options import json_option, run_dir_option, yes_option
 from hamgr.cli.requests import EXIT_HELP, cancelled, echo_outcome, elapsed_s, exit_status
-from hamgr.client import operations
+from hamgr.client import operator_requests
 
 WARNING = """\
 The cluster's ZooKeeper data will be recreated from this node's state, with a new cluster ID.
@@ -43,7 +43,7 @@ def rebuild(down: tuple[str, ...], run_dir: Path, as_json: bool, yes: bool) -> N
         outcome = cancelled(error)
     else:
         with screen.progress("rebuild", quiet=as_json) as progress:
-            outcome = operations.rebuild(down, run_dir, progress)
+            outcome = operator_requests.rebuild(down, run_dir, progress)
     if as_json:
         screen.echo_json(
             kind="rebuild", state=outcome.state, reason=outcome.reason, seconds=elapsed_s(started)

@@ -12,7 +12,7 @@ from hamgr.cli.options import json_option, run_dir_option, yes_option
 from hamgr.cli.requests import EXIT_HELP, cancelled, echo_outcome, elapsed_s, exit_status
 from hamgr.client import recovery
 from hamgr.client.agent import Progress
-from hamgr.client.operations import OperationResult
+from hamgr.client.operator_requests import OperationResult
 
 START_WARNING = """\
 This node will run all groups that it can, without a quorum and without fencing. Its data may lack

@@ -19,8 +19,8 @@ from hamgr.cli.options import (
     timeout_option,
     yes_option,
 )
-from hamgr.client import operations
-from hamgr.client.operations import OperationResult
+from hamgr.client import operator_requests
+from hamgr.client.operator_requests import OperationResult
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind
 
@@ -68,9 +68,9 @@ def run_request(
             screen.fail(f"{title}: refused: {error}", EXIT_REFUSED)
         outcome = cancelled(error)
     else:
-        request = replace(request, by=operations.current_operator())
+        request = replace(request, by=operator_requests.current_operator())
         with screen.progress(title, quiet=as_json) as progress:
-            outcome = operations.submit(request, run_dir, config, timeout, progress)
+            outcome = operator_requests.submit(request, run_dir, config, timeout, progress)
     if as_json:
         screen.echo_json(
             id=request.id,

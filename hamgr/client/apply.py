@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from hamgr.client.agent import AgentRefused, Progress
 from hamgr.client.configuration import AppliedConfig, ChangeRefused, ConfigClient, StateUnknown
-from hamgr.client.operations import OperationResult, current_operator, new_request_id
+from hamgr.client.operator_requests import OperationResult, current_operator, new_request_id
 from hamgr.client.proposal import absence, propose
 from hamgr.client.trial import conclude
 from hamgr.client.trial_rules import new_trial

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from hamgr.client import agent
 from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused, Progress
-from hamgr.client.operations import submit_to_agent
+from hamgr.client.operator_requests import submit_to_agent
 from hamgr.config.diff import (
     added_services,
     changes_during_maintenance,

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from hamgr.client.agent import AgentRefused
 from hamgr.client.configuration import ChangeRefused, ConfigClient, StateUnknown
-from hamgr.client.operations import current_operator, new_request_id
+from hamgr.client.operator_requests import current_operator, new_request_id
 from hamgr.config.revisions import pack
 from hamgr.control import AgentStatus, ChangeStatus
 from hamgr.model.records import ConfigRecord, Proposal

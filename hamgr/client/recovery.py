@@ -6,7 +6,7 @@ from pathlib import Path
 from hamgr.client import agent
 from hamgr.client.addresses import probe_vips
 from hamgr.client.agent import AgentDown, AgentRefused, Progress
-from hamgr.client.operations import (
+from hamgr.client.operator_requests import (
     OperationResult,
     current_operator,
     new_request_id,

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from hamgr.client.agent import AgentRefused, Progress
 from hamgr.client.configuration import AppliedConfig, ChangeRefused, ConfigClient, StateUnknown
-from hamgr.client.operations import new_request_id
+from hamgr.client.operator_requests import new_request_id
 from hamgr.client.trial_rules import Assessment
 from hamgr.config.diff import rollback_obstacle
 from hamgr.config.load import DEFAULT_FILE, digest, parse

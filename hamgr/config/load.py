@@ -22,7 +22,7 @@ from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, NodeSpec
 from hamgr.model.types import NodeName
 from hamgr.options.convert import convert
 from hamgr.options.issues import ConfigError, ConfigIssue, Issues, closest_match
-from hamgr.options.lines import key_lines, syntax_issue
+from hamgr.options.line_numbers import key_lines, syntax_issue
 from hamgr.options.permissions import unsafe_path
 from hamgr.options.values import Address, Command, LinkName, Plugs, Server, TimeSpan
 

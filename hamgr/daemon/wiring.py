@@ -51,8 +51,8 @@ from hamgr.config.specs import drivers_config
 from hamgr.config.wiring import configured_devices, fence_device_digests, zookeeper_access
 from hamgr.control import LINKS
 from hamgr.daemon.archive import ArchiveExchange
+from hamgr.daemon.certificate_expiry import CertificateExpiry
 from hamgr.daemon.config_programs import run_test, run_trial
-from hamgr.daemon.expiry import CertificateExpiry
 from hamgr.daemon.protections import ProtectionMonitor
 from hamgr.daemon.reload import LoadedConfig, NodeState, check_config, rings
 from hamgr.daemon.startup import StartupConfig

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hamgr.client import agent, operations
+from hamgr.client import agent, operator_requests
 from hamgr.client.agent import AgentDown, AgentRefused, Progress
 from hamgr.client.initial_state import StateUnavailable, read_live
 from hamgr.client.status import evaluated_status
@@ -91,9 +91,9 @@ class DrillRunner:
         self._errors: list[str] = []
         self._cleanup: tracking.OperationReport | None = None
         self._result = DrillResult(
-            id=operations.new_request_id(),
+            id=operator_requests.new_request_id(),
             at=round(time.time(), 3),
-            by=operations.current_operator(),
+            by=operator_requests.current_operator(),
             fault=plan.fault,
             observer=self._before.node or "",
             probe=str(plan.endpoint),
@@ -204,11 +204,17 @@ class DrillRunner:
 
     def _submit(self, kind: RequestKind, *, group: str = "", node: NodeName = "") -> None:
         request = Request(
-            id=operations.new_request_id(), kind=kind, group=group, node=node, by=self._result.by
+            id=operator_requests.new_request_id(),
+            kind=kind,
+            group=group,
+            node=node,
+            by=self._result.by,
         )
         try:
             timeout_s = self._limits.timeout_s
-            answer = operations.submit_to_agent(request, self._run_dir, timeout_s, self._progress)
+            answer = operator_requests.submit_to_agent(
+                request, self._run_dir, timeout_s, self._progress
+            )
         except (AgentDown, AgentRefused) as error:
             raise _DrillFailed(f"{kind}: {error}") from None
         if answer is None or answer.state != "done":

@@ -43,7 +43,7 @@ from hamgr.engine.maintenance import is_end_requested
 from hamgr.engine.managed_group import ManagedGroup
 from hamgr.engine.preparation import SHUTDOWN_REVISION, Preparation
 from hamgr.engine.rings import RingMonitor
-from hamgr.engine.strays import stray_wait_reason
+from hamgr.engine.unexpected_instances import stray_wait_reason
 from hamgr.engine.view import ClusterView, is_stop_failed
 from hamgr.model import events as ev
 from hamgr.model.effects import Effect, Log, NotifyReplicas

@@ -7,7 +7,7 @@ to a third node. Each node therefore checks the constraints again whenever it ac
 
 from hamgr.engine.grants import is_successor_ready
 from hamgr.engine.managed_group import Groups, ManagedGroup
-from hamgr.engine.strays import stray_wait_reason
+from hamgr.engine.unexpected_instances import stray_wait_reason
 from hamgr.engine.view import ClusterView
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import UNPLANNED, GroupPlan

@@ -15,7 +15,7 @@ from hamgr.model.types import MILLISECOND, SECOND
 from hamgr.options.secrets import is_secret
 from hamgr.options.values import TimeSpan
 from hamgr.provision import files
-from hamgr.provision.document import NodeEntry, timing_tables
+from hamgr.provision.config_text import NodeEntry, timing_tables
 
 OUTPUT = "<output>"
 SECRETS_DIRECTORY = "/etc/hamgr/secrets"

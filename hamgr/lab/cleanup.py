@@ -6,7 +6,7 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from hamgr.lab import booted, netns
+from hamgr.lab import netns, node_container
 from hamgr.lab.cgroup import LABS, Cgroup, mount
 from hamgr.lab.spec import DISK_ROOT, ROOT, LabState, directory, load, namespace, save
 
@@ -66,7 +66,7 @@ def remove(name: str) -> None:
 
 def _remove(name: str) -> None:
     Cgroup.for_lab(name).remove()  # First, so that no process creates more resources.
-    booted.remove_containers(name)
+    node_container.remove_containers(name)
     netns.delete(netns.existing(namespace(name, "")))
     shutil.rmtree(DISK_ROOT / name, ignore_errors=True)
     with suppress(OSError):  # Other durable labs exist, or none did.

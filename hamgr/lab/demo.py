@@ -5,12 +5,12 @@ import time
 
 from msgspec import Struct
 
-from hamgr.lab import netns, responder, watch
+from hamgr.lab import netns, responder, vip_history
 from hamgr.lab.lab import Lab, Progress
 from hamgr.lab.probe import Probe, ProbeResult
 from hamgr.lab.spec import GROUP, VIP, VIP6, LabError, LabSpec
 from hamgr.lab.timeline import Entries, Failover, analyze_failover, format_timeline
-from hamgr.lab.watch import AddressWatch
+from hamgr.lab.vip_history import AddressWatch
 from hamgr.model.types import SECOND, Instant
 
 _SERVED_WITHIN_S = 10.0
@@ -161,7 +161,7 @@ def _summarize(
         progress(f"\n{title}: outage of {failover.outage_ms:.1f} ms")
         for line in format_timeline(failover):
             progress(line)
-    owners = max(watch.max_owners(address_watch.tenures(vip)) for vip in (VIP, VIP6))
+    owners = max(vip_history.max_owners(address_watch.tenures(vip)) for vip in (VIP, VIP6))
     writes = _writes(lab, result)
     progress(
         f"\n{writes.sent} writes sent, {writes.acknowledged} acknowledged, "

@@ -20,17 +20,17 @@ from typing import Any
 
 from hamgr.lab import (
     cleanup,
-    document,
+    config_text,
     foreground,
     netns,
     network,
     probe,
-    settled,
-    watch,
+    readiness,
+    vip_history,
     zookeeper,
 )
 from hamgr.lab.cgroup import Cgroup
-from hamgr.lab.hooked import HookRun, hook_runs
+from hamgr.lab.hook_log import HookRun, hook_runs
 from hamgr.lab.node import AGENT, EXEC, Node
 from hamgr.lab.realtime import realtime_section
 from hamgr.lab.spec import (
@@ -157,10 +157,12 @@ class Lab:
         record = self.directory / f"probe-{os.getpid()}-{next(self._numbers)}"
         return probe.Probe(self._joined(host, probe.command(address, record)), record)
 
-    def watch(self) -> watch.AddressWatch:
+    def watch(self) -> vip_history.AddressWatch:
         """Start recording which nodes have the VIPs."""
         namespaces = {name: node.namespace for name, node in self.nodes.items()}
-        return watch.AddressWatch(self._joined(CLIENT, watch.command(self.spec.vips, namespaces)))
+        return vip_history.AddressWatch(
+            self._joined(CLIENT, vip_history.command(self.spec.vips, namespaces))
+        )
 
     # Faults. Each method returns the time of the injection.
 
@@ -361,7 +363,7 @@ class Lab:
             f"starting lab {self.spec.name}: {self.spec.nodes} nodes, {self.spec.rings} networks"
         )
         network.build(self.spec)
-        document.write(self.spec, self.directory)
+        config_text.write(self.spec, self.directory)
         for node in self.nodes.values():
             node.prepare()
         if self.spec.agents and len(self.spec.members) > _AT_ONCE_MAX:
@@ -423,7 +425,7 @@ class Lab:
 
     def _unsettled(self) -> str:
         """Return the reason why the cluster has not settled, or "" if it has."""
-        return settled.obstacle(
+        return readiness.obstacle(
             {name: self._node(name).status() for name in self.spec.members},
             self.spec.group_names,
             self.spec.clones,

@@ -10,9 +10,18 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from hamgr.lab import booted, control, document, hook, own, recording, responder, zookeeper
+from hamgr.lab import (
+    config_text,
+    control,
+    hook,
+    node_container,
+    recorder_reader,
+    responder,
+    user_groups,
+    zookeeper,
+)
 from hamgr.lab.cgroup import Cgroup
-from hamgr.lab.private import PrivatePaths
+from hamgr.lab.private_paths import PrivatePaths
 from hamgr.lab.spec import DISK_ROOT, LabError, LabSpec, directory, namespace
 from hamgr.model.types import Instant
 
@@ -41,7 +50,7 @@ class Node:
         self.namespace = namespace(spec.name, name)
         self.cgroup = Cgroup.for_lab(spec.name).below(name)
         self.private = PrivatePaths(spec, name)
-        self._systemd = booted.NodeSystemd(spec, name) if spec.systemd else None
+        self._systemd = node_container.NodeSystemd(spec, name) if spec.systemd else None
         self._booting = False
         self._boot = self.directory / "boot_id"
         """Mounted over the kernel's boot_id (random(4)), and regenerated at each boot."""
@@ -71,7 +80,7 @@ class Node:
     @property
     def configuration(self) -> Path:
         """The configuration file, the same on all nodes."""
-        return directory(self.spec.name) / document.FILE
+        return directory(self.spec.name) / config_text.FILE
 
     def log(self, component: str) -> Path:
         """Return the path of a component's log file."""
@@ -108,7 +117,7 @@ class Node:
                 self.joined(["systemctl", "is-system-running", "--wait"]),
                 stdout=subprocess.DEVNULL,
                 check=False,
-                env={**os.environ, **booted.SYSTEMCTL_ENVIRONMENT},
+                env={**os.environ, **node_container.SYSTEMCTL_ENVIRONMENT},
             )
         if self.spec.agents and self.name in self.spec.members:
             self.start_agent()
@@ -154,7 +163,7 @@ class Node:
             self._boot: _BOOT_ID,
             **self.private.bind_mounts,
             **(
-                {self.local_dir: own.local_dir(directory(self.spec.name))}
+                {self.local_dir: user_groups.local_dir(directory(self.spec.name))}
                 if self.spec.has_local_dir
                 else {}
             ),
@@ -199,7 +208,7 @@ class Node:
             "HAMGR_RUN_DIR": str(self.run_dir),
             "HAMGR_CONFIG": str(self.configuration),
             "HAMGR_STATE_DIR": str(self.state_dir),
-            **(booted.SYSTEMCTL_ENVIRONMENT if self.spec.systemd else {}),
+            **(node_container.SYSTEMCTL_ENVIRONMENT if self.spec.systemd else {}),
         }
 
     def stop_agent(self) -> None:
@@ -236,7 +245,7 @@ class Node:
         group.kill()
         group.wait_empty()
 
-    def recorder(self, since: Instant) -> list[recording.Entry]:
+    def recorder(self, since: Instant) -> list[recorder_reader.Entry]:
         """Return the flight recorder entries of the running agent after `since`, oldest first.
 
         The list is empty if the agent is down, stopped or frozen. Raises LabError if a running
@@ -244,7 +253,9 @@ class Node:
         """
         deadline = time.monotonic() + _AGENT_WITHIN_S
         while (pid := self.agent_pid()) is not None and self._state_of(pid) == "running":
-            if (entries := recording.read(pid, self.run_dir, self.state_dir, since)) is not None:
+            if (
+                entries := recorder_reader.read(pid, self.run_dir, self.state_dir, since)
+            ) is not None:
                 return entries
             if time.monotonic() > deadline:
                 raise LabError(
@@ -319,7 +330,7 @@ class Node:
         """Thaw the node, empty its volatile directories and change its boot id."""
         self.cgroup.below(AGENT).freeze(False)
         for folder in (self.run_dir, self.local_dir):
-            booted.empty_directory(folder)
+            node_container.empty_directory(folder)
         self.private.empty_volatile()
         self._boot.write_text(f"{uuid4()}\n")
 

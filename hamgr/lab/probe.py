@@ -11,8 +11,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple
 
-from hamgr.lab import prober
-from hamgr.lab.lines import JsonLinesProcess, Line
+from hamgr.lab import probe_client
+from hamgr.lab.json_lines import JsonLinesProcess, Line
 from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant
 
 SHORTEST_GAP: Duration = 10 * MILLISECOND
@@ -154,7 +154,7 @@ def _describe_event(line: Line) -> str:
 
 def command(address: str, record: Path) -> list[str]:
     """Return the command that sends test requests to `address` and logs them in `record`."""
-    return [sys.executable, "-m", prober.__name__, address, str(record)]
+    return [sys.executable, "-m", probe_client.__name__, address, str(record)]
 
 
 def read(path: Path) -> ProbeResult:
@@ -170,5 +170,5 @@ def read(path: Path) -> ProbeResult:
 
 
 def _rows(rows: bytes, nodes: list[str]) -> Iterator[Acknowledged | None]:
-    for number, (sent, at, node) in enumerate(prober.ROW.iter_unpack(rows)):
+    for number, (sent, at, node) in enumerate(probe_client.ROW.iter_unpack(rows)):
         yield Acknowledged(number, sent, at, nodes[node]) if at else None

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct, field
 
-from hamgr.lab.own import CustomGroups, read
+from hamgr.lab.user_groups import CustomGroups, read
 from hamgr.model.heartbeat import VOTERS_MAX
 from hamgr.model.timing import timing_for_interval, timing_violations
 from hamgr.model.types import MILLISECOND, SECOND, Duration
@@ -56,9 +56,9 @@ class LabSpec(Struct, frozen=True, kw_only=True):
     hooks: bool = False
     """Whether the first group has a service that uses the test hook (hamgr.lab.hook)."""
     custom_groups: str = ""
-    """TOML that replaces the generated groups (hamgr.lab.own)."""
+    """TOML that replaces the generated groups (hamgr.lab.user_groups)."""
     systemd: bool = False
-    """Whether each node runs systemd (hamgr.lab.booted)."""
+    """Whether each node runs systemd (hamgr.lab.node_container)."""
     units: dict[str, str] = field(default_factory=dict)
     """The content of unit files to install, by name. {here} is expanded."""
     container_mounts: dict[str, str] = field(default_factory=dict)
@@ -68,7 +68,7 @@ class LabSpec(Struct, frozen=True, kw_only=True):
     durable: bool = False
     """Whether ZooKeeper has the settings of `hamgr init`, and so syncs each write to disk."""
     private_paths: tuple[str, ...] = ()
-    """Absolute paths of which each node has its own copy (hamgr.lab.private). A file is copied, a
+    """Absolute paths of which each node has its own copy (`PrivatePaths`). A file is copied, a
     directory starts empty, and /etc/hosts lists the lab's hosts.
     """
 

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct, convert
 
 from hamgr.lab.probe import Gap
-from hamgr.lab.watch import Tenure
+from hamgr.lab.vip_history import Tenure
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.types import MILLISECOND, Duration, Instant
 

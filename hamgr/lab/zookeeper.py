@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hamgr.config.schema import ZooKeeperSettings
-from hamgr.lab import netns, secured
+from hamgr.lab import netns, secure_zookeeper
 from hamgr.lab.spec import DISK_ROOT, LabError, LabSpec, address, directory, namespace
 from hamgr.provision.zookeeper import JAR_DIRECTORY, JARS, JAVA_PROPERTIES, server_settings
 
@@ -40,12 +40,12 @@ _RESPONSE_TIMEOUT_S = 0.5
 
 def port(spec: LabSpec) -> int:
     """Return the client port."""
-    return secured.PORT if spec.secure else PORT
+    return secure_zookeeper.PORT if spec.secure else PORT
 
 
 def make_secrets(spec: LabSpec) -> None:
     """Create the certificates and the password of a secure lab in its directory."""
-    secured.prepare(
+    secure_zookeeper.prepare(
         directory(spec.name), {node: [address(node, 1), _LOOPBACK] for node in spec.servers}
     )
 
@@ -63,7 +63,7 @@ def write_configuration(spec: LabSpec, node: str, folder: Path) -> None:
             else [*_QUICK_SETTINGS, f"dataDir={data}"]
         ),
         *(
-            [f"secureClientPort={port(spec)}", *secured.lines(directory(spec.name), node)]
+            [f"secureClientPort={port(spec)}", *secure_zookeeper.lines(directory(spec.name), node)]
             if spec.secure
             else [f"clientPort={port(spec)}"]
         ),
@@ -88,7 +88,7 @@ def command(spec: LabSpec, folder: Path) -> Sequence[str]:
         *_JAVA,
         f"-XX:ErrorFile={folder}/crash.log",
         f"-Djava.io.tmpdir={folder}",
-        *(secured.options(directory(spec.name)) if spec.secure else ()),
+        *(secure_zookeeper.options(directory(spec.name)) if spec.secure else ()),
         "-cp",
         ":".join(map(str, jars)),
         _MAIN,
@@ -125,7 +125,7 @@ def _server_status(spec: LabSpec, node: str) -> dict[str, str]:
 def _query(spec: LabSpec, sock: socket.socket) -> bytes:
     if not spec.secure:
         return _send_srvr(sock)
-    context = secured.client_context(directory(spec.name))
+    context = secure_zookeeper.client_context(directory(spec.name))
     with context.wrap_socket(sock, server_hostname=_LOOPBACK) as encrypted:
         return _send_srvr(encrypted)
 

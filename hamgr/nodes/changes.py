@@ -14,7 +14,7 @@ from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused, Progress
 from hamgr.client.apply import ApplyOptions, ConfigDiff, apply_diff, compare
 from hamgr.client.configuration import AppliedConfig, ChangeRefused, ConfigClient, StateUnknown
-from hamgr.client.operations import OperationResult, current_operator, new_request_id, submit
+from hamgr.client.operator_requests import OperationResult, current_operator, new_request_id, submit
 from hamgr.config.diff import grantees, in_maintenance, unconfirmed_stops, voters
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
@@ -23,10 +23,10 @@ from hamgr.model.heartbeat import VOTERS_MAX
 from hamgr.model.records import Request, operation_in_progress
 from hamgr.model.types import SECOND, GroupName, NodeName, RequestKind
 from hamgr.nodes import ensemble, risks
-from hamgr.nodes.document import NodeEditor
+from hamgr.nodes.config_editor import NodeEditor
 from hamgr.provision import bundle, files, host, zookeeper
 from hamgr.provision.bundle import Admission, Bundle
-from hamgr.provision.document import SERVERS_MAX
+from hamgr.provision.config_text import SERVERS_MAX
 from hamgr.provision.files import Changes
 from hamgr.provision.node import in_use
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamgr.client import agent, operations
+from hamgr.client import agent, operator_requests
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.control import text_hash
 from hamgr.model.records import Request
@@ -146,7 +146,9 @@ class Execution:
             known = find_request(inputs, request.id)
             if known is None:
                 with contextlib.suppress(AgentDown, AgentRefused):
-                    known = operations.submit_to_agent(request, self.run_dir, _ANSWER_S, _ignore)
+                    known = operator_requests.submit_to_agent(
+                        request, self.run_dir, _ANSWER_S, _ignore
+                    )
             if known is None or known.state == RequestState.OPEN:
                 return f"the {request.kind} is in progress"
             answers.append(known)

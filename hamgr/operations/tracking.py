@@ -8,7 +8,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamgr.client import agent, operations
+from hamgr.client import agent, operator_requests
 from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused
 from hamgr.control import AgentStatus
 from hamgr.model.operation import Operation, OperationState
@@ -63,13 +63,13 @@ def has_leader(status: AgentStatus) -> bool:
 def begin(run_dir: Path, operation: Operation) -> OperationReport:
     """Submit an operation. If the report is pending, only `follow` can tell what became of it."""
     request = Request(
-        id=operations.new_request_id(),
+        id=operator_requests.new_request_id(),
         kind=RequestKind.OPERATION,
-        by=operations.current_operator(),
+        by=operator_requests.current_operator(),
         operation=operation,
     )
     try:
-        answer = operations.submit_to_agent(request, run_dir, SUBMIT_S, lambda _: None)
+        answer = operator_requests.submit_to_agent(request, run_dir, SUBMIT_S, lambda _: None)
     except (AgentAccessDenied, AgentRefused) as error:
         return replace(report(request), state=OperationState.REFUSED, reason=str(error))
     except AgentDown:
@@ -108,10 +108,10 @@ def follow(run_dir: Path, last: OperationReport) -> Iterator[OperationReport]:
 def cancel(run_dir: Path, name: str, *, force: bool) -> Request | None:
     """Return the leader's answer, or None if it is late. Raises AgentDown or AgentRefused."""
     request = Request(
-        id=operations.new_request_id(),
+        id=operator_requests.new_request_id(),
         kind=RequestKind.CANCEL,
-        by=operations.current_operator(),
+        by=operator_requests.current_operator(),
         parent=name,
         confirmed=force,
     )
-    return operations.submit_to_agent(request, run_dir, CONTACT_S, lambda _: None)
+    return operator_requests.submit_to_agent(request, run_dir, CONTACT_S, lambda _: None)

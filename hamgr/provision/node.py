@@ -22,7 +22,7 @@ from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, parse_password
 from hamgr.provision import files, zookeeper
 from hamgr.provision.bundle import Bundle, required_files, shared_files
-from hamgr.provision.document import validated
+from hamgr.provision.config_text import validated
 from hamgr.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
 
 _START_OVER = 'to discard this node\'s cluster, see "Start over" in docs/how-to/install.md'

@@ -34,8 +34,8 @@ from hamgr.model.types import (
 )
 from hamgr.simulation.addresses import SimulatedAddresses
 from hamgr.simulation.clock import Action
+from hamgr.simulation.config_changes import ConfigFollower, spec_of
 from hamgr.simulation.disk import RETRY, DiskWriter
-from hamgr.simulation.documents import ConfigFollower, spec_of
 from hamgr.simulation.environment import AgentHost
 from hamgr.simulation.network import Datagram
 from hamgr.simulation.services import UPWARD

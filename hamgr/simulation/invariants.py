@@ -17,9 +17,9 @@ from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, Duration, Epoch, GroupName, Instant, NodeName
 from hamgr.simulation.availability import AvailabilityChecker
 from hamgr.simulation.cluster import SimulatedCluster
+from hamgr.simulation.config_changes import spec_of
 from hamgr.simulation.convergence import ConvergenceChecker
 from hamgr.simulation.deadman import LATENESS_MAX
-from hamgr.simulation.documents import spec_of
 from hamgr.simulation.growth import leftovers, oversized_records
 from hamgr.simulation.host import Host
 from hamgr.simulation.lease_model import LeaseModel

@@ -16,7 +16,7 @@ from hamgr.model.types import (
     OpKind,
     RequestKind,
 )
-from hamgr.simulation.documents import document
+from hamgr.simulation.config_changes import document
 from hamgr.simulation.fault_context import FaultContext, Inject, Undo
 from hamgr.simulation.scenario import Fault, group_of_kind
 from hamgr.simulation.versions import NEWER

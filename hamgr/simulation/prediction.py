@@ -16,13 +16,13 @@ from hamgr.model.types import (
     NodeName,
 )
 from hamgr.simulation.faults import crash_service
-from hamgr.simulation.fixed_delays import (
+from hamgr.simulation.invariants import InvariantViolated
+from hamgr.simulation.prediction_world import (
     ASSUMED_ACTION_DURATION,
     PredictedStep,
     PredictionWorld,
     action_durations,
 )
-from hamgr.simulation.invariants import InvariantViolated
 from hamgr.simulation.staging import build_world, inject, snapshots
 from hamgr.status.initial_state import InitialState
 

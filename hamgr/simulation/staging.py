@@ -42,7 +42,7 @@ from hamgr.model.types import (
     RequestKind,
 )
 from hamgr.simulation.faults import KINDS
-from hamgr.simulation.fixed_delays import PredictionWorld
+from hamgr.simulation.prediction_world import PredictionWorld
 from hamgr.simulation.scenario import Fault
 from hamgr.status.initial_state import InitialState
 

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from hamgr.lab.probe import Probe
 from hamgr.lab.spec import VIP, LabError
-from hamgr.lab.watch import AddressWatch
+from hamgr.lab.vip_history import AddressWatch
 from hamgr.model.types import SECOND, Instant
 from tests.bench.settings import (
     DEFAULT,

@@ -4,7 +4,7 @@ import time
 from typing import Any, Protocol
 
 from hamgr.config.keys import read_keys
-from hamgr.lab import document
+from hamgr.lab import config_text
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.lab.spec import GROUP, LabError, address
@@ -62,7 +62,7 @@ class Hamgr:
     def __init__(self, setting: Setting, lab: Lab) -> None:
         self.setting = setting
         self.lab = lab
-        self._codec = HeartbeatCodec(lab.spec.name, read_keys(lab.directory / document.KEY))
+        self._codec = HeartbeatCodec(lab.spec.name, read_keys(lab.directory / config_text.KEY))
         self._nodes = {
             address(node, ring): node
             for node in lab.spec.node_names

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import click
 
-from tests.fuzz import hostile
+from tests.fuzz import heartbeats
 from tests.fuzz.corpus import load, save
-from tests.fuzz.reach import PACKAGE, fewest
+from tests.fuzz.line_coverage import PACKAGE, fewest
 from tests.fuzz.targets import TARGETS
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -44,17 +44,17 @@ HANGS_AFTER_S = 20
 def main(datagrams: int, target: str, seed: int, keep: bool, replay: Path | None) -> None:
     """Fuzz incoming datagrams or records. The exit status is 1 if an input fails."""
     if replay is not None:
-        click.echo(hostile.play(TARGETS[target], replay.read_bytes()))
+        click.echo(heartbeats.play(TARGETS[target], replay.read_bytes()))
         return
     folder, statistics = BUILD / target, BUILD / f"{target}.json"
     folder.mkdir(parents=True, exist_ok=True)
-    for data in (*load(target), *hostile.seeds()):
+    for data in (*load(target), *heartbeats.seeds()):
         (folder / sha1(data).hexdigest()).write_bytes(data)
     start = time.monotonic()
     process = subprocess.run(
         [
             sys.executable,
-            Path(__file__).with_name("guided.py"),
+            Path(__file__).with_name("libfuzzer.py"),
             target,
             str(datagrams),
             statistics,
@@ -87,11 +87,11 @@ def main(datagrams: int, target: str, seed: int, keep: bool, replay: Path | None
 
 
 def _print_summary(total: Counter[str], seconds: float) -> None:
-    count = hostile.datagrams(total)
+    count = heartbeats.datagrams(total)
     click.echo(
         f"{count} datagrams in {total['inputs']} inputs, {seconds:.0f} s, "
         f"{count / seconds:.0f} per second: "
-        + ", ".join(f"{name} {number}" for name, number in sorted(hostile.seen(total).items()))
+        + ", ".join(f"{name} {number}" for name, number in sorted(heartbeats.seen(total).items()))
     )
 
 

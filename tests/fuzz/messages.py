@@ -23,7 +23,7 @@ from hamgr.model.drill import DrillFault, DrillKind, Inject, Release, Reserve
 from hamgr.model.freshness import Packet, Session, Stamp
 from hamgr.model.types import SECOND
 from hamgr.replication import membership, model
-from tests.fuzz.hostile import ADDRESSES, Receiver
+from tests.fuzz.heartbeats import ADDRESSES, Receiver
 from tests.fuzz.script import NODES, WAITS, WIRE, Script
 
 CONFIGURE = Configure(

@@ -37,7 +37,7 @@ from hamgr.model.timing import Timing
 from hamgr.model.types import Maintenance, MemberState, Outcome, RequestKind, RequestState
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
-from tests.fuzz.hostile import SPEC, Victim
+from tests.fuzz.heartbeats import SPEC, Victim
 from tests.fuzz.script import NAMES, NUMBERS, WAITS, Script
 from tests.support.records import CREATED, KEY, signed
 from tests.unit.attributes.fakes import Node

@@ -1,6 +1,6 @@
 """The fuzz targets by name."""
 
-from tests.fuzz.hostile import Receiver, Victim
+from tests.fuzz.heartbeats import Receiver, Victim
 from tests.fuzz.messages import MessageVictim
 from tests.fuzz.records import RecordVictim
 

@@ -9,8 +9,8 @@ import pytest
 
 from hamgr.model.codec import DropReason
 from tests.fuzz.corpus import load
-from tests.fuzz.hostile import datagrams, play, seeds, seen
-from tests.fuzz.reach import fewest
+from tests.fuzz.heartbeats import datagrams, play, seeds, seen
+from tests.fuzz.line_coverage import fewest
 from tests.fuzz.targets import TARGETS
 
 
@@ -47,7 +47,7 @@ def test_fuzzer_runs(tmp_path: Path) -> None:
     process = subprocess.run(
         [
             sys.executable,
-            Path(__file__).with_name("guided.py"),
+            Path(__file__).with_name("libfuzzer.py"),
             "wire",
             "2000",
             statistics,

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from hamgr.lab import settled
+from hamgr.lab import readiness
 from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND, Instant
 from hamgr.monitoring import store
@@ -347,7 +347,7 @@ class Run:
                 yield f"{name} is not in the sync set"
         if states.count("primary") != 1:
             yield f"the members are {states}"
-        if obstacle := settled.obstacle(statuses, database.groups, database.clone_groups):
+        if obstacle := readiness.obstacle(statuses, database.groups, database.clone_groups):
             yield obstacle
         for group, successes in self._clients.items():
             if time.monotonic_ns() - max(successes(), default=0) > health.RECONNECTION:

@@ -11,7 +11,7 @@ from kazoo.security import ACL
 from hamgr.adapters.zookeeper import Access
 from hamgr.config.schema import ZooKeeperSettings
 from hamgr.config.wiring import zookeeper_access
-from hamgr.lab import secured
+from hamgr.lab import secure_zookeeper
 from tests.support import certificates
 from tests.support.zookeeper import Server
 
@@ -22,10 +22,10 @@ def keys(server: Server, **changes: Any) -> ZooKeeperSettings:
     assert folder is not None, "the server must be a secure one"
     valid: dict[str, Any] = {
         "ca_file": f"{folder}/{certificates.CA}.pem",
-        "cert_file": f"{folder}/{secured.CLIENT}.pem",
-        "key_file": f"{folder}/{secured.CLIENT}.key",
-        "user": secured.USER,
-        "password_file": f"{folder}/{secured.PASSWORD}",
+        "cert_file": f"{folder}/{secure_zookeeper.CLIENT}.pem",
+        "key_file": f"{folder}/{secure_zookeeper.CLIENT}.key",
+        "user": secure_zookeeper.USER,
+        "password_file": f"{folder}/{secure_zookeeper.PASSWORD}",
         "set_acls": True,
     }
     return ZooKeeperSettings(**{**valid, **changes})

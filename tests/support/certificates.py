@@ -6,10 +6,10 @@ from pathlib import Path
 
 from hamgr.adapters import certificates
 from hamgr.adapters.certificates import KeyPair
-from hamgr.lab import secured
+from hamgr.lab import secure_zookeeper
 from hamgr.provision.files import PRIVATE, PUBLIC, File, write_file
 
-CA = secured.CA
+CA = secure_zookeeper.CA
 LIFETIME = timedelta(days=21)
 
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from hamgr.lab import netns, secured
+from hamgr.lab import netns, secure_zookeeper
 from hamgr.provision.zookeeper import JAR_DIRECTORY, JARS, JAVA_PROPERTIES
 from tests.support.netns import eventually, frozen
 
@@ -95,14 +95,14 @@ class Server:
             return [f"clientPortAddress={self.address}", f"clientPort={CLIENT_PORT}"]
         return [
             f"secureClientPortAddress={self.address}",
-            f"secureClientPort={secured.PORT}",
-            *secured.lines(self.secrets, name),
+            f"secureClientPort={secure_zookeeper.PORT}",
+            *secure_zookeeper.lines(self.secrets, name),
             "enforce.auth.enabled=false",  # As in a shared ensemble, where only ACLs protect hamgr.
         ]
 
     @property
     def port(self) -> int:
-        return CLIENT_PORT if self.secrets is None else secured.PORT
+        return CLIENT_PORT if self.secrets is None else secure_zookeeper.PORT
 
     @property
     def host(self) -> str:
@@ -111,7 +111,7 @@ class Server:
 
     def start(self) -> None:
         assert self._process is None
-        options = secured.options(self.secrets) if self.secrets is not None else []
+        options = secure_zookeeper.options(self.secrets) if self.secrets is not None else []
         with (self._folder / "log").open("ab") as log:
             self._process = subprocess.Popen(
                 [
@@ -192,7 +192,9 @@ class Server:
             raise
         if self.secrets is None:
             return sock
-        return secured.client_context(self.secrets).wrap_socket(sock, server_hostname=self.address)
+        return secure_zookeeper.client_context(self.secrets).wrap_socket(
+            sock, server_hostname=self.address
+        )
 
     def wait(self) -> None:
         """Wait until the server is serving requests."""
@@ -223,7 +225,7 @@ def ensemble(
     folder = Path(tempfile.mkdtemp(prefix=f"hamgr-test-zookeeper-{os.getpid()}-"))
     if secure:
         # Connections between servers on loopback addresses come from 127.0.0.1.
-        secured.prepare(
+        secure_zookeeper.prepare(
             folder,
             {str(number): [address, "127.0.0.1"] for number, address in enumerate(addresses)},
         )

@@ -17,7 +17,7 @@ STARTED_BY_NAME = frozenset(
     {
         "hamgr.__main__",
         "hamgr.deadman",
-        "hamgr.lab.breaker",
+        "hamgr.lab.fence_command",
         "hamgr.provision.initial_members",
         "hamgr.provision.quorum_filter",
     }

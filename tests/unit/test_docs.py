@@ -15,7 +15,7 @@ from hamgr.cli.status import EXIT as STATUS_EXIT
 from hamgr.config.load import digest, parse
 from hamgr.doctor.registry import CHECKS, name_of
 from hamgr.drivers.base import action_environment
-from hamgr.lab import own
+from hamgr.lab import user_groups
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ServiceAction
 from hamgr.provision import files, zookeeper
@@ -177,7 +177,7 @@ def test_every_json_field_of_status_is_documented(struct: type[model.ClusterStat
 )
 def test_configuration_example_is_valid(text: str) -> None:
     """An excerpt is completed with a cluster, nodes and the groups that it refers to."""
-    tree = tomllib.loads(own.expand(text, Path("/run/lab")))
+    tree = tomllib.loads(user_groups.expand(text, Path("/run/lab")))
     groups = tree.setdefault("group", {})
     for group in groups.values():
         if "nodes" not in group:

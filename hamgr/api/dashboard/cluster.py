@@ -25,7 +25,7 @@ from hamgr.status.model import (
     ServiceRole,
     overall_health,
 )
-from hamgr.status.verdict import can_judge, unserved_groups, unverified_groups
+from hamgr.status.user_impact import can_judge, unserved_groups, unverified_groups
 
 STALE_AFTER_S = 8.0
 """An older observation is not presented as the current state."""

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from hamgr.api.dashboard.cluster import ClusterView, listed
-from hamgr.client.operations import switchover_warnings
+from hamgr.client.operator_requests import switchover_warnings
 from hamgr.engine.inspect import Explanation
 from hamgr.model.types import GroupName, NodeName
 from hamgr.operations.database import RestartDatabase

@@ -14,7 +14,7 @@ from hamgr.replication import backups
 from hamgr.status.codes import DESCRIPTIONS
 from hamgr.status.drills import describe_drill
 from hamgr.status.formatting import format_duration, format_size, plural
-from hamgr.status.verdict import CAUSES
+from hamgr.status.user_impact import CAUSES
 
 _ICONS = {
     "healthy": "check-circle",

@@ -53,7 +53,7 @@ from hamgr.drivers.ocf.notifications import (
 from hamgr.drivers.ocf.privileges import needed_capabilities
 from hamgr.drivers.ocf.results import NOT_RUNNING, AgentResult, interpret
 from hamgr.drivers.ocf.shims import ShimServer
-from hamgr.drivers.ocf.started import StartParameters
+from hamgr.drivers.ocf.start_parameters import StartParameters
 from hamgr.drivers.settings import Diagnosis, ServiceKey
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeDampened

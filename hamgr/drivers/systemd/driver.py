@@ -26,7 +26,7 @@ from hamgr.drivers.systemd.diagnostics import (
 )
 from hamgr.drivers.systemd.dropin import DIRECTORY, FILE, DropIns
 from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
-from hamgr.drivers.systemd.watched import WatchedUnit
+from hamgr.drivers.systemd.unit_tracker import WatchedUnit
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceChanged
 from hamgr.model.types import GroupName, ObservedState

@@ -19,7 +19,7 @@ from hamgr.engine.leader.inputs import (
     reported_ineligibility,
     successor_ineligibility,
 )
-from hamgr.engine.strays import stray_nodes
+from hamgr.engine.unexpected_instances import stray_nodes
 from hamgr.engine.view import ClusterView, is_stop_failed, unplanned_stop_failures
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan

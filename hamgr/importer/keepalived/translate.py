@@ -14,7 +14,7 @@ from hamgr.importer.keepalived.instances import NodeGroup, node_groups
 from hamgr.importer.keepalived.scripts import Scripts
 from hamgr.importer.keepalived.syntax import Reader
 from hamgr.importer.notes import InputError, Kind, Location, Notes
-from hamgr.provision.document import NodeEntry
+from hamgr.provision.config_text import NodeEntry
 
 _FIRST_RULE_PRIORITY = 16384
 _REASONS = {

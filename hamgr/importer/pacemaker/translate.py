@@ -16,7 +16,7 @@ from hamgr.importer.pacemaker.corosync import Corosync, read_corosync
 from hamgr.importer.pacemaker.fencing import add_devices
 from hamgr.importer.pacemaker.resources import Resource, Resources
 from hamgr.options.secrets import is_secret
-from hamgr.provision.document import NodeEntry
+from hamgr.provision.config_text import NodeEntry
 
 _INTERVALS_PER_TIMEOUT = 3.5
 _INTERNAL = (

@@ -13,11 +13,11 @@ import pytest
 
 from tests.integration.agent.machine import Machine
 from tests.support.netns import EVENT_TIMEOUT_S, eventually, frozen
-from tests.unit.adapters.dog import WatchdogFifo
+from tests.unit.adapters.fake_watchdog import WatchdogFifo
 
 ROOT = Path(__file__).parents[3]
 TIMEOUT_S = 2
-PATCH = "from tests.unit.adapters.dog import pretend\npretend()\n"
+PATCH = "from tests.unit.adapters.fake_watchdog import pretend\npretend()\n"
 QUIET_S = TIMEOUT_S
 """The device counts as not fed after this time, which spans eight feeding intervals."""
 

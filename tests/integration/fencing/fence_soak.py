@@ -26,7 +26,7 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.spec import LabError
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, Instant
-from tests.integration.fencing.fenced import (
+from tests.integration.fencing.fencing_lab import (
     NODES,
     STRIP,
     FencedCluster,

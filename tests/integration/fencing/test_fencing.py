@@ -1,4 +1,4 @@
-"""Test fencing in a cluster of real agents, with the emulated BMCs and power strip of fenced.py."""
+"""Test fencing in a cluster of real agents, with the emulated devices of fencing_lab.py."""
 
 import json
 import time
@@ -11,7 +11,7 @@ from hamgr.lab.lab import Lab
 from hamgr.model.reasons import Code
 from hamgr.model.types import Instant
 from tests.integration.fencing import fence_soak
-from tests.integration.fencing.fenced import (
+from tests.integration.fencing.fencing_lab import (
     NODES,
     STRIP,
     FencedCluster,

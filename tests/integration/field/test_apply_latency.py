@@ -6,7 +6,7 @@ An audit hook (PEP 578) in the real agents records such calls, so the result nee
 import os
 from pathlib import Path
 
-from hamgr.lab.own import local_dir
+from hamgr.lab.user_groups import local_dir
 from tests.integration.field.support import field_lab, wait_until
 
 AUDIT = """

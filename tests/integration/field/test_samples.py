@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from hamgr.lab import document
+from hamgr.lab import config_text
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.lab.spec import CLIENT, VIP
@@ -45,7 +45,7 @@ def running_sample(sample: str, prepare=lambda lab: None, **options) -> Iterator
     text = re.sub(r"^\[heartbeat\]\n(.+\n)*", "", text, flags=re.M)
     groups = text[text.index("\n[group.") :]
     with field_lab("sample", agents=False, custom_groups=groups, **options) as lab:
-        text = text.replace("/etc/hamgr/cluster.key", str(lab.directory / document.KEY))
+        text = text.replace("/etc/hamgr/cluster.key", str(lab.directory / config_text.KEY))
         heartbeat = f'[heartbeat]\ninterval = "{INTERVAL // MILLISECOND}ms"\n'
         lab.nodes["n1"].configuration.write_text(f"{text}\n{heartbeat}")
         prepare(lab)

@@ -13,7 +13,7 @@ from hamgr.config.load import parse
 from hamgr.importer.draft import Options
 from hamgr.importer.notes import InputError
 from hamgr.importer.pacemaker.translate import translate
-from hamgr.provision.document import NodeEntry
+from hamgr.provision.config_text import NodeEntry
 from tests.integration.install.images import ROOT
 
 from . import placement

@@ -10,7 +10,7 @@ import tomli_w
 
 from hamgr.adapters import certificates
 from hamgr.doctor.registry import CHECKS, name_of
-from hamgr.lab import secured
+from hamgr.lab import secure_zookeeper
 from hamgr.lab.netns import run
 from hamgr.provision import files, zookeeper
 from tests.integration.install import guide
@@ -225,7 +225,7 @@ def test_an_existing_ensemble_holds_the_records_below_the_chroot(site: Site) -> 
         assert secrets is not None
         for name in ("ca.pem", "client.pem", "client.key"):
             shutil.copy(secrets / name, home)
-        shutil.copy(secrets / secured.PASSWORD, home / "password")
+        shutil.copy(secrets / secure_zookeeper.PASSWORD, home / "password")
         init = guide.section(INSTALL, "An existing ZooKeeper ensemble")[0].text
         assert (
             site["n1"]

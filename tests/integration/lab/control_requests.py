@@ -6,7 +6,7 @@ A request takes about a millisecond, whereas a CLI command must first start a Py
 from threading import Thread
 from typing import Any
 
-from hamgr.client.operations import new_request_id
+from hamgr.client.operator_requests import new_request_id
 from hamgr.lab import control
 from hamgr.lab.lab import Lab
 from tests.integration.lab.services import DOWN_REASONS, wait

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from hamgr.lab import watch
+from hamgr.lab import vip_history
 from hamgr.lab.lab import Lab
 from hamgr.lab.probe import Probe, ProbeResult
 from hamgr.lab.spec import GROUP, LabSpec
 from hamgr.lab.timeline import AgentLog, agent_logs
-from hamgr.lab.watch import AddressWatch, Tenure
+from hamgr.lab.vip_history import AddressWatch, Tenure
 from hamgr.model.reasons import Code
 from hamgr.model.types import NEVER, Instant
 from tests.integration.lab.leftovers import leftovers
@@ -96,7 +96,8 @@ class Harness(NamedTuple):
         """Return the longest total time that a VIP was on two nodes, in nanoseconds."""
         now = time.monotonic_ns()
         return max(
-            watch.overlap_duration(self.watcher.tenures(vip), now) for vip in self.lab.spec.vips
+            vip_history.overlap_duration(self.watcher.tenures(vip), now)
+            for vip in self.lab.spec.vips
         )
 
     def keep_writing(self, seconds: float) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hamgr.lab.hooked import HookRun
+from hamgr.lab.hook_log import HookRun
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.model.types import MILLISECOND, NEVER, Instant

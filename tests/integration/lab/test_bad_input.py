@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from hamgr.config.keys import read_keys
-from hamgr.lab.document import KEY
+from hamgr.lab.config_text import KEY
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT, Node
 from hamgr.lab.spec import CLIENT, GROUP, address

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from hamgr.lab.hook import FAIL, HANG
-from hamgr.lab.hooked import HookRun
+from hamgr.lab.hook_log import HookRun
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.lab.spec import GROUP, VIP, VIP6, LabError, LabSpec

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from hamgr.config.keys import new_key, read_keys
-from hamgr.lab.document import KEY
+from hamgr.lab.config_text import KEY
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.model.codec import fingerprint

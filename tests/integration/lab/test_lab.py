@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab import cleanup, network, responder, watch
+from hamgr.lab import cleanup, network, responder, vip_history
 from hamgr.lab.cgroup import Cgroup
 from hamgr.lab.lab import Lab
 from hamgr.lab.netns import open_socket
@@ -260,9 +260,9 @@ def test_watcher_detects_address_on_two_nodes(lab: Lab) -> None:
         lab.output("n2", remove)
         watcher.wait_owners(VIP, [], PROBE_S)
         first, second = watcher.tenures(VIP)
-    assert watch.max_owners([first, second]) == 2
+    assert vip_history.max_owners([first, second]) == 2
     assert (
-        watch.overlap_duration([first, second], time.monotonic_ns())
+        vip_history.overlap_duration([first, second], time.monotonic_ns())
         == first.end - second.earliest
         > 0
     )

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 from hamgr.lab.hook import HANG
-from hamgr.lab.hooked import HookRun
+from hamgr.lab.hook_log import HookRun
 from hamgr.lab.lab import Lab
 from tests.integration.lab.control_requests import explanation, set_attribute, wait_for_explanation
 from tests.integration.lab.harness import (

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from hamgr.lab import secured
-from hamgr.lab.document import FILE
+from hamgr.lab import secure_zookeeper
+from hamgr.lab.config_text import FILE
 from hamgr.lab.lab import Lab
 from hamgr.lab.spec import CLIENT, GROUP
 from tests.integration.lab.harness import (
@@ -82,7 +82,7 @@ def test_doctor_checks_zookeeper_over_tls(harness: Harness) -> None:
 def test_configuration_with_missing_password_file_is_rejected(harness: Harness) -> None:
     file = harness.lab.directory / "elsewhere.toml"
     text = (harness.lab.directory / FILE).read_text()
-    file.write_text(text.replace(secured.PASSWORD, "nowhere"))
+    file.write_text(text.replace(secure_zookeeper.PASSWORD, "nowhere"))
     result = harness.lab.hamgr("n1", "config", "apply", "--yes", str(file))
     assert result.returncode != 0
     assert "nowhere: " in result.stdout + result.stderr
@@ -93,7 +93,7 @@ def test_wrong_password_is_reported_and_moves_nothing(harness: Harness) -> None:
     holder = harness.client.served_by
     node = other_node(harness, holder)
     lab = harness.lab
-    file = lab.directory / secured.PASSWORD
+    file = lab.directory / secure_zookeeper.PASSWORD
     original = file.read_text()
     lab.stop_agent(node)
     file.write_text("guess\n")
@@ -128,7 +128,7 @@ def zookeeper_error(lab: Lab, node: str) -> str:
 def test_zookeeper_listens_only_on_tls_and_secrets_are_private(harness: Harness) -> None:
     for name in harness.lab.spec.servers:
         listening = harness.lab.output(name, ["ss", "-Hltn"]).split()
-        assert any(field.endswith(f":{secured.PORT}") for field in listening)
+        assert any(field.endswith(f":{secure_zookeeper.PORT}") for field in listening)
         assert not any(field.endswith(":2181") for field in listening)
     private = [
         path

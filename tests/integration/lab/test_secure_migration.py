@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
-from hamgr.lab import document, secured, zookeeper
+from hamgr.lab import config_text, secure_zookeeper, zookeeper
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import ZOOKEEPER
 from tests.integration.lab.harness import (
@@ -35,7 +35,7 @@ for path in below("/hamgr"):
 zk.stop()
 """
 OPEN = "[('world', 'anyone', 31)]"
-CLOSED = f"[('sasl', '{secured.USER}', 31)]"
+CLOSED = f"[('sasl', '{secure_zookeeper.USER}', 31)]"
 
 
 @pytest.fixture
@@ -53,10 +53,14 @@ def test_securing_zookeeper_does_not_interrupt_the_cluster(harness: Harness) -> 
     for name in lab.spec.servers:
         lab.nodes[name].spec = secure
         later = ("sslQuorum", "ssl.quorum.", "enforce.")
-        lines = [line for line in secured.lines(lab.directory, name) if not line.startswith(later)]
-        more = "\n".join((f"secureClientPort={secured.PORT}", *lines, ""))
+        lines = [
+            line
+            for line in secure_zookeeper.lines(lab.directory, name)
+            if not line.startswith(later)
+        ]
+        more = "\n".join((f"secureClientPort={secure_zookeeper.PORT}", *lines, ""))
         restart_server(harness, name, more)
-    secure_config = document.text(secure, lab.directory)
+    secure_config = config_text.text(secure, lab.directory)
     restart_agents(harness, secure_config.replace("set_acls = true\n", ""))
     assert set(acls(lab)) == {OPEN}
     restart_agents(harness, secure_config)
@@ -87,7 +91,7 @@ def restart_server(harness: Harness, name: str, more: str = "", without: str = "
 def restart_agents(harness: Harness, text: str) -> None:
     """Apply a configuration and restart all agents in maintenance, so that no group moves."""
     lab = harness.lab
-    (lab.directory / document.FILE).write_text(text)
+    (lab.directory / config_text.FILE).write_text(text)
     applied = lab.hamgr(next(iter(lab.nodes)), "config", "apply", "--yes", "--overwrite")
     assert applied.returncode == 0, applied.stdout + applied.stderr
     assert "start" in applied.stdout
@@ -107,7 +111,7 @@ def access_control(lab: Lab) -> set[str]:
 
 
 def acls(lab: Lab) -> list[str]:
-    hosts = f"10.77.1.11:{secured.PORT}"
+    hosts = f"10.77.1.11:{secure_zookeeper.PORT}"
     return lab.output(
         "n1", [sys.executable, "-c", PRINT_ACLS_SCRIPT, hosts, str(lab.directory)]
     ).splitlines()

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from hamgr.lab.document import KEY
+from hamgr.lab.config_text import KEY
 from hamgr.lab.lab import Lab
 from hamgr.lab.network import interface
 from hamgr.lab.spec import CLIENT, VIP, VIP6

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab import booted, cleanup, systemd
+from hamgr.lab import cleanup, node_container, systemd
 from hamgr.lab.cgroup import Cgroup
 from hamgr.lab.lab import Lab
-from hamgr.lab.own import local_dir
 from hamgr.lab.spec import LabError, LabSpec, directory
+from hamgr.lab.user_groups import local_dir
 from tests.integration.lab.harness import running_lab
 from tests.integration.lab.leftovers import leftovers
 from tests.support.netns import eventually
@@ -115,7 +115,9 @@ def test_lab_up_shows_output_of_systemd_that_fails_to_boot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(
-        booted.NodeSystemd, "command", lambda self, local_dir: ["sh", "-c", "echo no room; exit 1"]
+        node_container.NodeSystemd,
+        "command",
+        lambda self, local_dir: ["sh", "-c", "echo no room; exit 1"],
     )
     spec = LabSpec(name=f"tsick{os.getpid()}", zookeeper=False, agents=False, systemd=True)
     with pytest.raises(LabError, match="(?s)n1: systemd has exited.*no room"):
@@ -188,7 +190,7 @@ def test_interrupt_during_teardown_leaves_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A test that times out is interrupted in the same way."""
-    remove_containers, snapshots = booted.remove_containers, []
+    remove_containers, snapshots = node_container.remove_containers, []
 
     def interrupted(name: str) -> None:
         snapshots.append(leftovers(name))
@@ -200,5 +202,5 @@ def test_interrupt_during_teardown_leaves_nothing(
         pytest.raises(KeyboardInterrupt),
         running_lab("interrupt", zookeeper=False, agents=False, systemd=True),
     ):
-        monkeypatch.setattr(booted, "remove_containers", interrupted)
+        monkeypatch.setattr(node_container, "remove_containers", interrupted)
     assert {"namespaces", "mounts", "files"} <= snapshots[0].keys()

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from hamgr.lab.document import FILE, KEY
+from hamgr.lab.config_text import FILE, KEY
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT, Node
 from tests.integration.lab.harness import running_lab

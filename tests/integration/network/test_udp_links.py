@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from hamgr.model.events import HeartbeatReceived
 from tests.support.heartbeats import heartbeat
-from tests.unit.adapters.pairs import Pair
+from tests.unit.adapters.transport_pair import Pair
 
 libc = ctypes.CDLL(None, use_errno=True)
 CLONE_NEWNET = 0x40000000

@@ -6,7 +6,7 @@ import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 from hamgr.config.keys import new_key
-from hamgr.lab.document import KEY
+from hamgr.lab.config_text import KEY
 from hamgr.lab.lab import Lab
 from hamgr.lab.spec import CLIENT, GROUP, address
 from tests.integration.field.support import active_nodes, cluster_status, wait_until

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.config.keys import read_keys
-from hamgr.lab import document, netns
+from hamgr.lab import config_text, netns
 from hamgr.lab.lab import Lab
 from hamgr.lab.spec import address
 from hamgr.model.codec import HeartbeatCodec
@@ -28,7 +28,7 @@ def lab() -> Iterator[Lab]:
 
 
 def codec(lab: Lab) -> HeartbeatCodec:
-    return HeartbeatCodec(lab.spec.name, read_keys(str(lab.directory / document.KEY)))
+    return HeartbeatCodec(lab.spec.name, read_keys(str(lab.directory / config_text.KEY)))
 
 
 def capture(lab: Lab, sender: str, receiver: str) -> Heartbeat:
@@ -85,7 +85,7 @@ def test_restarted_agent_ignores_replayed_heartbeats_of_a_dead_holder(lab: Lab):
 
 def test_raising_the_failure_timeout_soon_after_a_start_ends_no_lease():
     with field_lab("timing", rings=1, agents=False) as lab:
-        path = lab.directory / document.FILE
+        path = lab.directory / config_text.FILE
         text = path.read_text()
         if "[zookeeper]\n" not in text:
             text += "\n[zookeeper]\n"

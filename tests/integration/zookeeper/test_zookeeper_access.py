@@ -14,7 +14,7 @@ from kazoo.exceptions import NoAuthError, NotEmptyError
 from kazoo.security import make_acl
 
 from hamgr.adapters.zookeeper import Access, NotSent, connected, permission
-from hamgr.lab import secured
+from hamgr.lab import secure_zookeeper
 from hamgr.model.events import ZooKeeperChanged
 from hamgr.model.records import History, Leader, Request, Root
 from tests.support import certificates
@@ -44,7 +44,7 @@ from tests.support.coordinator import (
 from tests.support.records import CLUSTER_ID, KEY
 from tests.support.zookeeper import Server, ensemble
 
-PROTECTED_ACL = {make_acl("sasl", secured.USER, all=True)}
+PROTECTED_ACL = {make_acl("sasl", secure_zookeeper.USER, all=True)}
 ERROR_TIMEOUT_S = 10.0
 
 
@@ -344,7 +344,7 @@ def test_write_denied_on_single_record_is_reported(server: Server, cluster: str)
                 )
             assert (await n1.write(set_leader(2, 0))).outcome is REFUSED
             await n1.change(up=False)
-            assert f"user {secured.USER}" in n1.zk.access_error
+            assert f"user {secure_zookeeper.USER}" in n1.zk.access_error
             allowed = create("history/2", History(revision=2, by="n1", lines=("x",)))
             assert (await n1.write(allowed)).outcome is REFUSED, "ZooKeeper counts as unavailable"
 
@@ -390,7 +390,7 @@ def test_set_acls_reports_foreign_znode_and_protects_the_rest(
     asyncio.run(run())
     (logged,) = [record for record in caplog.records if foreign in record.message]
     assert logged.levelno == logging.ERROR
-    assert f"user {secured.USER}" in logged.message
+    assert f"user {secure_zookeeper.USER}" in logged.message
 
 
 def test_cluster_root_must_be_created_by_owner_of_base_znode(
@@ -404,7 +404,7 @@ def test_cluster_root_must_be_created_by_owner_of_base_znode(
         async with nodes([server], cluster=cluster, access=access(server)) as (n1,):
             down = await n1.change(up=False)
             assert f"/hamgr/{cluster}" in n1.zk.access_error
-            assert f"user {secured.USER}" in n1.zk.access_error
+            assert f"user {secure_zookeeper.USER}" in n1.zk.access_error
             await asyncio.to_thread(other.create, f"/hamgr/{cluster}", acl=[*PROTECTED_ACL])
             await n1.change(up=True, since=down)
             await write_records(n1)

@@ -20,7 +20,7 @@ from tests.integration.install.images import ROOT, private_apt
 from tests.support import zookeeper
 from tests.support.netns import eventually
 from tests.support.zookeeper import START_S, Server
-from tests.unit.doctor.healthy import here
+from tests.unit.doctor.healthy_facts import here
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -15,7 +15,7 @@ from hamgr.adapters.net.source_filter import accept_only, kernel_drops
 from hamgr.model.codec import HeartbeatCodec, fingerprint
 from hamgr.model.types import SECOND
 from tests.support.heartbeats import heartbeat
-from tests.unit.adapters.pairs import WIRE, loopback, pair
+from tests.unit.adapters.transport_pair import WIRE, loopback, pair
 
 
 def test_a_heartbeat_arrives_over_every_ring() -> None:

@@ -4,7 +4,7 @@ import asyncio
 
 from hamgr.adapters.datagram.heartbeats import UdpTransport
 from tests.support.heartbeats import heartbeat
-from tests.unit.adapters.pairs import WIRE, Inbox, loopback, pair
+from tests.unit.adapters.transport_pair import WIRE, Inbox, loopback, pair
 
 
 def test_adding_and_removing_peers_keeps_the_sockets() -> None:

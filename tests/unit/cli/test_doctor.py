@@ -17,7 +17,7 @@ from hamgr.doctor.facts import Clock, Disk, Facts, Missing
 from hamgr.doctor.finding import Finding, Severity
 from hamgr.doctor.registry import examine
 from tests.unit.config.files import GOOD
-from tests.unit.doctor.healthy import agent, facts
+from tests.unit.doctor.healthy_facts import agent, facts
 
 AGENT = agent()
 TEXT = """\

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamgr.client import operations
+from hamgr.client import operator_requests
 from hamgr.client.agent import AgentRefused
 from hamgr.client.configuration import ChangeRefused, ConfigClient, StateUnknown
 from hamgr.control import ErrorCode
@@ -26,6 +26,6 @@ def test_error_code_decides_the_result_of_rebuild_and_apply(
     exception: type[Exception],
 ) -> None:
     monkeypatch.setattr("hamgr.client.agent.run", Mock(side_effect=AgentRefused("", code.value)))
-    assert operations.rebuild((), tmp_path, print).state == state
+    assert operator_requests.rebuild((), tmp_path, print).state == state
     with pytest.raises(exception):
         ConfigClient(tmp_path, tmp_path / "hamgr.toml").write(Mock(), print)

@@ -31,7 +31,7 @@ from hamgr.doctor.network import UNROUTED_ADDRESS
 from hamgr.doctor.registry import CHECKS, examine, name_of, verdict
 from hamgr.model.records import Voters
 from hamgr.model.types import SECOND
-from tests.unit.doctor.healthy import (
+from tests.unit.doctor.healthy_facts import (
     NET,
     RING2,
     SERVERS,

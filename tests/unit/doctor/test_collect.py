@@ -20,7 +20,7 @@ from hamgr.doctor.facts import LocalNode, Missing
 from hamgr.options import secrets
 from hamgr.options.values import Server as Address
 from tests.unit.config.files import GOOD
-from tests.unit.doctor.listening import HOST, listening
+from tests.unit.doctor.tcp_server import HOST, listening
 
 DOCUMENT = parse(
     GOOD.replace('10.0.0.11", "10.1.0.11', '10.0.0.1", "10.1.0.1')

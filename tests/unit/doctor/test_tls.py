@@ -14,8 +14,8 @@ from hamgr.doctor.facts import Ensemble, Server
 from hamgr.doctor.finding import Severity
 from hamgr.options.values import Server as Address
 from tests.support import certificates
-from tests.unit.doctor.healthy import here
-from tests.unit.doctor.listening import HOST, listening
+from tests.unit.doctor.healthy_facts import here
+from tests.unit.doctor.tcp_server import HOST, listening
 
 
 @pytest.fixture(scope="module")

@@ -10,8 +10,8 @@ from hamgr.doctor.collect.watchdog import watchdog
 from hamgr.doctor.facts import Missing, WatchdogDevice
 from hamgr.doctor.finding import Severity
 from hamgr.doctor.watchdog import watchdog as check
-from tests.unit.doctor import healthy
-from tests.unit.doctor.healthy import process
+from tests.unit.doctor import healthy_facts
+from tests.unit.doctor.healthy_facts import process
 
 NOBODY = Missing("no agent")
 
@@ -57,11 +57,11 @@ def test_process_that_holds_the_device_is_named(device: str) -> None:
     ],
 )
 def test_a_timeout_that_is_not_granted_is_a_fault(limits: dict[str, int], fragment: str) -> None:
-    (finding,) = check(healthy.watchdog(**limits))
+    (finding,) = check(healthy_facts.watchdog(**limits))
     assert (finding.severity, finding.what) == (Severity.FAULT, fragment)
 
 
 def test_closed_device_on_an_idle_node_is_ok() -> None:
-    seen = healthy.watchdog(holder="", holder_pid=0, ours=False, is_running=False)
+    seen = healthy_facts.watchdog(holder="", holder_pid=0, ours=False, is_running=False)
     (finding,) = check(seen)
     assert finding.severity is Severity.OK and "closed" in finding.what

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from hamgr.drivers.systemd import states
 from hamgr.drivers.systemd.states import ExitInfo
-from hamgr.drivers.systemd.watched import WatchedUnit
+from hamgr.drivers.systemd.unit_tracker import WatchedUnit
 from hamgr.model.types import ObservedState
 
 FIRST, SECOND = b"first", b"second"

@@ -12,7 +12,7 @@ from hamgr.drivers.replicated.transport import Envelope, Transport
 from hamgr.replication.membership import Report
 from hamgr.replication.model import Policy
 from hamgr.replication.summary import MemberSummary, Summary, Traffic
-from tests.unit.adapters.pairs import free_port, loopback
+from tests.unit.adapters.transport_pair import free_port, loopback
 
 OLD, NEW = b"o" * 32, b"n" * 32
 

@@ -15,7 +15,7 @@ from hamgr.importer.draft import Options
 from hamgr.importer.keepalived.translate import translate
 from hamgr.importer.notes import InputError, Kind
 from hamgr.model.types import SECOND
-from hamgr.provision.document import NodeEntry
+from hamgr.provision.config_text import NodeEntry
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs/how-to/migrate-from-keepalived.md"
 OPTIONS = Options(

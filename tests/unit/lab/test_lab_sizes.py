@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.config.load import parse
-from hamgr.lab.document import text
+from hamgr.lab.config_text import text
 from hamgr.lab.spec import LabSpec
 
 

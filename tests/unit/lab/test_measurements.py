@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 from msgspec import to_builtins
 
-from hamgr.lab import demo, probe, prober, settled, watch, watcher
+from hamgr.lab import demo, probe, probe_client, readiness, vip_history, vip_watcher
 from hamgr.lab.cleanup import abandoned
 from hamgr.lab.lab import Lab
 from hamgr.lab.network import HEARTBEATS, ruleset
@@ -47,7 +47,7 @@ def test_gap_is_long_pause_or_change_of_node() -> None:
 def test_late_acknowledgement_does_not_change_serving_node(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    client = prober.Prober("127.0.0.1")
+    client = probe_client.Prober("127.0.0.1")
     client.sock.close()
     for instants in (client.sent, client.answered, client.by):
         instants.extend([0] * 4)
@@ -62,7 +62,7 @@ def test_late_acknowledgement_does_not_change_serving_node(
 
 
 def test_probe_record_round_trips_through_file(tmp_path: Path) -> None:
-    client = prober.Prober("127.0.0.1")
+    client = probe_client.Prober("127.0.0.1")
     client.sock.close()
     client.nodes += ["n1", "n2"]
     for sent, answered, by in ((10, 30, 1), (20, 0, 0), (25, 28, 0)):
@@ -86,7 +86,7 @@ def event(at: int, node: str, present: bool, after: int | None = None) -> dict[s
 
 
 def test_tenures_and_overlap_are_computed_from_events() -> None:
-    tenures = watch.tenures(
+    tenures = vip_history.tenures(
         [
             event(10, "n1", True),
             event(50, "n2", True),
@@ -100,28 +100,28 @@ def test_tenures_and_overlap_are_computed_from_events() -> None:
         ("n2", 50, 90),
         ("n3", 95, NEVER),
     ]
-    assert watch.max_owners(tenures) == 2
-    assert watch.overlap_duration(tenures, now=1000) == 20
-    sequential = watch.tenures(
+    assert vip_history.max_owners(tenures) == 2
+    assert vip_history.overlap_duration(tenures, now=1000) == 20
+    sequential = vip_history.tenures(
         [event(10, "n1", True), event(50, "n1", False), event(50, "n2", True)]
     )
-    assert watch.max_owners(sequential) == 1
-    assert watch.overlap_duration(sequential, now=1000) == 0
-    assert watch.max_owners([]) == 0
+    assert vip_history.max_owners(sequential) == 1
+    assert vip_history.overlap_duration(sequential, now=1000) == 0
+    assert vip_history.max_owners([]) == 0
 
 
 def test_overlap_is_upper_bound_when_watcher_is_late() -> None:
     """The event order decides whether there was an overlap. Lateness affects only its length."""
-    overlapping = watch.tenures(
+    overlapping = vip_history.tenures(
         [event(10, "n1", True), event(150, "n2", True, after=50), event(151, "n1", False, after=50)]
     )
-    assert watch.max_owners(overlapping) == 2
-    assert watch.overlap_duration(overlapping, now=1000) == 101
-    sequential = watch.tenures(
+    assert vip_history.max_owners(overlapping) == 2
+    assert vip_history.overlap_duration(overlapping, now=1000) == 101
+    sequential = vip_history.tenures(
         [event(10, "n1", True), event(150, "n1", False, after=50), event(151, "n2", True, after=50)]
     )
-    assert watch.max_owners(sequential) == 1
-    assert watch.overlap_duration(sequential, now=1000) == 0
+    assert vip_history.max_owners(sequential) == 1
+    assert vip_history.overlap_duration(sequential, now=1000) == 0
 
 
 @pytest.mark.parametrize("address", ["10.77.1.100", "fd77:1::100"])
@@ -134,7 +134,7 @@ def test_netlink_messages_are_parsed(address: str) -> None:
     message = struct.pack("=IHHII", 16 + len(body), 20, 0, 0, 0) + body
     link = struct.pack("=IHHII", 32, 16, 0, 0, 0) + bytes(16)
     done = struct.pack("=IHHII", 20, 3, 0, 0, 0) + bytes(4)
-    assert list(watcher.messages(link + message + done)) == [(20, address), (3, "")]
+    assert list(vip_watcher.messages(link + message + done)) == [(20, address), (3, "")]
 
 
 def snapshot(*, deadman_alive: bool = True, **changes: object) -> dict[str, object]:
@@ -201,9 +201,9 @@ def snapshot(*, deadman_alive: bool = True, **changes: object) -> dict[str, obje
     ],
 )
 def test_first_obstacle_to_settling_is_reported(
-    statuses: dict[str, settled.Status | None], obstacle: str
+    statuses: dict[str, readiness.Status | None], obstacle: str
 ) -> None:
-    assert settled.obstacle(statuses, [GROUP]) == obstacle
+    assert readiness.obstacle(statuses, [GROUP]) == obstacle
 
 
 def test_nftables_rules_follow_from_faults() -> None:
@@ -280,7 +280,7 @@ def log_entry(at: int, reason: Code, **facts: object) -> dict[str, object]:
 
 def test_failover_phases_add_up_to_outage() -> None:
     gap = Gap(1000 * MILLISECOND, 1300 * MILLISECOND, "n1", "n2")
-    tenure = watch.Tenure("n2", "10.77.1.100", 1298 * MILLISECOND, NEVER)
+    tenure = vip_history.Tenure("n2", "10.77.1.100", 1298 * MILLISECOND, NEVER)
     recorders = {
         "n2": [
             log_entry(500, Code.SUSPECTED, peer="n1", silence_ms=350),
@@ -319,7 +319,7 @@ def test_failover_phases_add_up_to_outage() -> None:
 
 def test_switchover_has_its_own_phases() -> None:
     gap = Gap(1000 * MILLISECOND, 1004 * MILLISECOND, "n1", "n2")
-    tenure = watch.Tenure("n2", "10.77.1.100", 1003 * MILLISECOND, NEVER)
+    tenure = vip_history.Tenure("n2", "10.77.1.100", 1003 * MILLISECOND, NEVER)
     stopping = [log_entry(1001, Code.STOPPING, epoch=1, cause="handover")]
     trigger = (995 * MILLISECOND, "asked for")
     failover = analyze_failover(gap, [], {"n1": stopping}, trigger)
@@ -347,7 +347,7 @@ def test_late_watcher_does_not_distort_phases(
     """The VIP was added after the successor started, at 1296 ms, and before its first reply."""
     gap = Gap(1000 * MILLISECOND, 1300 * MILLISECOND, "n1", "n2")
     at = int(received * MILLISECOND)
-    tenure = watch.Tenure("n2", "10.77.1.100", at, NEVER, at - int(after * MILLISECOND))
+    tenure = vip_history.Tenure("n2", "10.77.1.100", at, NEVER, at - int(after * MILLISECOND))
     recorders = {
         "n2": [
             log_entry(1290, Code.SUSPECTED, peer="n1", silence_ms=350),

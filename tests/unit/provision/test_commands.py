@@ -15,9 +15,9 @@ from hamgr.adapters import certificates
 from hamgr.cli import screen
 from hamgr.cli.main import main
 from hamgr.config.load import load, read
-from hamgr.nodes.document import NodeEditor
+from hamgr.nodes.config_editor import NodeEditor
 from hamgr.options.secrets import client_context, expiry_dates
-from hamgr.provision import bundle, document, files, initial_members, zookeeper
+from hamgr.provision import bundle, config_text, files, initial_members, zookeeper
 from hamgr.provision.bundle import Admission
 from hamgr.provision.files import Changes
 
@@ -249,7 +249,7 @@ def test_voters_and_servers_are_odd_in_number(count: int, voters: int, servers: 
     assert at(f"n{count}", files.ZOO_CFG).exists() == (count == servers)
 
 
-@pytest.mark.parametrize("timing", [*document.PRESETS, "20ms", "250ms", "10s"])
+@pytest.mark.parametrize("timing", [*config_text.PRESETS, "20ms", "250ms", "10s"])
 def test_zookeeper_and_vips_outlast_a_lease(timing: str) -> None:
     run("n1", "init", *CLUSTER, "--timing", timing)
     assert read(at("n1", files.CONFIG)).warnings == ()
@@ -389,12 +389,12 @@ def test_files_of_another_user_are_refused(monkeypatch: pytest.MonkeyPatch) -> N
 def readdressed(revision: int, address: str) -> None:
     """Let n1 apply a new address of n3, and write the bundle `address` as `hamgr node` does."""
     text = at("n1", files.CONFIG).read_text()
-    editor = NodeEditor(text, document.validated(text, None), revision - 1)
+    editor = NodeEditor(text, config_text.validated(text, None), revision - 1)
     editor.set_addresses("n3", [address])
     editor.set_server("n3", address)
     save_applied("n1", revision, editor.text)
     config, admission = (
-        document.validated(editor.text, None),
+        config_text.validated(editor.text, None),
         Admission("n3", revision, False, False),
     )
     bundle.save(bundle.collect(Changes(Path("n1")), editor.text, config, admission), Path(address))

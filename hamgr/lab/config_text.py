@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from hamgr.lab import hook, network, own, secured, zookeeper
+from hamgr.lab import hook, network, secure_zookeeper, user_groups, zookeeper
 from hamgr.lab.spec import GROUP, LabSpec, address, vips
 from hamgr.model.types import MILLISECOND
 
@@ -23,7 +23,7 @@ def write(spec: LabSpec, directory: Path) -> None:
     if spec.secure:
         zookeeper.make_secrets(spec)
     if spec.has_local_dir:
-        own.local_dir(directory).mkdir()
+        user_groups.local_dir(directory).mkdir()
     (directory / FILE).write_text(text(spec, directory))
     descriptor = os.open(directory / KEY, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with open(descriptor, "w") as key:
@@ -34,7 +34,7 @@ def text(spec: LabSpec, directory: Path) -> str:
     """Return the configuration as TOML."""
     servers = _toml_array(f"{address(node, 1)}:{zookeeper.port(spec)}" for node in spec.servers)
     if spec.custom_groups:
-        groups = own.expand(spec.custom_groups, directory)
+        groups = user_groups.expand(spec.custom_groups, directory)
     else:
         groups = _generated(spec, directory)
     return (
@@ -60,10 +60,11 @@ def _node(spec: LabSpec, node: str) -> str:
 def _access(directory: Path) -> str:
     """Return the [zookeeper] table for a lab with TLS and SASL."""
     return (
-        f'[zookeeper]\nca_file = "{directory / secured.CA}.pem"\n'
-        f'cert_file = "{directory / secured.CLIENT}.pem"\n'
-        f'key_file = "{directory / secured.CLIENT}.key"\n'
-        f'user = "{secured.USER}"\npassword_file = "{directory / secured.PASSWORD}"\n'
+        f'[zookeeper]\nca_file = "{directory / secure_zookeeper.CA}.pem"\n'
+        f'cert_file = "{directory / secure_zookeeper.CLIENT}.pem"\n'
+        f'key_file = "{directory / secure_zookeeper.CLIENT}.key"\n'
+        f'user = "{secure_zookeeper.USER}"\n'
+        f'password_file = "{directory / secure_zookeeper.PASSWORD}"\n'
         "set_acls = true\n\n"
     )
 

@@ -3,7 +3,7 @@
 import pytest
 
 from hamgr.config.load import parse
-from hamgr.options.lines import key_lines
+from hamgr.options.line_numbers import key_lines
 
 TEXT = """\
 # comment

@@ -10,7 +10,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from hamgr.cli.operate import maintenance, resume, standby, switchover
+from hamgr.cli.placement import maintenance, resume, standby, switchover
 from tests.support.fake_agent import Agent, completed, last_request, lines, run, was_contacted
 
 PROGRESS = {"progress": "plan 7: n1 hands over to n2"}

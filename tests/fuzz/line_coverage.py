@@ -7,7 +7,7 @@ from types import FrameType
 from typing import Any
 
 import hamgr
-from tests.fuzz.hostile import Receiver, play
+from tests.fuzz.heartbeats import Receiver, play
 
 PACKAGE = str(Path(hamgr.__file__).parent)
 Step = tuple[str, int, int]

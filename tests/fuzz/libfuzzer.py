@@ -1,6 +1,6 @@
 """Run libFuzzer, through atheris, on one target.
 
-    python tests/fuzz/guided.py TARGET DATAGRAMS STATISTICS [libFuzzer arguments]
+    python tests/fuzz/libfuzzer.py TARGET DATAGRAMS STATISTICS [libFuzzer arguments]
 
 The process exits after DATAGRAMS datagrams and writes its counters to the file STATISTICS as JSON.
 If DATAGRAMS is 0, only the libFuzzer arguments limit the run. This is a separate process because
@@ -16,7 +16,7 @@ from pathlib import Path
 import atheris
 
 with atheris.instrument_imports(include=["hamgr"]):
-    from tests.fuzz import hostile
+    from tests.fuzz import heartbeats
     from tests.fuzz.targets import TARGETS
 
 SAVE_EVERY = 10_000
@@ -24,12 +24,12 @@ SAVE_EVERY = 10_000
 
 def main(target: str, datagrams: int, statistics: Path, arguments: list[str]) -> None:
     kind, total = TARGETS[target], Counter[str]()
-    hostile.engines()
+    heartbeats.engines()
 
     def run_input(data: bytes) -> None:
-        total.update(hostile.seen(hostile.play(kind, data)))
+        total.update(heartbeats.seen(heartbeats.play(kind, data)))
         total["inputs"] += 1
-        finished = datagrams and hostile.datagrams(total) >= datagrams
+        finished = datagrams and heartbeats.datagrams(total) >= datagrams
         if finished or total["inputs"] % SAVE_EVERY == 0:
             statistics.write_text(json.dumps(total))
         if finished:

@@ -8,7 +8,7 @@ import os
 import shutil
 from pathlib import Path
 
-from hamgr.lab import booted
+from hamgr.lab import node_container
 from hamgr.lab.spec import LabError, LabSpec, address, directory
 
 _HOSTS = Path("/etc/hosts")
@@ -54,4 +54,4 @@ class PrivatePaths:
         """Empty the copies of directories in /run, as a boot does."""
         for copy, path in self.bind_mounts.items():
             if path.is_relative_to(_VOLATILE) and copy.is_dir():
-                booted.empty_directory(copy)
+                node_container.empty_directory(copy)

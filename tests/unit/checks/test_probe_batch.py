@@ -3,8 +3,8 @@
 import socket
 import threading
 
+from hamgr.checks.probe_batch import sweep
 from hamgr.checks.settings import Question
-from hamgr.checks.sweep import sweep
 from hamgr.model.probes import ProbeKind, Target
 
 

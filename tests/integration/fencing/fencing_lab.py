@@ -15,9 +15,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.lab import watch
+from hamgr.lab import vip_history
+from hamgr.lab.json_lines import JsonLinesProcess
 from hamgr.lab.lab import Lab
-from hamgr.lab.lines import JsonLinesProcess
 from hamgr.lab.node import AGENT
 from hamgr.lab.timeline import AgentLog, agent_logs
 from hamgr.model.reasons import Code
@@ -307,7 +307,7 @@ def shared(room: FencedCluster) -> Duration:
     """
     now, vips = time.monotonic_ns(), room.lab.spec.vips_of
     return max(
-        watch.overlap_duration(room.harness.watcher.tenures(vip), now)
+        vip_history.overlap_duration(room.harness.watcher.tenures(vip), now)
         for name in REQUIRED
         for vip in vips(name)
     )

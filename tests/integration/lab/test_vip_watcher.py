@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab import watch
+from hamgr.lab import vip_history
 from hamgr.lab.spec import LabError
-from hamgr.lab.watch import AddressWatch
+from hamgr.lab.vip_history import AddressWatch
 from hamgr.model.types import MILLISECOND, NEVER
 from tests.support.netns import EVENT_TIMEOUT_S, Segment
 
@@ -33,7 +33,7 @@ class PausableWatcher:
                 "exec",
                 lan.namespace("switch"),
                 *record_pid,
-                *watch.command([VIP, VIP6], spaces),
+                *vip_history.command([VIP, VIP6], spaces),
             ]
         )
 
@@ -78,8 +78,8 @@ def test_move_while_watcher_is_paused_is_no_overlap(
     pausable.watcher.wait_owners(vip, [target], EVENT_TIMEOUT_S)
     result = pausable.watcher.tenures(vip)
     assert [tenure.node for tenure in result] == [origin, target]
-    assert watch.max_owners(result) == 1
-    assert watch.overlap_duration(result, time.monotonic_ns()) == 0
+    assert vip_history.max_owners(result) == 1
+    assert vip_history.overlap_duration(result, time.monotonic_ns()) == 0
 
 
 @pytest.mark.parametrize("origin, target", ["ab", "ba"])
@@ -96,8 +96,8 @@ def test_overlap_while_watcher_is_paused_is_counted_in_full(
     pausable.watcher.wait_owners(VIP, [target], EVENT_TIMEOUT_S)
     result = pausable.watcher.tenures(VIP)
     assert [tenure.node for tenure in result] == [origin, target]
-    assert watch.max_owners(result) == 2
-    assert watch.overlap_duration(result, time.monotonic_ns()) >= overlap
+    assert vip_history.max_owners(result) == 2
+    assert vip_history.overlap_duration(result, time.monotonic_ns()) >= overlap
 
 
 def test_watcher_reports_its_lateness(pausable: PausableWatcher) -> None:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab import hook, own
+from hamgr.lab import hook, user_groups
 from hamgr.lab.spec import LabSpec
 
 TEXT = """
@@ -53,10 +53,12 @@ def test_custom_groups_may_include_fence_devices() -> None:
 
 
 def test_placeholders_are_expanded() -> None:
-    expanded = own.expand(TEXT, Path("/run/lab"))
+    expanded = user_groups.expand(TEXT, Path("/run/lab"))
     assert f'{hook.__file__} /run/lab"' in expanded and '"/run/lab/here/proxy"' in expanded
     assert "{" not in expanded.replace("{ address", "")
-    assert own.expand("{fence}", Path("/run/lab")).endswith(" -m hamgr.lab.breaker lab")
+    assert user_groups.expand("{fence}", Path("/run/lab")).endswith(
+        " -m hamgr.lab.fence_command lab"
+    )
 
 
 def test_zookeeper_runs_on_dedicated_nodes_if_there_are_three() -> None:

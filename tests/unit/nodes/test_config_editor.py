@@ -2,8 +2,8 @@
 
 import pytest
 
-from hamgr.nodes.document import NodeEditor
-from hamgr.provision import document, zookeeper
+from hamgr.nodes.config_editor import NodeEditor
+from hamgr.provision import config_text, zookeeper
 
 HEAD = """[cluster]
 name = "crm"
@@ -44,19 +44,19 @@ nodes = { n1 = "1", n2 = "2", n3 = "3" }
 
 
 def editor_of(text: str, revision: int = 1) -> NodeEditor:
-    return NodeEditor(text, document.validated(text, "test"), revision)
+    return NodeEditor(text, config_text.validated(text, "test"), revision)
 
 
 @pytest.fixture(params=[TABLES, INLINE, DOTTED, SCATTERED], ids=range(4))
 def text(request: pytest.FixtureRequest) -> str:
-    return document.complete(HEAD + request.param + REST, "test", None, None)
+    return config_text.complete(HEAD + request.param + REST, "test", None, None)
 
 
 def test_removal_drops_every_reference_and_keeps_the_comments(text: str) -> None:
     editor = editor_of(text)
     editor.remove("n3")
     editor.set_server("n3", None)
-    config = document.validated(editor.text, "result")
+    config = config_text.validated(editor.text, "result")
     assert "n3" not in editor.text and "10.0.0.13" not in editor.text
     assert list(config.fence) == ["shared"]
     assert "# by speed" in editor.text and "# The database.\n[group.crm]" in editor.text
@@ -66,10 +66,10 @@ def test_added_node_votes_only_after_the_second_edit(text: str) -> None:
     name, editor = "db4.example.com", editor_of(text)
     editor.add(name, ["10.0.0.14"])
     editor.add_to_group(name, "crm")
-    assert not document.validated(editor.text, "result").node[name].voter
+    assert not config_text.validated(editor.text, "result").node[name].voter
     editor = editor_of(editor.text)
     editor.give_vote(name, is_witness=False)
-    config = document.validated(editor.text, "result")
+    config = config_text.validated(editor.text, "result")
     assert config.node[name].voter and config.group["crm"].nodes[-1] == name
     assert "# The database.\n[group.crm]" in editor.text or TABLES not in text
 
@@ -81,7 +81,7 @@ def test_only_the_replaced_server_gets_a_new_id(text: str) -> None:
         editor.set_addresses("n1", ["10.0.0.21"])
         editor.set_server("n1", "10.0.0.21")
         text = editor.text
-        config = document.validated(text, "result")
+        config = config_text.validated(text, "result")
         own, *others = (zookeeper.server_id(config, name) for name in ("n1", "n2", "n3"))
         assert own and others == [2, 3] and (own not in used or revision == 250)
         used.add(own)

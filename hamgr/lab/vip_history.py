@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 from types import TracebackType
 from typing import NamedTuple
 
-from hamgr.lab.lines import JsonLinesProcess, Line
+from hamgr.lab.json_lines import JsonLinesProcess, Line
 from hamgr.lab.spec import LabError
 from hamgr.model.types import NEVER, Duration, Instant
 
@@ -146,7 +146,7 @@ def command(addresses: Collection[str], namespaces: Mapping[str, str]) -> list[s
     return [
         sys.executable,
         "-m",
-        "hamgr.lab.watcher",
+        "hamgr.lab.vip_watcher",
         ",".join(addresses),
         *(f"{node}={namespace}" for node, namespace in namespaces.items()),
     ]

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from hamgr.lab import own, systemd
+from hamgr.lab import systemd, user_groups
 from hamgr.lab.cgroup import LABS
 from hamgr.lab.spec import LabError, LabSpec, directory, namespace
 
@@ -54,7 +54,7 @@ class NodeSystemd:
         (self._disk.root / _JOURNAL).mkdir(parents=True, exist_ok=True)
         for name, text in self._spec.units.items():
             (self._disk.root / systemd.UNITS / name).write_text(
-                own.expand_here(text, directory(self._spec.name))
+                user_groups.expand_here(text, directory(self._spec.name))
             )
 
     def command(self, local_dir: Path, shared: Mapping[Path, Path]) -> list[str]:
@@ -80,7 +80,7 @@ class NodeSystemd:
                 bind_mounts={
                     **self._run_mounts,
                     **shared,
-                    local_dir: own.local_dir(directory(self._spec.name)),
+                    local_dir: user_groups.local_dir(directory(self._spec.name)),
                 },
             ),
         )

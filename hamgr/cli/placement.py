@@ -11,7 +11,7 @@ from hamgr.cli.options import force_option
 from hamgr.cli.requests import EXIT_HELP, request_options, run_request
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.operations import new_request_id, switchover_warnings
+from hamgr.client.operator_requests import new_request_id, switchover_warnings
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind
 

@@ -11,7 +11,7 @@ from hamgr.config.schema import SERVER_ID_MAX, Config
 from hamgr.model.types import GroupName, NodeName
 from hamgr.options.values import Server
 from hamgr.provision import zookeeper
-from hamgr.provision.document import SERVERS_MAX
+from hamgr.provision.config_text import SERVERS_MAX
 
 _NODE_KEYS = ("nodes", "prefer", "never_promote", "interface", "instances")
 """The keys in groups and fence devices whose lists or tables have an entry for each node."""

@@ -1,8 +1,8 @@
 """The test client, which writes to a VIP every millisecond and records each reply.
 
-Run it as `python -m hamgr.lab.prober ADDRESS RECORD`. It prints a `served` JSON line when replies
-start or come from another node, and a `silent` line when they stop. When its standard input closes,
-it writes the file RECORD and exits.
+Run it as `python -m hamgr.lab.probe_client ADDRESS RECORD`. It prints a `served` JSON line when
+replies start or come from another node, and a `silent` line when they stop. When its standard input
+closes, it writes the file RECORD and exits.
 """
 
 import json

@@ -1,6 +1,6 @@
 """A fence command that switches the power of lab nodes.
 
-Run it as `python -P -m hamgr.lab.breaker LAB`. The agent passes the action and target in the
+Run it as `python -P -m hamgr.lab.fence_command LAB`. The agent passes the action and target in the
 environment. Unlike a real device, the command dies if the node that runs it crashes.
 """
 

@@ -1,8 +1,8 @@
 """A process that reports which nodes have the VIPs, from netlink events (rtnetlink(7)).
 
-Run it as `python -m hamgr.lab.watcher ADDRESS,... NODE=NAMESPACE ...`. It prints one JSON line for
-each address that is already present, a `watching` line, and then one line whenever an address is
-added or removed. Lifetime renewals are ignored. It exits when its standard input closes.
+Run it as `python -m hamgr.lab.vip_watcher ADDRESS,... NODE=NAMESPACE ...`. It prints one JSON line
+for each address that is already present, a `watching` line, and then one line whenever an address
+is added or removed. Lifetime renewals are ignored. It exits when its standard input closes.
 
 The lines are always in the true order. The kernel changes addresses and sends the notifications
 under one lock for all namespaces, and one socket receives them all (NETLINK_LISTEN_ALL_NSID).

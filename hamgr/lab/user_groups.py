@@ -4,7 +4,7 @@ The text may contain [group.NAME], [check.NAME], [fencing] and [fence.NAME], wit
 
     {hook}   a test command for any service action (hamgr.lab.hook)
     {here}   a node-local directory that is emptied at boot, for the state of services
-    {fence}  a fence command that switches the power of lab nodes (hamgr.lab.breaker)
+    {fence}  a fence command that switches the power of lab nodes (hamgr.lab.fence_command)
 """
 
 import shlex
@@ -51,7 +51,7 @@ def expand(text: str, lab: Path) -> str:
     """Return the text with all placeholders expanded for the lab in directory `lab`."""
     commands = {
         "{hook}": (sys.executable, "-I", "-S", hook.__file__, str(lab)),
-        "{fence}": (sys.executable, "-P", "-m", "hamgr.lab.breaker", lab.name),
+        "{fence}": (sys.executable, "-P", "-m", "hamgr.lab.fence_command", lab.name),
     }
     for placeholder, command in commands.items():
         text = text.replace(placeholder, shlex.join(command))
