@@ -31,7 +31,9 @@ nav:
       - how-to/install.md
       - how-to/install-with-pip.md
       - how-to/ansible.md
+      - how-to/production-checklist.md
       - how-to/operate.md
+      - how-to/upgrade.md
       - how-to/stop-and-restart.md
       - how-to/dashboard.md
       - how-to/alerts.md
@@ -90,6 +92,7 @@ nav:
       - reference/self-electing.md
       - reference/glossary.md
       - reference/limitations.md
+      - reference/test-coverage.md
   - Explanation:
       - explanation/concepts.md
       - explanation/services.md

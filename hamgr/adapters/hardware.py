@@ -1,6 +1,6 @@
 """Computes the hardware ID, which tells a rebooted machine from a copy of it (rule 26.9).
 
-A hypervisor gives a clone a new DMI product UUID and new MAC addresses, whereas anything on the
+A hypervisor gives a copy a new DMI product UUID and new MAC addresses, whereas anything on the
 disk, such as /etc/machine-id, is copied. Containers share the UUID of their host, and some machines
 have none. These are identified by the MAC addresses of their ring interfaces. Other interfaces,
 such as a local bridge, can have the same address on many machines.

@@ -74,7 +74,7 @@ def rollback_obstacle(old: Config, new: Config) -> str:
     """Return why only an operator may go back from `new` to `old`, or "" (rule 36.4)."""
     before, after = _databases(old), _databases(new)
     for name in (*before, *after):
-        # A new member may have the only copy of a commit, and a returning one may be cloned.
+        # A new member may have the only copy of a commit, and a returning one may lose data.
         if before.get(name) != after.get(name):
             return f"the change adds or removes the database {name} or one of its members"
     members = [

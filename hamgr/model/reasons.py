@@ -163,7 +163,7 @@ class Code(Enum):
         WARNING,
     )
     DUPLICATE_SELF = (
-        "another machine is already running as {node}; exiting. If this machine is a clone or a "
+        "another machine is already running as {node}; exiting. If this machine is a copy or a "
         "restored backup, disable hamgr on it. Otherwise check --node, or stop the other machine "
         "first",
         ERROR,

@@ -149,7 +149,7 @@ class RestoreDatabase(Procedure, frozen=True):
         for member in self._members(inputs):
             is_done = member.state in (None, State.PRIMARY, State.STREAMING)
             if not is_done and member.node not in standby_nodes(inputs):
-                detail = member.details.get("clone_progress") or member.problem
+                detail = member.details.get("copy_progress") or member.problem
                 return f"{member.node} is {member.state}: {detail}".removesuffix(": ")
         return ""
 

@@ -13,7 +13,7 @@ _INTERPRETER = re.compile(r"(ba|da|z)?sh|python[\d.]*|perl|ruby|env")
 _SYMLINKS_MAX = 40
 """The kernel's limit (path_resolution(7))."""
 # The owner of hamgr's own code can already run anything as root. Trusting that user permits
-# `sudo make demo` in a clone.
+# `sudo make demo` in a checkout.
 _CODE = os.stat(__file__)
 
 

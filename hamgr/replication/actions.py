@@ -32,7 +32,7 @@ def begin(member: Member, run: RunService, now: Instant) -> None:
 def poll(member: Member, run: RunService, now: Instant) -> Result | None:
     """Return the result of an action that has begun, or None if it is still in progress.
 
-    A replica counts as started as soon as the member has taken charge of it, because a clone or a
+    A replica counts as started as soon as the member has taken charge of it, because a copy or a
     recovery can take hours. Its negative score keeps it from being promoted meanwhile.
     """
     if not member.local.examined:

@@ -21,11 +21,11 @@ from hamgr.replication.model import (
 )
 
 REPAIR_RETRY = RetryPolicy(2 * SECOND, 300 * SECOND)
-"""The pauses between failed rewinds or clones from one primary."""
+"""The pauses between failed rewinds or copies from one primary."""
 START_FAILURES_MAX = 3
-"""How many failed starts show that waiting does not help. Rewound data is then cloned."""
+"""How many failed starts show that waiting does not help. Rewound data is then copied."""
 _AMBIGUOUS = "two promotions have used the same timeline number"
-_REINIT = "run `hamgr database reinit` to clone the primary"
+_REINIT = "run `hamgr database reinit` to copy the primary"
 
 
 class Follower:
@@ -35,7 +35,7 @@ class Follower:
         self.reinitialize = False
         """An operator has asked for a new copy."""
         self.error = ""
-        """Why the last rewind or clone failed, for as long as one is needed."""
+        """Why the last rewind or copy failed, for as long as one is needed."""
         self._clone_reason = ""
         """The diagnosis that the data cannot follow the primary."""
         self._failures = 0
@@ -71,7 +71,7 @@ class Follower:
             return ""
         if local.is_replaced:
             return (
-                f"{election.REPLACED}; it clones the next primary, so if there is none, start the "
+                f"{election.REPLACED}; it copies the next primary, so if there is none, start the "
                 "node that was restored, or repeat `hamgr database restore`"
             )
         if not seen.system:
@@ -228,7 +228,7 @@ class Follower:
             self._clone_reason = seen.clone_reason
 
     def back_off(self, error: str, now: Instant) -> None:
-        """Delay the next rewind or clone, and require a new diagnosis for it."""
+        """Delay the next rewind or copy, and require a new diagnosis for it."""
         self._failures += 1
         self._retry_at = now + REPAIR_RETRY.pause(self._failures)
         self._clone_reason, self.error = "", error

@@ -48,7 +48,7 @@ from hamgr.replication.sync_set import SyncSetManager
 RETRY = RetryPolicy(SECOND, 10 * SECOND)
 """The pauses after failed actions. The first repetition has none."""
 REWIND_GRACE: Duration = 10 * SECOND
-"""How long a rewind may run before a stop interrupts it, which makes a clone necessary."""
+"""How long a rewind may run before a stop interrupts it, which makes a copy necessary."""
 FORCE_LIFETIME: Duration = 120 * SECOND
 """How long an operator's acceptance of data loss remains valid."""
 CANDIDATE_LIFETIME: Duration = 30 * SECOND
@@ -214,7 +214,7 @@ class Member:
         if self.is_restoring:
             return State.PROMOTING
         if isinstance(self.action, Fetch | Install):
-            return State.CLONING
+            return State.COPYING
         if isinstance(self.action, Rewind):
             return State.REWINDING
         if self._promotion is not None:

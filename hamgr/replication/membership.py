@@ -644,7 +644,7 @@ def _awaits_bootstrap(peers: Mapping[NodeName, Report]) -> bool:
 def display_state(report: Report) -> State:
     """Return a member's state as shown to operators."""
     if report.action is Action.CLONE or report.server.is_cloning:
-        return State.CLONING
+        return State.COPYING
     return {
         Phase.STOPPED: State.STARTING
         if report.action in (Action.START, Action.ADMIT)

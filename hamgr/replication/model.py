@@ -200,9 +200,14 @@ class State(StrEnum):
     """The replica runs, but receives no log."""
     STREAMING = "streaming"
     REWINDING = "rewinding"
-    CLONING = "cloning"
+    COPYING = "copying"
     PROMOTING = "promoting"
     PRIMARY = "primary"
+
+    @classmethod
+    def _missing_(cls, value: object) -> "State | None":
+        """Accept the status of an agent of version 0.2."""
+        return cls.COPYING if value == "cloning" else None
 
 
 class Report(Struct, frozen=True, kw_only=True, array_like=True):
@@ -349,7 +354,7 @@ def describe(action: Action) -> str:
         case Rewind(source):
             phrase = f"rewinding to the log of {source}"
         case Fetch(source, reason):
-            phrase = f"cloning {source} ({reason})"
+            phrase = f"copying {source} ({reason})"
         case Install():
             phrase = "installing the new data"
         case Detach():

@@ -50,7 +50,7 @@ class MemberSummary(Struct, frozen=True, kw_only=True):
     problem: str = ""
     """Why the member does not work or does not replicate, or ""."""
     details: dict[str, str] = {}
-    """Values that are specific to the driver, such as the progress of a clone."""
+    """Values that are specific to the driver, such as the progress of a copy."""
 
 
 class Traffic(Struct, frozen=True, kw_only=True):

@@ -28,8 +28,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def guarantees(readme: str) -> set[str]:
-    """Return the bold titles of the list before the README's first section."""
-    return set(re.findall(r"(?m)^- \*\*(.+?)\.?\*\*", readme.partition("\n## ")[0]))
+    """Return the bold titles of the README's list items."""
+    return set(re.findall(r"(?m)^- \*\*(.+?)\.?\*\*", readme))
 
 
 def sample_errors(root: Path, items: Sequence[pytest.Item]) -> list[str]:

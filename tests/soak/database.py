@@ -117,7 +117,7 @@ class Database(Cluster, ABC):
     def clones(self, node: Node) -> set[str]:
         """Return a log line, with its time, for each attempt to copy the database to a node."""
         lines = node.journal("-t", "hamgr").splitlines()
-        return {line for line in lines if "the database is cloning" in line}
+        return {line for line in lines if "the database is copying" in line}
 
     def install(self) -> None:
         """Install and start hamgr, and wait for a primary with the writers' table."""

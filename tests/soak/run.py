@@ -28,7 +28,7 @@ FINDINGS = (
     "two primaries",
     "manual repairs",
     "false healthy",
-    "needless clones",
+    "needless copies",
     "missed alerts",
     "false alerts",
     "wrong downtime",

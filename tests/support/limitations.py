@@ -1,5 +1,6 @@
 """Keeps a documented fault as a test that is expected to fail until the fault is corrected."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -11,11 +12,16 @@ class LimitationReached(Exception):
     """The only expected failure. A failed `assert` in the setup of the test still fails it."""
 
 
-def known_limitation(quotation: str) -> pytest.MarkDecorator:
-    """Mark a test whose `expect` fails, for as long as the manual lists the quoted limitation."""
+def identifiers() -> list[str]:
+    """Return the identifier of each defect and assumption in the manual."""
+    return re.findall(r"(?m)^\| ([LS]\d+) \|", _PAGE.read_text())
+
+
+def known_limitation(identifier: str) -> pytest.MarkDecorator:
+    """Mark a test whose `expect` fails, for as long as the manual has the row, such as "L34"."""
     return pytest.mark.xfail(
-        quotation in _PAGE.read_text(),
-        reason=f"limitations.md: {quotation}",
+        identifier in identifiers(),
+        reason=f"limitations.md: {identifier}",
         raises=LimitationReached,
         strict=True,
     )
@@ -25,5 +31,5 @@ def expect(condition: object, behaviour: str) -> None:
     """Check the correct behaviour. Raises LimitationReached if `condition` is false."""
     if not condition:
         raise LimitationReached(
-            f"expected that {behaviour}; correct the fault, or quote its row in {_PAGE.name}"
+            f"expected that {behaviour}; correct the fault, or cite its row in {_PAGE.name}"
         )

@@ -20,6 +20,7 @@ from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ServiceAction
 from hamgr.provision import files, zookeeper
 from hamgr.status import model
+from tests.support import limitations
 from tests.unit.config.files import GOOD
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -128,6 +129,13 @@ def test_pages_that_the_code_and_samples_refer_to_exist() -> None:
         if not (ROOT / page).exists()
     ]
     assert missing == []
+
+
+def test_expected_failures_cite_unique_rows_of_the_limitations() -> None:
+    rows = limitations.identifiers()
+    sources = "".join(file.read_text() for file in (ROOT / "tests").rglob("*.py"))
+    assert len(rows) == len(set(rows))
+    assert set(re.findall(r'known_limitation\(\s*"(.*)"', sources)) <= set(rows)
 
 
 def test_documented_exit_statuses_of_status_are_correct() -> None:

@@ -67,7 +67,7 @@ async def survey(files: Configuration) -> Survey:
         message = f"line {line} of {running['hba_file']} is invalid, so the server could not start"
         obstacles.append(Obstacle("config_directory", message, "correct that line"))
     notes = [
-        "hamgr restarts the running server; unless it has the newest data, it is cloned",
+        "hamgr restarts the running server; unless it has the newest data, it gets a copy",
         "hamgr sets the replication parameters, and adds its own lines to pg_hba.conf",
     ]
     if layout.config.resolve() != layout.data:

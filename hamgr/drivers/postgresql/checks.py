@@ -111,8 +111,8 @@ def diagnose(service: Service) -> Iterator[Diagnosis]:
         ("full_page_writes", _OFF, "pg_rewind does not work"),
         ("fsync", _OFF, "a power failure loses acknowledged commits"),
         ("wal_level", ("minimal",), "replication does not work"),
-        ("max_wal_senders", ("0", "1", "2"), "replicas cannot be cloned"),
-        ("max_replication_slots", ("0", "1", "2"), "replicas cannot be cloned"),
+        ("max_wal_senders", ("0", "1", "2"), "replicas cannot copy the data"),
+        ("max_replication_slots", ("0", "1", "2"), "replicas cannot copy the data"),
     ):
         if (value := _parameter(service, layout, name)) in bad:
             message = f"{name} is {value}, so {consequence}"

@@ -53,7 +53,7 @@ async def read_log(source: Session, segment_bytes: int) -> SourceLog | None:
 
 
 async def why_unable_to_follow(layout: Layout, source: Session, seen: Observation) -> str:
-    """Return why only a clone can make the replica stream, or "". Raises ServerError or OSError."""
+    """Return why only a copy can make the replica stream, or "". Raises ServerError or OSError."""
     control = await ControlData.read(layout.bin, layout.data)
     size = control.segment_bytes
     # The source is read first, so that WAL which arrives meanwhile cannot look like a gap.

@@ -51,7 +51,7 @@ class Layout(NamedTuple):
         return self.data / "hamgr.opening"
 
     def beside(self, suffix: str) -> Path:
-        """Return a path next to the data directory, which a rewind or clone leaves alone."""
+        """Return a path next to the data directory, which a rewind or copy leaves alone."""
         return self.data.with_name(f"{self.data.name}.{suffix}")
 
 

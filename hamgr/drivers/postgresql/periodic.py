@@ -259,7 +259,7 @@ class PeriodicWork:
                     "SELECT pg_replication_slot_advance(%s, %s::pg_lsn)", [name, format_lsn(target)]
                 )
         for name, node in wanted.items():
-            await query(  # The own slot must leave one free for a clone.
+            await query(  # The own slot must leave one free for a copy.
                 "SELECT pg_create_physical_replication_slot(%s, true) WHERE %s OR "
                 "current_setting('max_replication_slots')::int > "
                 "(SELECT count(*) + 1 FROM pg_replication_slots)",

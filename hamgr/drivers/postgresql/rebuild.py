@@ -1,4 +1,4 @@
-"""Creates and clones the data directory.
+"""Creates and copies the data directory.
 
 New data is prepared in a staging directory and then renamed, so the old data stays intact until its
 replacement is complete. Each tablespace and a linked pg_wal is staged within its own location,
@@ -42,11 +42,11 @@ async def create(layout: Layout, user: str) -> None:
 
 
 def plan(
-    layout: Layout, source: Inventory, keep: bool, purpose: str = "the clone"
+    layout: Layout, source: Inventory, keep: bool, purpose: str = "the copy"
 ) -> dict[str, Path]:
-    """Return the location for each link of a clone.
+    """Return the location for each link of a copy.
 
-    Blocks. Raises OSError, or ServerError if the clone does not fit or could not be installed.
+    Blocks. Raises OSError, or ServerError if the copy does not fit or could not be installed.
     """
     _require_replaceable(layout)
     data, own = layout.data, volumes.linked(layout.data)
@@ -100,7 +100,7 @@ async def fetch(
 
 
 def discard_staging(layout: Layout, locations: Iterable[Path] = ()) -> None:
-    """Remove what an unfinished clone has left. Blocks, and raises OSError."""
+    """Remove what an unfinished copy has left. Blocks, and raises OSError."""
     for path in (*locations, *volumes.linked(layout.data).values()):
         _remove(path / STAGED)
     with suppress(FileNotFoundError):  # An interrupted restore leaves it read-only.

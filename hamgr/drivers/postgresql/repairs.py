@@ -1,4 +1,4 @@
-"""Performs the actions that create, clone or rewind the data, and keeps their status."""
+"""Performs the actions that create, copy or rewind the data, and keeps their status."""
 
 import asyncio
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ class Repairs:
 
     def __init__(self, files: Configuration, archiver: Archiver) -> None:
         self.progress: dict[str, str] = {}
-        """The status detail with the work that a rewind or clone has left."""
+        """The status detail with the work that a rewind or copy has left."""
         self.clone_reason = ""
         """Why the data cannot be rewound."""
         self._files, self._layout, self._archiver = files, files.layout, archiver
@@ -55,7 +55,7 @@ class Repairs:
         files, layout = self._files, self._layout
 
         def show(progress: str) -> None:
-            name = "rewind_progress" if isinstance(action, Rewind) else "clone_progress"
+            name = "rewind_progress" if isinstance(action, Rewind) else "copy_progress"
             self.progress = {name: progress}
 
         match action:
@@ -63,7 +63,7 @@ class Repairs:
                 await rebuild.create(layout, files.settings.user)
             case Fetch():
                 show("0%")
-                conninfo = files.conninfo(action.source, "hamgr clone")
+                conninfo = files.conninfo(action.source, "hamgr copy")
                 await rebuild.fetch(layout, conninfo, action.keep, show)
                 self._is_staged = True
             case Install():
@@ -78,9 +78,9 @@ class Repairs:
                 assert_never(action)
 
     async def check_clone(self, source: NodeName) -> None:
-        """Raise an error if a clone does not fit, or could not be installed."""
+        """Raise an error if a copy does not fit, or could not be installed."""
         self._files.write_passfile()
-        inventory = await volumes.read_inventory(self._files.conninfo(source, "hamgr clone"))
+        inventory = await volumes.read_inventory(self._files.conninfo(source, "hamgr copy"))
         await run_blocking(lambda: rebuild.plan(self._layout, inventory, keep=False))
 
     async def prepare_replica(self) -> None:
@@ -93,7 +93,7 @@ class Repairs:
         self.clone_reason, self._is_staged = "", False
 
     async def discard_unfinished_clone(self) -> None:
-        """Free the space of a clone that was interrupted and is no longer needed."""
+        """Free the space of a copy that was interrupted and is no longer needed."""
         if not (self.lock.locked() or self._is_staged or self._is_reserved):
             async with self.lock:
                 await run_blocking(lambda: rebuild.discard_staging(self._layout))

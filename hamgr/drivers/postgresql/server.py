@@ -191,7 +191,7 @@ class PostgresServer:
         await Handover(self._conninfo, target, others).prepare(checkpoint, within_s)
 
     async def check_clone(self, source: NodeName) -> None:
-        """Raise ServerError or OSError if a clone does not fit, or could not be installed."""
+        """Raise ServerError or OSError if a copy does not fit, or could not be installed."""
         await self._repairs.check_clone(source)
 
     def outside_pid(self) -> int:
@@ -532,7 +532,7 @@ class PostgresServer:
 
     def _note_opening(self) -> None:
         """Record that hamgr removes standby.signal. The removal also flushes this entry."""
-        with suppress(OSError):  # Without the marker, a crash only leads to a clone.
+        with suppress(OSError):  # Without the marker, a crash only leads to a copy.
             self._layout.opening_marker.touch(0o600)
 
     # Actions

@@ -18,7 +18,7 @@ from hamgr.drivers.replicated.system import ServerError
 WAL = "pg_wal"
 MB = 1 << 20
 RESERVE = 64 * MB
-"""The space that a rewind or clone must leave free on each file system."""
+"""The space that a rewind or copy must leave free on each file system."""
 RETENTION_MIN, RETENTION_MAX = 128 * MB, 10240 * MB
 CHECK_FILE = "pgsql_tmp.hamgr"
 """pg_basebackup, pg_rewind and pg_checksums skip files with this prefix."""

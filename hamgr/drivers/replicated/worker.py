@@ -208,14 +208,14 @@ class Runtime(BaseRuntime[Report, Server]):
         return refusal
 
     async def _reinitialize(self, server: Server) -> str:
-        """Request a clone, unless it is certain to fail. Return the refusal, or ""."""
+        """Request a copy, unless it is certain to fail. Return the refusal, or ""."""
         primary = self._member.local.primary(time.monotonic_ns())
         if primary is not None and primary.serves_copies:
             try:
                 async with asyncio.timeout(CLONE_CHECK_S):
                     await self._thread.run(server.check_clone(primary.node))
             except TimeoutError:
-                pass  # The clone repeats the check.
+                pass  # The copy repeats the check.
             except (ServerError, OSError) as error:
                 return str(error)
         return self._member.reinitialize(time.monotonic_ns())

@@ -352,7 +352,7 @@ def test_virtual_mac_moves_without_help_from_the_clients(lan, remove: Removal):
 
 
 @pytest.mark.sample
-@known_limitation("the kernel sends two MLD reports from that MAC address")
+@known_limitation("L52")
 def test_node_sends_no_report_from_the_virtual_mac_after_its_vip_has_expired(lan):
     """Whether such a report diverts traffic depends on a random timer, but it is always sent."""
     all_protocols, change_to_include = 3, 3  # ETH_P_ALL; RFC 3810, section 5.2.12

@@ -135,7 +135,7 @@ def running_crm(
         crm = Crm(cluster, stack)
         for node in cluster.nodes:
             _configure(crm.settings(node))
-        progress("starting hamgr, which adopts the database and clones it to the other nodes ...")
+        progress("starting hamgr, which adopts the database and copies it to the other nodes ...")
         cluster.start()
         cluster.primary()
         progress("waiting for the replicas and for Tryton ...")

@@ -184,7 +184,7 @@ def test_clients_stay_connected_through_a_crash(pooler, keys, pg_ctl):
         idle.execute("SELECT 1")
 
 
-@known_limitation("After a failed or interrupted login to the database, PgBouncer disconnects")
+@known_limitation("L51")
 def test_query_waits_for_a_login_that_follows_an_interrupted_one(pooler, keys, pg_ctl):
     pooler.start(keys('pause_timeout = "1m"\nparameters.server_connect_timeout = 60'))
     wait_working(pooler)

@@ -428,7 +428,7 @@ def test_replica_whose_source_refuses_it_is_never_streaming(machine: Machine) ->
                 assert (await machine.act("monitor")).ok
                 await machine.wait(lambda own: "reinit" in own.details.get(ERROR, ""))
         states = {each.summary.members[0].state for each in machine.statuses}
-        assert not states & {State.STREAMING, State.CLONING}
+        assert not states & {State.STREAMING, State.COPYING}
 
     asyncio.run(scenario())
 

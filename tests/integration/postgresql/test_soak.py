@@ -9,7 +9,6 @@ from tests.soak import health
 from tests.soak.faults import cold_start, single
 from tests.soak.postgresql import Postgresql
 from tests.soak.run import started
-from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.sample, pytest.mark.timeout(1500)]
 
@@ -28,7 +27,6 @@ def test_fault_loses_no_commit(run, kind):
     assert not run.failures(), run.cases()
 
 
-@known_limitation("A hung data disk on the primary is not detected")
 def test_no_node_says_healthy_while_the_data_disk_hangs(run):
     database = run.database
     database.wait_healthy()
@@ -47,7 +45,7 @@ def test_no_node_says_healthy_while_the_data_disk_hangs(run):
     finally:
         disk.repair()
     run.recover()
-    expect(not run.false_healthy(), "no node says healthy during the outage")
+    assert not run.false_healthy()
 
 
 def test_soak_finds_the_commits_that_fsync_off_loses(run):

@@ -1,6 +1,6 @@
 """Attacks on real agents and a real ZooKeeper without ACLs, by a host that lacks the cluster key.
 
-SECURITY.md states what each attack may achieve. The tests of a module share one lab.
+The threat model states what each attack may achieve. The tests of a module share one lab.
 """
 
 from collections.abc import Iterator

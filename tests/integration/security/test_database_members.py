@@ -130,7 +130,7 @@ def test_new_cluster_refuses_an_impostor_after_a_key_rotation(kind: type[Databas
 
 @KINDS
 def test_upgrade_from_0_2(kind: type[Database], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Follow "Upgrade hamgr" in docs/how-to/operate.md."""
+    """Follow docs/how-to/upgrade.md."""
     old, new = images.build_release(VERSION_0_2), images.build_package()
     monkeypatch.setattr(images, "build_package", lambda: old)
     # The nodes reach no mirror from which apt could install a new dependency.

@@ -8,7 +8,7 @@ from tests.support.limitations import expect, known_limitation
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
 
 
-@known_limitation("`start_after` relies on the last heartbeat")
+@known_limitation("L50")
 def test_frozen_node_does_not_start_a_group_whose_prerequisite_has_failed() -> None:
     service = ServiceSpec(name="s", actions=("start", "stop"))
     database = GroupSpec(name="db", nodes=("n1",), services=(service,))
@@ -27,7 +27,7 @@ def test_frozen_node_does_not_start_a_group_whose_prerequisite_has_failed() -> N
     expect("app" not in cluster.armed["n2"], "the group waits for its prerequisite")
 
 
-@known_limitation("That does not cover an original that is also paused, in maintenance or unable")
+@known_limitation("S3")
 def test_exact_copy_does_not_replace_the_fencing_of_a_holder_that_cannot_stop() -> None:
     group = replace(SPEC.groups[0], fencing_required=True, stop_within=SECOND)
     cluster = settled(Cluster(replace(SPEC, groups=(group,))))

@@ -61,7 +61,7 @@ def test_one_minute_of_20_percent_loss_moves_no_group(seed: int) -> None:
     assert group.is_active and group.epoch == epoch
 
 
-@known_limitation("Nodes send more heartbeats only after they have noticed a loss")
+@known_limitation("L34")
 def test_sudden_20_percent_loss_ends_no_lease() -> None:
     for seed in range(40):  # About one seed in seven fails.
         cluster = LossyCluster(0.2, seed)
