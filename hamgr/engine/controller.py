@@ -475,11 +475,13 @@ class GroupController:
         return any(each.is_running and not each.refusal for each in preparations)
 
     def _may_quiesce(self, group: ManagedGroup) -> bool:
-        """Return whether a group's clients would not have to wait for another group (33.7)."""
+        """Return whether the move can begin as soon as a group's clients are held back (33.7)."""
         if group.name in self._shutdown_orders:
             others = [self.groups[name].preparation for name in self._shutdown_orders]
             return not any(each.is_preparing_service and not each.refusal for each in others)
-        names = self._view.spec.colocated(group.local.spec)
+        if not self._view.records.connected:
+            return False
+        names = [spec.name for spec in self._view.spec.colocation_set(group.name)]
         others = [self.groups[name].preparation for name in names if name in self.groups]
         return not any(each.is_preparing_service or each.refusal for each in others)
 

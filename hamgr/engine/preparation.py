@@ -42,6 +42,8 @@ class Preparation:
         self._is_ready = False
         self.awaits_quiescing = False
         """The services are prepared, and the controller has yet to call `quiesce`."""
+        self._quiesced_for: PreparationOrder | None = None
+        """Clients wait only once for an order, however long its move is delayed."""
 
     @property
     def readiness(self) -> Readiness:
@@ -68,10 +70,11 @@ class Preparation:
         if order != self.order:
             effects += self._end_attempt()
             self.order, self.refusal, self.wake = order, None, NEVER
-        has_result = self._is_ready or self.wake != NEVER
-        if order is None or self.is_running or (has_result and now < self.wake):
+        is_prepared = self._is_ready or self.awaits_quiescing
+        has_result = is_prepared or self.wake != NEVER
+        if order is None or self._run is not None or (has_result and now < self.wake):
             return effects
-        if self._is_ready:  # Something else has delayed the move, and the result is outdated.
+        if is_prepared:  # Something else has delayed the move, and the result is outdated.
             effects += self._end_attempt()
         self.wake = NEVER
         for service in reversed(self._local.spec.services):
@@ -84,10 +87,8 @@ class Preparation:
                 self._run = action.run
                 log = self._log(Code.PREPARING(service=service.name, target=order.target))
                 return [*effects, log, action]
-        if self._local.spec.quiesce_timeout and CLIENTS not in self._begun:
-            self.awaits_quiescing, self.refusal = True, None
-            return effects
-        self._is_ready, self.refusal = True, None
+        self.awaits_quiescing = self._local.spec.quiesce_timeout > 0 and order != self._quiesced_for
+        self._is_ready, self.refusal = not self.awaits_quiescing, None
         if order.revision != SHUTDOWN_REVISION:
             self.wake = now + RETRY_PAUSE
         return effects
@@ -95,6 +96,7 @@ class Preparation:
     def quiesce(self) -> list[Effect]:
         """Begin the last step, which holds back the group's clients (rule 33.7)."""
         self._begun.append(CLIENTS)
+        self._quiesced_for, self.wake = self.order, NEVER
         action = self._action(CLIENTS, self._local.spec.quiesce_timeout, ServiceAction.PREPARE)
         self._run, self.awaits_quiescing = action.run, False
         return [self._log(Code.QUIESCING(target=action.target)), action]
@@ -104,7 +106,7 @@ class Preparation:
         if event.run != self._run:
             return []
         self._run = None
-        if event.ok:
+        if event.ok or CLIENTS in self._begun:
             return []
         self.refusal, self.wake = Code.UNPREPARED(detail=event.reason), now + RETRY_PAUSE
         return [self._log(self.refusal), *self._end_attempt()]

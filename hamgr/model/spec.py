@@ -305,6 +305,16 @@ class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
         )
         return [name for name in names if not self._groups[name].clone]
 
+    def colocation_set(self, name: GroupName) -> list[GroupSpec]:
+        """Return a group and all that must share its node. A clone connects no other groups."""
+        names, specs = [name], []
+        for each in names:
+            if (spec := self.group(each)) is not None:
+                specs.append(spec)
+                if not spec.clone:
+                    names.extend(sorted(set(self.colocated(spec)).difference(names)))
+        return specs
+
     @cached_property
     def anti_colocated(self) -> dict[GroupName, tuple[GroupName, ...]]:
         """For each group, the groups linked to it by a mandatory anti-colocation, either way."""

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from hamgr.engine.leader.draft import Draft
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import UNPLANNED, PreparationOrder, Request
-from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.types import GroupName, NodeName, Readiness, RequestKind, RequestState
 
 Moves = dict[GroupName, NodeName]
@@ -124,26 +123,15 @@ def _groups_to_prepare(draft: Draft, name: GroupName) -> list[GroupName]:
         return []
     return [
         spec.name
-        for spec in _colocated(draft.view.spec, name)
+        for spec in draft.view.spec.colocation_set(name)
         if spec.prepare_timeout and spec.name in draft.plan.groups
     ]
-
-
-def _colocated(cluster: ClusterSpec, name: GroupName) -> list[GroupSpec]:
-    """Return a group and all that must share its node. A clone does not connect other groups."""
-    names, specs = [name], []
-    for each in names:
-        if (spec := cluster.group(each)) is not None:
-            specs.append(spec)
-            if not spec.clone:
-                names.extend(sorted(set(cluster.colocated(spec)).difference(names)))
-    return specs
 
 
 def _repairs_failure(draft: Draft, name: GroupName) -> bool:
     """Return whether a group that has failed, or is down, needs this group to move (rule 33.5)."""
     cluster, holder = draft.view.spec, _holder(draft, name)
-    for spec in _colocated(cluster, name):
+    for spec in cluster.colocation_set(name):
         if draft.placer.assignment(spec.name).nodes and not _is_healthy(draft, spec.name, holder):
             return True
         for other in cluster.anti_colocated.get(spec.name, ()):

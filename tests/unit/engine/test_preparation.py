@@ -1,10 +1,12 @@
 """The preparation for a planned handover (rule 33), from each entry point."""
 
 from collections.abc import Callable
+from unittest.mock import Mock, patch
 
 import pytest
 from msgspec.structs import replace
 
+from hamgr.engine.leader.preparation import Preparations
 from hamgr.engine.preparation import RETRY_PAUSE
 from hamgr.model.records import REQUESTS, Request
 from hamgr.model.spec import Constraint, GroupSpec, ServiceSpec
@@ -185,3 +187,34 @@ def test_clients_are_released_if_the_move_is_withdrawn() -> None:
     cluster.submit(Request(id="s", kind=RequestKind.RESUME, node="n1"))
     cluster.advance(3 * SECOND)
     assert (count(cluster, HOLD), count(cluster, RELEASE), serving(cluster)) == (1, 1, ["n1"])
+
+
+def test_clients_wait_for_no_indirectly_colocated_group() -> None:
+    web = replace(PROXIED, name="web", colocate_with=(Constraint("app"),))
+    cluster = start(DATABASE, APPLICATION, web)
+    cluster.failing["n1", "prepare:db"] = 1
+    standby(cluster)
+    cluster.advance(RETRY_PAUSE)
+    assert not count(cluster, HOLD)
+    cluster.advance(8 * SECOND)
+    assert (count(cluster, HOLD), serving(cluster)) == (1, ["n2"])
+
+
+@pytest.mark.parametrize("offline, holds", [(NODES, 0), ((), 1)])
+def test_move_that_cannot_begin_does_not_keep_holding_clients(
+    offline: tuple[str, ...], holds: int
+) -> None:
+    cluster = start(replace(DATABASE, quiesce_timeout=3 * SECOND))
+    standby(cluster)
+    cluster.advance(SECOND)
+    for node in offline:
+        cluster.disconnect(node)
+    # The leader neither begins the move nor withdraws its order.
+    with patch.multiple(Preparations, _prepare=Mock(return_value=False), withdraw_unwanted=Mock()):
+        cluster.advance(RETRY_PAUSE + 8 * SECOND)
+    assert (count(cluster, "RUN prepare db"), serving(cluster)) == (2, ["n1"])
+    assert (count(cluster, HOLD), count(cluster, RELEASE)) == (holds, holds)
+    for node in offline:
+        cluster.connect(node)
+    cluster.advance(6 * SECOND)
+    assert (count(cluster, HOLD), serving(cluster)) == (1, ["n2"])
