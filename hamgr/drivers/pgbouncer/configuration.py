@@ -7,6 +7,7 @@ import secrets
 import shutil
 import ssl
 import subprocess
+from collections.abc import Callable, Mapping
 from hashlib import sha256
 from pathlib import Path
 
@@ -53,6 +54,49 @@ def installed_version() -> tuple[int, ...]:
     return parse_version(subprocess.check_output([program, "--version"], text=True, timeout=20))
 
 
+def rejected_parameter(settings: PgbouncerSettings, file: Path) -> str:
+    """Return the name of the first entry of `parameters` that PgBouncer rejects, or "".
+
+    `file` is overwritten. Raises OSError and SubprocessError.
+    """
+    # PgBouncer has no option to test a file. An unknown last setting makes it exit after reading.
+    file.write_text(_section({**_parameters(settings), "hamgr_end": 1}))
+    result = subprocess.run([find_program(), file], capture_output=True, timeout=20, check=False)
+    names = re.findall(r"for parameter (\w+) in", result.stderr.decode(errors="replace"))
+    return next((name for name in names if name in settings.parameters), "")
+
+
+def tls_values(settings: PgbouncerSettings, store: Callable[[bytes], Path]) -> dict[str, object]:
+    """Return the TLS settings, which name the copies that `store` makes. Raises OSError."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    values: dict[str, object] = {"server_tls_sslmode": "require"}
+    name = ""
+    # PgBouncer reports a successful reload even if it cannot use these files.
+    try:
+        if name := settings.server_ca_file:
+            context.load_verify_locations(copy := store(Path(name).read_bytes()))
+            values |= {"server_tls_sslmode": "verify-ca", "server_tls_ca_file": copy}
+        if name := settings.cert_file:
+            parts = (Path(each).read_bytes() for each in (name, settings.key_file) if each)
+            context.load_cert_chain(copy := store(b"\n".join(parts)), password="")
+            values |= {"client_tls_cert_file": copy, "client_tls_key_file": copy}
+            values["client_tls_sslmode"] = "require"
+    except ssl.SSLError as error:
+        raise OSError(f"{name} or its key is not valid: {error}; replace it") from None
+    return values
+
+
+def _parameters(settings: PgbouncerSettings) -> dict[str, str]:
+    return {
+        name: str(int(value) if isinstance(value, bool) else value)
+        for name, value in settings.parameters.items()
+    }
+
+
+def _section(values: Mapping[str, object]) -> str:
+    return "[pgbouncer]\n" + "".join(f"{name} = {value}\n" for name, value in values.items())
+
+
 class Configuration:
     """The files for one `Setup`. Methods block, and raise OSError."""
 
@@ -67,10 +111,7 @@ class Configuration:
         self.password_file = self.directory / "console"
         self.loaded_file = self.directory / "loaded"
         """A copy of `file` that is made when PgBouncer has read it."""
-        self.parameters = {
-            name: str(int(value) if isinstance(value, bool) else value)
-            for name, value in self.settings.parameters.items()
-        }
+        self.parameters = _parameters(self.settings)
 
     def create_directory(self) -> None:
         """Create a directory that only root can change, and only PgBouncer's group can read."""
@@ -101,12 +142,11 @@ class Configuration:
             "auth_type": "scram-sha-256",
             "auth_file": self._store(self._users()),
             "admin_users": ADMIN,
-            **self._tls(),
+            **tls_values(self.settings, self._store),
             **self.parameters,
         }
         host, port = self.setup.server
-        lines = "".join(f"{name} = {value}\n" for name, value in values.items())
-        return f"[databases]\n* = host={host} port={port}\n[pgbouncer]\n{lines}"
+        return f"[databases]\n* = host={host} port={port}\n{_section(values)}"
 
     def install(self, text: str) -> None:
         """Replace `file`."""
@@ -125,24 +165,6 @@ class Configuration:
         users = {**self.setup.passwords, ADMIN: self.password_file.read_text()}
         quoted = ((name, password.replace('"', '""')) for name, password in users.items())
         return "".join(f'"{name}" "{password}"\n' for name, password in quoted).encode()
-
-    def _tls(self) -> dict[str, object]:
-        settings, context = self.settings, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        values: dict[str, object] = {"server_tls_sslmode": "require"}
-        name = ""
-        # PgBouncer reports a successful reload even if it cannot use these files.
-        try:
-            if name := settings.server_ca_file:
-                context.load_verify_locations(copy := self._store(Path(name).read_bytes()))
-                values |= {"server_tls_sslmode": "verify-ca", "server_tls_ca_file": copy}
-            if name := settings.cert_file:
-                parts = (Path(each).read_bytes() for each in (name, settings.key_file) if each)
-                context.load_cert_chain(copy := self._store(b"\n".join(parts)), password="")
-                values |= {"client_tls_cert_file": copy, "client_tls_key_file": copy}
-                values["client_tls_sslmode"] = "require"
-        except ssl.SSLError as error:
-            raise OSError(f"{name} or its key is not valid: {error}; replace it") from None
-        return values
 
     def _store(self, content: bytes) -> Path:
         """Return a file whose name changes with its content, but does not reveal a password."""

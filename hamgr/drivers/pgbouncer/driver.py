@@ -2,11 +2,13 @@
 
 import asyncio
 import os
+import pwd
 import signal
 import time
 from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
+from pathlib import Path
 
 from msgspec import to_builtins
 from msgspec.structs import replace
@@ -15,7 +17,7 @@ from hamgr.adapters.process.worker import RequestFailedError, Worker, WorkerErro
 from hamgr.drivers.balancer.settings import parse_endpoint
 from hamgr.drivers.base import ActionResult, DriverContext
 from hamgr.drivers.pgbouncer import settings as keys
-from hamgr.drivers.pgbouncer.configuration import find_program
+from hamgr.drivers.pgbouncer.configuration import find_program, rejected_parameter, tls_values
 from hamgr.drivers.pgbouncer.messages import Request, Setup
 from hamgr.drivers.pgbouncer.settings import PgbouncerSettings, Service
 from hamgr.drivers.quiescing import ANSWER_S
@@ -23,6 +25,7 @@ from hamgr.drivers.settings import Diagnosis, Monitor, Offer, QuiescedGroup, Qui
 from hamgr.drivers.units import processes
 from hamgr.drivers.units.definition import Profile, Unit, missing_systemd
 from hamgr.drivers.units.driver import UnitDriver
+from hamgr.files import write_file
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, Duration, Epoch, NodeName, ObservedState, ServiceAction
 from hamgr.options.issues import Issues
@@ -86,7 +89,7 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings]):
 
     @classmethod
     def missing_prerequisites(cls, services: Sequence[Service]) -> Iterator[Diagnosis]:
-        """Report a missing program, library or certificate."""
+        """Report a missing program, library, user or certificate."""
         yield from missing_systemd(services)
         for service in services:
             if not find_program():
@@ -95,10 +98,32 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings]):
             if find_spec("psycopg") is None:
                 remedy = "install hamgr with the extra `postgresql`"
                 yield Diagnosis(service.key, "driver", "psycopg is not installed", remedy)
+            user = service.settings.user
+            try:
+                pwd.getpwnam(user)
+            except KeyError:
+                yield Diagnosis(service.key, "user", f"user {user} does not exist", "create it")
             for key in keys.FILE_KEYS:
                 if (file := getattr(service.settings, key)) and not os.path.isfile(file):
                     remedy = "copy it to each node of the group, where root owns it"
                     yield Diagnosis(service.key, key, f"{file} does not exist", remedy)
+
+    @classmethod
+    def test_settings(
+        cls, service: Service, old: PgbouncerSettings | None, directory: Path
+    ) -> Iterator[Diagnosis]:
+        """Report what would prevent the pooler's next start. Raises OSError for a certificate."""
+        directory.mkdir(exist_ok=True)
+        file = directory / "pgbouncer"
+
+        def store(content: bytes) -> Path:
+            write_file(file, content, durable=False)
+            return file
+
+        tls_values(service.settings, store)
+        if name := rejected_parameter(service.settings, file):
+            message = "the installed PgBouncer rejects the name or the value"
+            yield Diagnosis(service.key, f"parameters.{name}", message, "see pgbouncer(5)")
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)

@@ -153,6 +153,20 @@ def test_rejected_settings_leave_the_pooler_working(pooler, keys, files):
             client.execute("SELECT pg_sleep(30)")
 
 
+def test_settings_that_would_fail_a_start_are_found_beforehand(pooler, keys, files, tmp_path):
+    def rejected(more):
+        pooler.configure(keys(more))
+        return [each.key for each in pooler.driver.test_settings(pooler.service, None, tmp_path)]
+
+    certificate = f'cert_file = "{files}/pooler.pem"\n'
+    valid = f'{certificate}key_file = "{files}/pooler.key"\nparameters.log_stats = true\n'
+    assert rejected(valid) == []
+    assert rejected(f"{valid}parameters.no_such = 1") == ["parameters.no_such"]
+    assert rejected('parameters.query_timeout = "5min"') == ["parameters.query_timeout"]
+    with pytest.raises(OSError, match=r"pooler\.pem"):
+        rejected(f'{certificate}key_file = "{files}/server.key"')
+
+
 def test_pause_awaits_transactions_and_hides_a_restart(pooler, keys, pg_ctl):
     pooler.start(keys('pause_timeout = "1m"'))
     wait_working(pooler)
