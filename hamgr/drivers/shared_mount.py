@@ -9,6 +9,7 @@ import math
 import os
 import pwd
 import time
+from collections import defaultdict
 from collections.abc import Coroutine, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -59,6 +60,7 @@ Service = ServiceConfig[SharedMountSettings]
 class _Result(NamedTuple):
     error: str = ""
     needs_mount: bool = False
+    is_mounted: bool = True
 
 
 @dataclass
@@ -100,6 +102,7 @@ class SharedMountDriver(AsyncDriver[SharedMountSettings]):
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
         self._states: dict[ServiceKey, _State] = {}
+        self._mount_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._background: set[asyncio.Task[Any]] = set()
 
     def configure(self, services: Sequence[Service]) -> None:
@@ -155,14 +158,21 @@ class SharedMountDriver(AsyncDriver[SharedMountSettings]):
             )
         self._states[service.key] = _State(test=self._states[service.key].test)
         mount_at = 0.0
-        while (result := await self._examine(service, RETRY_S)) is None or result.needs_mount:
-            if result is not None:
-                await asyncio.sleep(mount_at - time.monotonic())
-                mount_at = time.monotonic() + RETRY_S
-                # A restart would also restart the units that require the mount.
-                await self._run("/bin/systemctl", "stop", path)
-                await self._run("/bin/systemctl", "start", path)
-        return ""
+        while True:
+            # Another group can have the same path. An outdated result would unmount it under that
+            # group's application.
+            async with self._mount_locks[path]:
+                result = await self._examine(service, RETRY_S)
+                if result is not None and not result.needs_mount:
+                    return ""
+                if result is not None and time.monotonic() >= mount_at:
+                    mount_at = time.monotonic() + RETRY_S
+                    if result.is_mounted:
+                        # A restart would also restart the units that require the mount.
+                        await self._run("/bin/systemctl", "stop", path)
+                    await self._run("/bin/systemctl", "start", path)
+                    continue
+            await asyncio.sleep(mount_at - time.monotonic())
 
     async def _examine(self, service: Service, within_s: float) -> _Result | None:
         """Test the file system, and report its details. Return None if it hangs."""
@@ -186,7 +196,8 @@ class SharedMountDriver(AsyncDriver[SharedMountSettings]):
     async def _test(self, service: Service) -> _Result:
         path, user = service.settings.path, service.settings.user
         if not await _is_mounted(path):
-            return _Result(f"{path} is not mounted; see `systemctl status {path}`", True)
+            error = f"{path} is not mounted; see `systemctl status {path}`"
+            return _Result(error, needs_mount=True, is_mounted=False)
         script = ("/bin/sh", "-c", _TEST, "sh", path, f".hamgr-{self.context.node}")
         result = await self._run("/bin/sh", "-c", _AS_USER, user, *script, timeout_s=math.inf)
         if result.ok:
