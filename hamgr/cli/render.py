@@ -129,6 +129,7 @@ def _summary(status: ClusterStatus, width: int | None) -> str:
         items.append(
             f"leader {status.leader} (term {status.term})" if status.leader else "no leader"
         )
+    if status.zookeeper_connected is not None:
         items.append(f"zookeeper {status.zookeeper}")
     if status.voters_reachable is not None:
         items.append(f"voters {status.voters_reachable}/{status.voters} reachable")

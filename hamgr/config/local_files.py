@@ -8,7 +8,7 @@ from msgspec import Struct, structs
 
 from hamgr.config.schema import Config, Job
 from hamgr.options.issues import Issues, KeyPath
-from hamgr.options.permissions import unsafe_command
+from hamgr.options.permissions import anyone_can_create, unsafe_command
 from hamgr.options.secrets import SecretFileError, read_secret
 from hamgr.options.values import Command
 
@@ -49,6 +49,12 @@ def check_commands(config: Config, issues: Issues) -> None:
     for path, command in _commands(config, ()):
         if problem := unsafe_command(command):
             issues.error(path, f"hamgr refuses to run this command as root: {problem}")
+        elif command[0].startswith("/") and anyone_can_create(command[0]):
+            issues.warn(
+                path,
+                f"{command[0]} is missing, and any user could create it, so that hamgr would "
+                "refuse to run it; use a directory that only root can write to",
+            )
 
 
 def _commands(value: object, path: KeyPath) -> Iterator[tuple[KeyPath, Command]]:

@@ -116,6 +116,11 @@ class Draft:
         """Return the plain parameters, and the file to which each secret one has been moved."""
         plain, references = {}, {}
         for key, value in parameters.items():
+            if value == "lrm://":  # cibsecret(8) keeps the value outside the CIB.
+                references[key] = f"{SECRETS_DIRECTORY}/{_file_name(f'{owner}.{key}')}"
+                text = f"put the output of `cibsecret get` into {references[key]} with mode 0600"
+                self.notes.add(location, Kind.MISSING, f"{key} of {owner}", text)
+                continue
             if not is_secret(key, value):
                 plain[key] = value
                 continue
@@ -126,7 +131,7 @@ class Draft:
 
     def add_secret(self, name: str, value: str) -> str:
         """Return the path of a secret file with this content. Its name resembles `name`."""
-        file = re.sub(r"[^\w.-]", "-", name, flags=re.ASCII)
+        file = _file_name(name)
         while self._secrets.setdefault(file, value) != value:
             file += "_"
         return f"{SECRETS_DIRECTORY}/{file}"
@@ -246,3 +251,7 @@ def _value(value: Any) -> str:
         return "[" + ", ".join(map(_value, value)) + "]"
     line = tomli_w.dumps({"x": value}).removeprefix("x = ").rstrip("\n")
     return "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in line)
+
+
+def _file_name(name: str) -> str:
+    return re.sub(r"[^\w.-]", "-", name, flags=re.ASCII)

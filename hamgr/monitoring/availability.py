@@ -40,13 +40,14 @@ def served(
         spans(own, EntryKind.UNVERIFIED, "unknown"),
         (part for part in active if part.state == "up"),
         spans(observed, EntryKind.OBSERVED, "up"),
-        _cold_starts(active, observed),
+        cold_starts(active, observed),
     )
     return clip(combined, active[0].start, active[-1].end)
 
 
-def _cold_starts(active: Sequence[Interval], observed: Sequence[Entry]) -> Iterator[Interval]:
+def cold_starts(active: Sequence[Interval], entries: Sequence[Entry]) -> Iterator[Interval]:
     """Yield the gaps after which agents and web processes started, and found the group stopped."""
+    observed = [each for each in entries if each.kind is EntryKind.OBSERVED]
     for gap, after in pairwise(active):
         # An agent's first heartbeat can precede its first look at the groups.
         is_stopped = gap.state == "unknown" and any(

@@ -292,6 +292,7 @@ class Collector:
             store.add_entries(entries, checkpoint)
             if time.monotonic() > self._pruned_at + PRUNE_S:
                 store.delete_before(observation.time - self.retention_days * 86400)
+                store.limit_size()
                 self._pruned_at = time.monotonic()
             self._store_error = ""
         except sqlite3.Error as error:

@@ -126,7 +126,7 @@ def _describe(outage: ObservedOutage) -> str:
         target = f"to {outage.target}" if outage.target else "recovered"
         result = f"{target} in {format_duration(outage.ended - outage.began)}"
     cause = ": ".join(filter(None, (_label(outage.cause), outage.detail)))
-    return f"{_local_time(outage.began)}  {outage.origin} {result} ({cause})"
+    return f"{_local_time(outage.began)}  {outage.origin or 'all nodes'} {result} ({cause})"
 
 
 def _label(cause: str) -> str:

@@ -14,7 +14,15 @@ from msgspec.structs import replace
 from hamgr.control import OutageCause
 from hamgr.model.drill import DrillResult
 from hamgr.model.types import GroupName
-from hamgr.monitoring.availability import BOOT_S, Interval, State, clip, overlay, served
+from hamgr.monitoring.availability import (
+    BOOT_S,
+    Interval,
+    State,
+    clip,
+    cold_starts,
+    overlay,
+    served,
+)
 from hamgr.monitoring.incidents import Incident, incidents
 from hamgr.monitoring.samples import Metric, Series
 from hamgr.monitoring.store import (
@@ -137,6 +145,9 @@ def build_report(
         failovers = _failovers(periods, outages, clip(active, start, end))
         if since <= first_seen and _begins_with_first_start(known, failovers):
             del known[0]
+        failovers += _total_failures(name, cold_starts(active, entries), known, failovers)
+        # An outage belongs to the period in which it began, so that periods can be added up.
+        failovers = sorted((f for f in failovers if f.began >= since), key=lambda f: f.began)
         plotted = (own, steps) if name in measured else ({}, range(0))
         group = _group(name, until - since, known, failovers, *plotted)
         groups.append(replace(group, drills=store.drills(name, since, until)))
@@ -254,6 +265,34 @@ def _failovers(
         if not any(_overlap(outage, other.began, other.ended or other.began) for other in chosen):
             chosen.append(outage)
     return sorted(chosen, key=lambda outage: outage.began)
+
+
+def _total_failures(
+    group: GroupName,
+    gaps: Iterable[Interval],
+    known: Sequence[Interval],
+    failovers: Sequence[ObservedOutage],
+) -> Iterator[ObservedOutage]:
+    """Yield the outages that no agent saw begin, because all nodes failed together."""
+    for gap in gaps:
+        # The group can seem up between an agent's first heartbeat and its first evaluation.
+        down = [
+            p for p in known if p.state == "down" and gap.start < p.end and p.start < gap.end + 1
+        ]
+        if not down or down[0] is known[0] or down[0].start >= gap.end:
+            continue
+        if not any(_overlap(each, down[0].start, down[-1].end) for each in failovers):
+            yield ObservedOutage(
+                group=group,
+                cause=OutageCause.NODE_FAILURE,
+                detail="",
+                origin="",
+                target="",
+                began=down[0].start,
+                released=None,
+                starting=None,
+                ended=None if down[-1] is known[-1] else down[-1].end,
+            )
 
 
 def _begins_with_first_start(

@@ -21,6 +21,8 @@ FILE = "monitoring.db"
 STATE_DIR = Path("/var/lib/hamgr-web")
 BUCKET_S = 60
 """Measurements are stored as one weighted mean for each period of this length."""
+BYTES_MAX = 1 << 30
+"""The size above which the oldest measurements are deleted before their time."""
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS outage (
     run TEXT, "group" TEXT, id INTEGER, began REAL, ended REAL, data TEXT,
@@ -213,6 +215,18 @@ class Store:
                 "OR (began < ?1 AND run NOT IN (SELECT run FROM period))",
                 (time,),
             )
+
+    def limit_size(self, bytes_max: int = BYTES_MAX) -> None:
+        """Delete the oldest measurements until the data fits. Outages and events are kept."""
+        used = (
+            "SELECT (page_count - freelist_count) * page_size "
+            "FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
+        )
+        oldest_hour = "DELETE FROM sample WHERE bucket < (SELECT min(bucket) FROM sample) + 3600"
+        while self._db.execute(used).fetchone()[0] > bytes_max:
+            with self._db:
+                if not self._db.execute(oldest_hour).rowcount:
+                    return
 
     def groups(self, since: float, until: float) -> dict[GroupName, tuple[float, float]]:
         """Return the groups that existed in a period, with when each was first and last seen."""

@@ -38,6 +38,12 @@ def unsafe_path(path: str) -> str:
     return ""
 
 
+def anyone_can_create(path: str) -> bool:
+    """Return whether a file is missing, and any user could create it, as in /tmp."""
+    modes = [status.st_mode for _, status in _components(path) if stat.S_ISDIR(status.st_mode)]
+    return not os.path.exists(path) and bool(modes and modes[-1] & stat.S_IWOTH)
+
+
 def unsafe_command(argv: Sequence[str]) -> str:
     """Like `unsafe_path`, for a program and for the file that an interpreter or env(1) runs.
 

@@ -164,7 +164,9 @@ def _zookeeper_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Prob
         cause = f"{agent.node} has not read the data in ZooKeeper yet"
     else:
         cause = f"{agent.node} cannot reach ZooKeeper"
-    if len(snapshot.voters) > 2:
+    if peers.is_isolated(agent) and snapshot.voters != (agent.node,):
+        impact = "without it and the other nodes, this node can have no lease"
+    elif len(snapshot.voters) > 2:
         impact = "without it, groups keep running and can fail over once"
     else:
         impact = "without it, groups keep running, but a cluster with two voters cannot fail over"

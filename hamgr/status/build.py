@@ -131,9 +131,13 @@ def _describe_request(request: Request) -> str:
 def _with_agent(status: ClusterStatus, agent: AgentStatus, snapshot: Snapshot) -> ClusterStatus:
     voters = [node for node in status.nodes if node.name in snapshot.voters]
     acking = sum(node.state in ACKING_STATES for node in voters)
+    if peers.is_isolated(agent) and not snapshot.zookeeper:
+        # The other nodes may have elected another leader.
+        nodes = tuple(replace(node, is_leader=False) for node in status.nodes)
+        status = replace(status, leader=None, term=None, nodes=nodes)
     return replace(
         status,
-        zookeeper_connected=snapshot.zookeeper,
+        zookeeper_connected=snapshot.zookeeper and not _is_recovering(snapshot),
         zookeeper=_zookeeper_state(agent, snapshot),
         voters=len(snapshot.voters),
         voters_reachable=sum(node.alive for node in voters),
@@ -141,7 +145,14 @@ def _with_agent(status: ClusterStatus, agent: AgentStatus, snapshot: Snapshot) -
     )
 
 
+def _is_recovering(snapshot: Snapshot) -> bool:
+    """Return whether the node's own records replace ZooKeeper's (rule 28.3)."""
+    return snapshot.plan is not None and snapshot.plan.recovery is not None
+
+
 def _zookeeper_state(agent: AgentStatus, snapshot: Snapshot) -> str:
+    if _is_recovering(snapshot):
+        return "not used during the recovery"
     if snapshot.zookeeper:
         return "connected"
     cause = agent.zookeeper_error or snapshot.zookeeper_reason
@@ -254,6 +265,8 @@ def _peer_node(
         and {agent.node, peer.node}.isdisjoint(snapshot.voters)
     )
     state, alive = _peer_state(peer, member, reachable, no_heartbeats_expected)
+    if not alive and _is_recovering(snapshot):
+        state = NodeState.DOWN  # The records of a recovery have no other members.
     age = peer.last_seen_ago
     row = replace(
         row,

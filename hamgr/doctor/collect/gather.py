@@ -37,8 +37,11 @@ T = TypeVar("T")
 
 def collect_facts(path: Path, agent: AgentStatus | Missing) -> Facts:
     """Return all facts about this node, given the agent's status or the reason for its absence."""
-    reading = read(path, files=True, agent=False)
-    here = _here(path, reading, agent)
+    reading = read(path)
+    here: LocalNode | Missing = Missing("only root can read the keys; run this as root")
+    if reading.config is None or not _is_forbidden(reading.config.cluster.key_file):
+        reading = read(path, files=True, agent=False)
+        here = _here(path, reading, agent)
     file = ConfigFile(
         path=str(path),
         faults=tuple(fault.located("").lstrip(": ") for fault in reading.errors),
@@ -67,6 +70,10 @@ def collect_facts(path: Path, agent: AgentStatus | Missing) -> Facts:
         disk=_had(lambda: machine.disk(state_dir), matters=not isinstance(agent, Missing)),
         watchdog=_with(here, lambda there: watchdog.watchdog(there.config.watchdog, agent)),
     )
+
+
+def _is_forbidden(file: str) -> bool:
+    return os.path.exists(file) and not os.access(file, os.R_OK)
 
 
 def _here(path: Path, reading: ParseResult, agent: AgentStatus | Missing) -> LocalNode | Missing:

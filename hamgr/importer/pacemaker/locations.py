@@ -32,6 +32,9 @@ class Locations:
         """Add an <rsc_location> for its resources. Raises InputError."""
         constraint.get("resource-discovery")  # hamgr probes only the nodes of a group.
         role = constraint.get("role")
+        if constraint.id.startswith(("cli-prefer-", "cli-ban-")):
+            text = "a manual move has left it, and it becomes permanent; run `pcs resource clear`"
+            constraint.note(Kind.CHANGED, f"{text} and import again if you do not want that")
         if node := constraint.get("node"):
             score = constraint.score(constraint.get("score", "0"))
             if node not in self._nodes:

@@ -261,3 +261,16 @@ def test_endless_answer_of_a_server_is_cut_short(
         began = time.monotonic()
         zookeeper.query(None, Address(HOST, port), "srvr", zookeeper.WITHIN_S)
         assert time.monotonic() - began < 2
+
+
+def test_unreadable_keys_are_no_fault_of_the_configuration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config, key = tmp_path / "hamgr.toml", tmp_path / "key"
+    key.touch()
+    text = GOOD.replace("[address]", f'[zookeeper]\nca_file = "{key}"\n[address]')
+    config.write_text(text.replace(HERE.config.cluster.key_file, str(key)))
+    assert gather.collect_facts(config, Missing("no agent")).config.faults
+    monkeypatch.setattr(os, "access", lambda *_, **__: False)
+    facts = gather.collect_facts(config, Missing("no agent"))
+    assert facts.config.faults == () and isinstance(facts.key, Missing) and facts.key.matters

@@ -339,3 +339,15 @@ def test_failover_time_and_warnings_are_reported(run, is_fenced):
     assert "107 s" in note.text and ('stop_within = "100s"' in result.text) != is_fenced
     warnings = {note.text for note in result.notes if note.kind is Kind.WARNING}
     assert warnings and warnings == {issue.text for issue in parse(result.text).warnings}
+
+
+def test_value_stored_with_cibsecret_must_be_supplied(run):
+    config, result = run(cib(primitive("a", password="lrm://", dsn="lrm://")), is_valid=False)
+    assert set(config.group["a"].service[0].secrets) == {"password", "dsn"}
+    assert not result.secrets and "lrm://" not in result.text
+
+
+@pytest.mark.parametrize(("name", "notes"), [("cli-prefer-a", 1), ("a-on-n2", 0)])
+def test_constraint_of_a_manual_move_gets_a_note(run, name, notes):
+    _, result = run(cib(primitive("a"), f'<rsc_location id="{name}" rsc="a" node="n2" score="9"/>'))
+    assert sum(name in note.subject for note in result.notes) == notes

@@ -86,6 +86,8 @@ def test_power_cut_is_downtime_only_if_it_hit_all_nodes(
     if has_peer_seen_it_up:
         save(store, record((0, 600, replace(GOOD, node="n2"))))
     assert round(report(store).down_s) == down_s
+    assert len(report(store).failovers) == (not has_peer_seen_it_up)
+    assert round(report(store).recovery_max_s or down_s) == down_s
     within = build_report(store, START + 200, START + 300).summary
     assert within.uptime_percent == 100 * has_peer_seen_it_up
 

@@ -186,3 +186,22 @@ def test_first_start_of_a_group_is_no_downtime(
 ) -> None:
     observe(store, "n2", [(0, 1000)], outage(0, 10, cause))
     assert times(report(store)) == expected
+
+
+def test_outage_that_spans_two_periods_is_a_failover_of_the_first(store: Store) -> None:
+    observe(store, "n2", [(0, 1000)], outage(490, 520))
+    halves = [build_report(store, START + at, START + at + 500).groups[0] for at in (0, 500)]
+    assert [(len(each.failovers), each.down_s) for each in halves] == [(1, 10), (0, 20)]
+
+
+def test_size_limit_deletes_only_the_oldest_measurements(store: Store) -> None:
+    observe(store, "n2", [(0, 1000)], outage(100, 102))
+    values = {Series(Metric.LAG_BYTES, "crm", f"{n:0100}"): Sample(1, 1) for n in range(100)}
+    hours = range(START, START + 30 * 3600, 3600)
+    for hour in hours:
+        store.add_samples(hour, ["crm"], values)
+    store.limit_size(250_000)
+    kept = [point.time for point in store.points(0, hours.stop, 60).popitem()[1]]
+    assert 1 < len(kept) < len(hours) and kept == list(hours[-len(kept) :])
+    store.limit_size(0)
+    assert len(report(store).failovers) == 1

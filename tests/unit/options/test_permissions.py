@@ -72,3 +72,19 @@ def test_configuration_is_rejected_if_it_or_a_command_is_writable(
     script.chmod(0o755)
     file.chmod(0o666)
     assert read(file, files=True).config is None
+
+
+def test_missing_command_in_a_public_directory_gets_a_warning(script: Path, tmp_path: Path) -> None:
+    file = tmp_path / "hamgr.toml"
+    file.write_text(changed(("/usr/local/lib/crm/check", str(script))))
+    file.chmod(0o644)
+
+    def has_warning() -> bool:
+        return any(each.key.endswith("monitor.command") for each in read(file, files=True).warnings)
+
+    script.parent.chmod(0o1777)
+    assert not has_warning()
+    script.unlink()
+    assert has_warning()
+    script.parent.chmod(0o755)
+    assert not has_warning()

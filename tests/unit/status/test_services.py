@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from hamgr.agent.status import encode_for_peers
 from hamgr.model.heartbeat import REASON_MAX, GroupReport
 from hamgr.model.reasons import CUT_MARK, Code, truncate
+from hamgr.model.records import Leader, Recovery
 from hamgr.model.snapshot import ServiceView
 from hamgr.model.spec import ServiceSpec
 from hamgr.model.types import SECOND
@@ -74,3 +75,29 @@ def test_an_isolated_node_makes_no_claims_about_the_others():
     found = codes(cluster.from_agent(cluster.status(view), {}))
     assert found[0] is ProblemCode.ISOLATED
     assert {ProblemCode.GROUP_NOT_RUNNING, ProblemCode.NODE_OFFLINE}.isdisjoint(found)
+
+
+def test_isolated_former_leader_names_no_leader():
+    silent = tuple(cluster.peer(node, last_seen_ago=9 * SECOND) for node in ("n1", "n3"))
+    view = cluster.snapshot(zookeeper=False, leader=Leader(term=3, node="n2", incarnation=2))
+    connected, isolated = (
+        cluster.from_agent(cluster.status(each), {})
+        for each in (view, replace(view, peers=silent, lease="expired"))
+    )
+    assert (connected.leader, isolated.leader) == ("n2", None)
+    assert not any(node.is_leader for node in isolated.nodes)
+    code = ProblemCode.ZOOKEEPER_UNAVAILABLE
+    assert cluster.texts(isolated, code) != cluster.texts(connected, code)
+
+
+def test_recovery_shows_the_lost_nodes_as_down_and_zookeeper_as_unused():
+    recovery = Recovery(node="n2", by="root", since="2026-03-01T12:00:00Z", down=("n1", "n3"))
+    view = cluster.snapshot(
+        plan=replace(cluster.plan(), recovery=recovery),
+        members={"n2": cluster.member()},
+        voters=("n2",),
+        peers=(),
+    )
+    result = cluster.from_agent(cluster.status(view), {})
+    assert [node.state for node in result.nodes] == ["down", "online", "down"]
+    assert result.zookeeper_connected is False
