@@ -1,7 +1,6 @@
 """Sends requests to a VIP at a fixed rate, to measure an outage or to generate load.
 
-A request never waits for earlier ones, so that slow replies cannot hide an outage. The lab's
-`ProbeResult` evaluates the replies.
+A request never waits for earlier ones, so that slow replies cannot hide an outage.
 """
 
 import asyncio
@@ -16,8 +15,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from hamgr.adapters.net.icmp import Echo
-from hamgr.lab.probe import Acknowledged, ProbeResult
 from hamgr.model.drill import LoadResult
+from hamgr.model.outage import Acknowledged, ProbeResult
 from hamgr.model.types import MILLISECOND, SECOND, Instant
 
 RATE_MAX = 1000

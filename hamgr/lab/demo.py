@@ -7,10 +7,11 @@ from msgspec import Struct
 
 from hamgr.lab import netns, responder, vip_history
 from hamgr.lab.lab import Lab, Progress
-from hamgr.lab.probe import Probe, ProbeResult
+from hamgr.lab.probe import Probe
 from hamgr.lab.spec import GROUP, VIP, VIP6, LabError, LabSpec
 from hamgr.lab.timeline import Entries, Failover, analyze_failover, format_timeline
 from hamgr.lab.vip_history import AddressWatch
+from hamgr.model.outage import ProbeResult
 from hamgr.model.types import SECOND, Instant
 
 _SERVED_WITHIN_S = 10.0

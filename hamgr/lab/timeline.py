@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct, convert
 
-from hamgr.lab.probe import Gap
 from hamgr.lab.vip_history import Tenure
+from hamgr.model.outage import Gap
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.types import MILLISECOND, Duration, Instant
 

@@ -40,7 +40,6 @@ from hamgr.simulation.environment import AgentHost
 from hamgr.simulation.network import Datagram
 from hamgr.simulation.services import UPWARD
 from hamgr.simulation.session import SimulatedSession
-from hamgr.simulation.versions import NEWER, as_newer
 
 LATE: Duration = 5 * MILLISECOND
 """The delay of a tick above which the agent posts `LoopWasLate`."""
@@ -80,7 +79,7 @@ class SimulatedAgent:
         self.version = host.version
         self.disk_writer = DiskWriter(host.world.scheduler, rng, lambda: host.disk, self.in_process)
         self._config_follower = ConfigFollower(self, self._configure)
-        self._wire = host.world.wire if host.version < NEWER else host.newer_wire
+        self._wire = host.version.wire
         self._mailbox: list[tuple[Action, tuple[Any, ...]]] = []
         self._datagrams = 0
         self._timer = host.clock.timer(self._tick_due)
@@ -254,7 +253,7 @@ class SimulatedAgent:
         )
         now = host.clock.now()
         host.observer.on_incarnation(host.name)
-        self.engine = world.make_engine(
+        self.engine = world.options.make_engine(
             spec,
             host.name,
             self.incarnation,
@@ -263,7 +262,7 @@ class SimulatedAgent:
             known_revision=disk.facts[1],
             in_place=dict(disk.maintenance),
             config_digest=disk.document.digest if disk.document is not None else "",
-            version=str(self.version),
+            version=str(self.version.number),
             boot=host.boot_id,
             hardware_id=host.read_hardware_id(),
         )
@@ -340,14 +339,14 @@ class SimulatedAgent:
 
     def _send(self, effect: fx.SendHeartbeat) -> None:
         self.host.observer.on_heartbeat(self.host.name, effect.heartbeat)
-        encodes = self._world.encodes
+        encodes = self._world.options.encodes
         datagram = self._wire.encode(effect.heartbeat, effect.to) if encodes else effect.heartbeat
         self._world.network.send(self.host.machine, effect.to, datagram)
 
     def _write(self, effect: fx.Write) -> None:
         assert self._session is not None
         self.host.observer.on_write(self.host.name, effect)
-        self._session.write(as_newer(effect) if self.version >= NEWER else effect)
+        self._session.write(self.version.convert(effect))
 
     def _read(self, effect: fx.Read) -> None:
         assert self._session is not None

@@ -48,7 +48,7 @@ def run(echo: Callable[[str], None]) -> SimulatedResult:
     holder, successor = NODES[:2]
     scenarios = (
         ("Crash", [[InjectedEvent(kind="crash", node=holder)]]),
-        ("Switchover", [[InjectedEvent(kind="switchover", node=successor)]]),
+        ("Switchover", [[InjectedEvent(kind="switchover", group=GROUP, node=successor)]]),
         (
             "Crash without ZooKeeper",
             [[InjectedEvent(kind="zookeeper-down")], [InjectedEvent(kind="crash", node=holder)]],

@@ -1,15 +1,15 @@
 """The parts of the simulation that a host and its agent depend on.
 
-Hosts call back into the cluster and the invariant checks, which in turn inspect the hosts. The
-base class and the protocols in this module keep that dependency out of the import graph.
+Hosts call back into the cluster and its observer, which in turn inspect the hosts. The
+base classes and the protocol in this module keep that dependency out of the import graph.
 """
 
 import random
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
+from hamgr.engine.engine import Engine
 from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.effects import Effect, Log, RunDevice, Write
 from hamgr.model.events import Event
@@ -22,19 +22,42 @@ from hamgr.simulation.devices import FenceDevice
 from hamgr.simulation.disk import Disk
 from hamgr.simulation.kernel import Kernel
 from hamgr.simulation.network import Datagram, Network
-from hamgr.simulation.scenario import Scenario
 from hamgr.simulation.services import Services
-from hamgr.simulation.versions import KEY, NewerWire
 from hamgr.simulation.zookeeper import Ensemble, Server
 
 MakeEngine = Callable[..., Any]
 
-ENCODED = 4
-"""One seed in this many encodes its heartbeats, which adds about 10% to the run time."""
+KEY = b"the key of a simulated cluster.."
 
 
-class HostObserver(Protocol):
-    """Receives notice of everything that happens on a host, in order to check invariants."""
+class EnvironmentOptions(NamedTuple):
+    """The properties of a simulated cluster that its configuration does not determine."""
+
+    servers: tuple[NodeName, ...]
+    """The node of each ZooKeeper server, or "" for a dedicated machine."""
+    make_engine: MakeEngine = Engine
+    rings: int = 1
+    drift_ppm: int = 0
+    """The maximum deviation of each clock's rate from world time."""
+    encodes: bool = True
+    """Whether heartbeats are encoded, signed and decoded, instead of passed as objects."""
+
+
+class Version:
+    """The formats in which one version of hamgr sends heartbeats and writes records."""
+
+    number = 1
+
+    def __init__(self, wire: HeartbeatCodec) -> None:
+        self.wire = wire
+
+    def convert(self, write: Write) -> Write:
+        """Return a ZooKeeper transaction as this version would write it."""
+        return write
+
+
+class HostObserver:
+    """Receives notice of everything that happens on a host. By default, it does nothing."""
 
     def on_incarnation(self, node: NodeName) -> None:
         """Record that the node is about to create a new engine."""
@@ -72,57 +95,28 @@ class HostObserver(Protocol):
         """Check that fencing is still needed when its delay has passed and the power-off begins."""
 
 
-class Observer(HostObserver, Protocol):
-    """Checks all hosts of the cluster, and the effects of duplicates on them."""
-
-    def has_valid_lease(self, node: NodeName) -> bool:
-        """Return whether the node's original machine may have a lease."""
-
-    def on_claim_unanswered(self, node: NodeName) -> None:
-        """Check that a fault explains why a duplicate's claim has not been refused."""
-
-    def on_replaced(self, node: NodeName, is_live: bool) -> None:
-        """Check a duplicate's attempt to overwrite the node's member record, which may be live."""
-
-    def on_duplicate_start(self, node: NodeName, group: GroupName) -> None:
-        """Check that a group that starts on a duplicate of the node runs nowhere else."""
-
-
 class Environment(ABC):
     """State that all hosts share: virtual time, the network, ZooKeeper and the configuration."""
 
-    observer: Observer
+    observer: HostObserver
     """Set by the subclass before the first agent starts."""
 
-    def __init__(
-        self,
-        scenario: Scenario,
-        spec: ClusterSpec,
-        servers: tuple[NodeName, ...],
-        make_engine: MakeEngine,
-    ) -> None:
-        """Create the environment. `servers` has the node of each ZooKeeper server, or "" if it is
-        separate.
-        """
-        self.scenario = scenario
-        self.make_engine = make_engine
+    def __init__(self, spec: ClusterSpec, options: EnvironmentOptions) -> None:
+        self.options = options
         self.spec = spec
         """The configuration that was last written to ZooKeeper."""
         self.known_groups = {group.name: group for group in spec.groups}
         """The latest definition of every group, including groups that have been removed."""
         self.scheduler = Scheduler()
-        self.counts: Counter[str] = Counter()
-        """Occurrences of each fault kind and log reason, for the coverage report."""
         self.zookeeper_slowness: dict[NodeName, Duration] = {}
         """The maximum extra delay of messages between each node and ZooKeeper."""
         self.zookeeper_cuts: dict[tuple[NodeName, bool], int] = {}
         """The number of faults that cut each (node, direction); True is towards the servers."""
         self.wire = HeartbeatCodec(spec.name, [KEY])
-        upgrades = any(fault.kind == "upgrade" for fault in scenario.faults)
-        self.encodes = upgrades or scenario.small_datagrams or scenario.seed % ENCODED == 0
-        """Whether heartbeats are encoded, signed and decoded, instead of passed as objects."""
-        self.network = Network(self.scheduler, self.rng("network"), scenario.rings, self.deliver)
-        self.ensemble = Ensemble(self.scheduler, self.rng("zookeeper"), servers, self.can_reach)
+        self.network = Network(self.scheduler, self.rng("network"), options.rings, self.deliver)
+        self.ensemble = Ensemble(
+            self.scheduler, self.rng("zookeeper"), options.servers, self.can_reach
+        )
         self.fence_devices: dict[NodeName, FenceDevice] = {}
         """The fence device of every host, including hosts that are no longer configured."""
         self.stop_within: dict[GroupName, Duration] = {}
@@ -137,17 +131,14 @@ class Environment(ABC):
         """Return the names of all current and removed groups."""
         return tuple(self.known_groups)
 
-    def rng(self, stream: str) -> random.Random:
-        """Return a random generator that depends only on the scenario's seed and `stream`.
-
-        Renaming a stream changes the course of every run, including the saved regressions.
-        """
-        return random.Random(f"{self.scenario.seed}/{stream}")
-
     def is_zookeeper_cut(self, node: NodeName, server: Server, to_server: bool) -> bool:
         """Return whether a fault blocks the node's ZooKeeper traffic in the given direction."""
         del server
         return (node, to_server) in self.zookeeper_cuts
+
+    @abstractmethod
+    def rng(self, stream: str) -> random.Random:
+        """Return the random generator with the given name."""
 
     @abstractmethod
     def can_reach(self, sender: NodeName, receiver: NodeName) -> bool:
@@ -188,8 +179,7 @@ class AgentHost(Protocol):
     services: Services
     deadman: SimulatedDeadman | None
     installed: ClusterSpec
-    version: int
-    newer_wire: NewerWire
+    version: Version
 
     def read_hardware_id(self) -> HardwareId:
         """Return the hardware ID as the agent finds it in this boot."""

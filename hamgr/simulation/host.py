@@ -24,11 +24,10 @@ from hamgr.simulation.clock import Action, Clock
 from hamgr.simulation.deadman import SimulatedDeadman
 from hamgr.simulation.devices import FenceDevice
 from hamgr.simulation.disk import Disk
-from hamgr.simulation.environment import Environment, HostObserver
+from hamgr.simulation.environment import Environment, HostObserver, Version
 from hamgr.simulation.kernel import Kernel
 from hamgr.simulation.network import Datagram
 from hamgr.simulation.services import Services
-from hamgr.simulation.versions import CURRENT, KEY, NewerWire
 from hamgr.simulation.zookeeper import Server
 
 RING_BUFFER = 64
@@ -63,9 +62,8 @@ class Host:
         self.installed = world.spec
         """The local configuration file, used until the agent has stored an applied configuration.
         """
-        self.version = CURRENT
+        self.version = Version(world.wire)
         """The installed hamgr version, used by the next agent that starts."""
-        self.newer_wire = NewerWire(world.spec.name, [KEY])
         self.power_off_pending = False
         """Whether the fence device has reported the host as off while it is still running."""
         self.resumed_at: Instant = -1
@@ -75,7 +73,7 @@ class Host:
         rng = world.rng(f"host/{name}")
         self.rng = rng
         self.device = FenceDevice(world.scheduler, self, world.rng(f"device/{name}"))
-        drift = world.scenario.drift_ppm
+        drift = world.options.drift_ppm
         self.clock = Clock(
             world.scheduler,
             int((1 + 100 * rng.random()) * SECOND),
@@ -190,6 +188,11 @@ class Host:
                 group=group, service=service, found=ObservedState.STOPPED, reason="it ended"
             )
             self.agent.in_process(self.agent.post, event)
+
+    def crash_service(self, group: GroupName, service: ServiceName) -> None:
+        """Make a service exit. Without a monitor, the driver reports the exit."""
+        self.services.die(group, service)
+        self.report_exit(group, service)
 
     def kill_agent(self) -> None:
         """Kill the agent, as SIGKILL does."""

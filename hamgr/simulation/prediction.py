@@ -15,15 +15,14 @@ from hamgr.model.types import (
     Maintenance,
     NodeName,
 )
-from hamgr.simulation.faults import crash_service
-from hamgr.simulation.invariants import InvariantViolated
+from hamgr.simulation.disk import Disk
 from hamgr.simulation.prediction_world import (
     ASSUMED_ACTION_DURATION,
     PredictedStep,
     PredictionWorld,
     action_durations,
 )
-from hamgr.simulation.staging import build_world, inject, snapshots
+from hamgr.simulation.staging import build_world, snapshots
 from hamgr.status.initial_state import InitialState
 
 QUIET: Duration = 8 * SECOND
@@ -32,16 +31,16 @@ STAGE_MAX: Duration = 180 * SECOND
 TICK: Duration = 1 * MILLISECOND
 
 EVENTS = {
-    "crash": ("crash", "{node} loses power"),
-    "isolate": ("isolate", "{node} is isolated from all nodes and clients"),
-    "stop": ("stop_agent", "the agent on {node} shuts down cleanly"),
-    "standby": ("standby", "an operator puts {node} into standby"),
-    "switchover": ("switchover", "an operator requests a switchover to {node}"),
-    "kill-agent": ("", "the agent on {node} is killed and does not return"),
-    "kill-service": ("", "the processes of {service} on {node} are killed"),
-    "zookeeper-down": ("zk_down", "all ZooKeeper servers stop"),
+    "crash": "{node} loses power",
+    "isolate": "{node} is isolated from all nodes and clients",
+    "stop": "the agent on {node} shuts down cleanly",
+    "standby": "an operator puts {node} into standby",
+    "switchover": "an operator requests a switchover to {node}",
+    "kill-agent": "the agent on {node} is killed and does not return",
+    "kill-service": "the processes of {service} on {node} are killed",
+    "zookeeper-down": "all ZooKeeper servers stop",
 }
-"""For each kind of event, its name in `faults.KINDS` (if it has one) and its description."""
+"""The description of each kind of event."""
 
 
 class InjectedEvent(Struct, frozen=True, kw_only=True):
@@ -50,13 +49,13 @@ class InjectedEvent(Struct, frozen=True, kw_only=True):
     kind: str
     node: NodeName = ""
     group: GroupName = ""
-    """For `kill-service`, and optionally for `switchover`."""
+    """For `kill-service` and `switchover`."""
     service: str = ""
 
     @property
     def text(self) -> str:
         """The description shown to the operator."""
-        return EVENTS[self.kind][1].format(node=self.node or "the successor", service=self.service)
+        return EVENTS[self.kind].format(node=self.node or "the successor", service=self.service)
 
 
 class GroupResult(Struct, frozen=True, kw_only=True):
@@ -103,7 +102,7 @@ class Prediction(Struct, frozen=True, kw_only=True):
     groups: tuple[GroupResult, ...]
     assumptions: tuple[str, ...]
     error: str = ""
-    """The invariant violation that aborted the simulation, if any. It indicates a bug in hamgr."""
+    """The failed assertion that aborted the simulation, if any. It indicates a bug in hamgr."""
 
     @property
     def outcome(self) -> str:
@@ -122,7 +121,7 @@ def predict(state: InitialState, stages: Sequence[Sequence[InjectedEvent]]) -> P
     """
     try:
         world, differences = build_world(state)
-    except (InvariantViolated, AssertionError) as cause:
+    except AssertionError as cause:
         return Prediction(
             differences=(),
             stages=(),
@@ -135,7 +134,7 @@ def predict(state: InitialState, stages: Sequence[Sequence[InjectedEvent]]) -> P
     try:
         for events in stages:
             played.append(_run_stage(world, events))
-    except (InvariantViolated, AssertionError) as cause:
+    except AssertionError as cause:
         error = str(cause) or type(cause).__name__
     groups = tuple(
         _group_result(world, group, before[group.name], downtime) for group in world.spec.groups
@@ -156,7 +155,7 @@ class _Downtime:
         self._world, self._first, self._since = world, len(world.steps), world.now
 
     def total(self, group: GroupName) -> Duration:
-        total, since = 0, None if self._world.checker.served.get(group) else self._world.now
+        total, since = 0, None if self._world.tracker.served.get(group) else self._world.now
         for step in self._world.steps[self._first :]:
             if step.group == group and step.kind == "down":
                 since = step.at
@@ -200,10 +199,10 @@ def _wait_for_mid_interval(world: PredictionWorld, events: Sequence[InjectedEven
 
     A failure at that moment gives the average detection time.
     """
-    node = next((event.node for event in events if event.node in world.checker.last_sent), "")
+    node = next((event.node for event in events if event.node in world.tracker.last_sent), "")
     interval = world.spec.timing.interval
     for _ in range(2 * interval // TICK if node else 0):
-        since = world.now - world.checker.last_sent[node]
+        since = world.now - world.tracker.last_sent[node]
         if interval // 2 <= since < interval // 2 + 2 * TICK:
             return
         world.scheduler.run_until(world.now + TICK)
@@ -225,25 +224,28 @@ def _inject_event(world: PredictionWorld, event: InjectedEvent) -> None:
         return
     if event.kind in ("crash", "isolate"):
         _assume_zookeeper_leader(world, event.node)
-    if event.kind == "isolate":
-        world.isolated.append(event.node)
     _apply(world, event)
-    if event.kind == "isolate":
-        for group in world.spec.groups:
-            world.checker.update(group.name)
 
 
 def _apply(world: PredictionWorld, event: InjectedEvent) -> None:
-    group = world.spec.group(event.group)
-    if event.kind == "kill-agent":
-        world.hosts[event.node].kill_agent()
-    elif event.kind == "kill-service" and group is not None:
-        service = next(service for service in group.services if service.name == event.service)
-        crash_service(world.injector, event.node, group.name, service)
-    elif event.kind == "switchover" and group is not None:
-        world.injector.submit(Request(id="", kind=event.kind, group=group.name, node=event.node))
-    else:
-        inject(world, EVENTS[event.kind][0], event.node)
+    match event.kind:
+        case "crash":
+            world.hosts[event.node].crash()
+            world.hosts[event.node].disk = Disk()
+        case "isolate":
+            world.isolate(event.node)
+        case "stop":
+            if (agent := world.hosts[event.node].agent) is not None:
+                agent.stop()
+        case "kill-agent":
+            world.hosts[event.node].kill_agent()
+        case "kill-service":
+            world.hosts[event.node].crash_service(event.group, event.service)
+        case "standby" | "switchover":
+            group = event.group if event.kind == "switchover" else ""
+            world.operator.submit(Request(id="", kind=event.kind, group=group, node=event.node))
+        case "zookeeper-down":
+            world.stop_zookeeper()
 
 
 def _assume_zookeeper_leader(world: PredictionWorld, node: NodeName) -> None:
@@ -264,8 +266,8 @@ def _settle(world: PredictionWorld, began: Instant, quiet: Duration) -> None:
 
 def _served_by(world: PredictionWorld, group: GroupSpec) -> str:
     if group.clone:
-        return " and ".join(world.checker.serving_nodes(group.name))
-    return world.checker.served.get(group.name, "")
+        return " and ".join(world.tracker.serving_nodes(group.name))
+    return world.tracker.served.get(group.name, "")
 
 
 def _group_result(

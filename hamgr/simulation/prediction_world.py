@@ -16,9 +16,9 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, NodeName
-from hamgr.simulation.invariants import InvariantChecker
-from hamgr.simulation.scenario import Scenario
-from hamgr.simulation.world import World
+from hamgr.simulation.cluster import SimulatedCluster
+from hamgr.simulation.environment import EnvironmentOptions, HostObserver
+from hamgr.simulation.operator_client import OperatorClient
 from hamgr.simulation.zookeeper import Server
 from hamgr.status.initial_state import InitialState
 
@@ -71,12 +71,11 @@ class PredictedStep(Struct, frozen=True, kw_only=True):
     """Steps from different nodes can be merged if this key is equal."""
 
 
-class DowntimeTracker(InvariantChecker):
-    """Checks invariants and also tracks which node serves each group to clients."""
+class DowntimeTracker(HostObserver):
+    """Tracks which node serves each group to clients."""
 
     def __init__(self, world: "PredictionWorld") -> None:
-        super().__init__(world)
-        self.prediction_world = world
+        self.world = world
         self.served: dict[GroupName, NodeName] = {}
         """The node that serves each group. A group that is down is missing or maps to ""."""
         self.down_since: dict[GroupName, Instant] = {}
@@ -84,18 +83,18 @@ class DowntimeTracker(InvariantChecker):
 
     def on_heartbeat(self, node: NodeName, heartbeat: Heartbeat) -> None:
         """Record the time of the node's last periodic heartbeat."""
-        super().on_heartbeat(node, heartbeat)
         if not heartbeat.is_reply:
             self.last_sent[node] = self.world.now
 
     def on_group_change(self, node: NodeName, group: GroupName) -> None:
-        """Update the serving node of the group."""
-        super().on_group_change(node, group)
+        """Update the serving node of the group. Raises AssertionError if two nodes run it."""
+        hosts = self.world.hosts.values()
+        active = [host.name for host in hosts if host.active(group) and not host.unguarded]
+        assert len(active) < 2, f"{', '.join(active)} are active for {group}"
         self.update(group)
 
     def on_host_change(self, node: NodeName) -> None:
         """Update the serving node of every group."""
-        super().on_host_change(node)
         for spec in self.world.spec.groups:
             self.update(spec.name)
 
@@ -104,9 +103,7 @@ class DowntimeTracker(InvariantChecker):
         return [
             host.name
             for host in self.world.hosts.values()
-            if host.powered
-            and host.name not in self.prediction_world.isolated
-            and host.serving(group)
+            if host.powered and host.name not in self.world.isolated and host.serving(group)
         ]
 
     def update(self, group: GroupName) -> None:
@@ -119,7 +116,7 @@ class DowntimeTracker(InvariantChecker):
         self.served[group] = serving
         if not serving:
             self.down_since[group] = now
-            self.prediction_world.add_step(
+            self.world.add_step(
                 PredictedStep(
                     at=now,
                     group=group,
@@ -130,46 +127,45 @@ class DowntimeTracker(InvariantChecker):
             return
         downtime = now - self.down_since.pop(group, now)
         after = f", after {downtime / SECOND:.2f} s" if downtime else ""
-        self.prediction_world.add_step(
+        self.world.add_step(
             PredictedStep(
                 at=now, group=group, kind="served", text=f"{group} is served by {serving}{after}"
             )
         )
 
 
-class PredictionWorld(World):
+class PredictionWorld(SimulatedCluster):
     """A simulated cluster that predicts the behavior of a real cluster from its current state."""
-
-    checker: DowntimeTracker
 
     def __init__(self, state: InitialState) -> None:
         self.state = state
         self.isolated: list[NodeName] = []
         """Nodes that can reach neither other nodes nor clients."""
         self.steps: list[PredictedStep] = []
-        super().__init__(Scenario(seed=0, name="prediction"))
+        super().__init__(_configuration(state), EnvironmentOptions(state.servers))
+        self.observer = self.tracker = DowntimeTracker(self)
+        self.operator = OperatorClient(self)
+        self.configure(self.spec)
         for host in self.hosts.values():
             host.services.takes = action_durations(state)
 
-    def configuration(self) -> ClusterSpec:
-        """Return the real cluster's configuration, with the timing settings that are currently in
-        force.
+    def isolate(self, node: NodeName) -> None:
+        """Cut a node off from its peers, their ZooKeeper servers and all clients."""
+        self.isolated.append(node)
+        for peer in self.hosts:
+            if peer != node:
+                self.network.cut(peer, node, None)
+                self.network.cut(node, peer, None)
+        self.ensemble.update_quorum()
+        self.tracker.on_host_change(node)
 
-        A database's own election cannot be predicted, so it is assumed to elect the successor.
-        """
-        groups = tuple(
-            replace(g, services=tuple(replace(each, self_electing=False) for each in g.services))
-            for g in self.state.spec.groups
-        )
-        return replace(self.state.spec, groups=groups, timing=self.state.plan.times)
+    def stop_zookeeper(self) -> None:
+        """Stop all ZooKeeper servers."""
+        for server in self.ensemble.servers:
+            self.ensemble.set_up(server, False)
 
-    def servers(self) -> tuple[NodeName, ...]:
-        """Return the node of each ZooKeeper server, or "" for a dedicated machine."""
-        return self.state.servers
-
-    def make_checker(self) -> InvariantChecker:
-        """Return a checker that also records downtime."""
-        return DowntimeTracker(self)
+    def note(self, node: NodeName, text: str) -> None:
+        """Ignore the simulator's own events, which an operator would not see."""
 
     def rng(self, stream: str) -> random.Random:
         """Return a generator that always draws the median."""
@@ -179,7 +175,7 @@ class PredictionWorld(World):
         """Return whether a fault blocks the node's ZooKeeper traffic. A local server is always
         reachable.
         """
-        return server.host != node and super().is_zookeeper_cut(node, server, to_server)
+        return server.host != node and node in self.isolated
 
     def report(self, node: NodeName, effect: Log) -> None:
         """Add a log message from the node's engine to the predicted timeline."""
@@ -223,6 +219,19 @@ class PredictionWorld(World):
                 self.steps[index] = replace(other, nodes=(*other.nodes, *step.nodes))
                 return
         self.steps.append(step)
+
+
+def _configuration(state: InitialState) -> ClusterSpec:
+    """Return the real cluster's configuration, with the timing settings that are currently in
+    force.
+
+    A database's own election cannot be predicted, so it is assumed to elect the successor.
+    """
+    groups = tuple(
+        replace(g, services=tuple(replace(each, self_electing=False) for each in g.services))
+        for g in state.spec.groups
+    )
+    return replace(state.spec, groups=groups, timing=state.plan.times)
 
 
 def action_durations(state: InitialState) -> dict[tuple[GroupName, str, str], Duration]:

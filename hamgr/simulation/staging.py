@@ -41,9 +41,7 @@ from hamgr.model.types import (
     Outcome,
     RequestKind,
 )
-from hamgr.simulation.faults import KINDS
 from hamgr.simulation.prediction_world import PredictionWorld
-from hamgr.simulation.scenario import Fault
 from hamgr.status.initial_state import InitialState
 
 JOINING_MAX: Duration = 15 * SECOND
@@ -73,19 +71,13 @@ def build_world(state: InitialState) -> tuple[PredictionWorld, tuple[str, ...]]:
     _write_plan(world)
     wait(world, lambda: _all_served(world), SETTLING_MAX)
     _enter_maintenance(world)
-    inject(world, "" if state.zookeeper else "zk_down")
+    if not state.zookeeper:
+        world.stop_zookeeper()
     for name in _joining(state):
         if name not in state.up:
             world.hosts[name].crash()
-            world.injector.crashed.append(name)
     world.scheduler.run_until(world.now + 3 * state.plan.times.lease_ttl)
     return world, tuple(_differences(world))
-
-
-def inject(world: PredictionWorld, kind: str, node: NodeName = "") -> None:
-    """Inject a fault from `faults.KINDS` immediately. An empty kind does nothing."""
-    if kind:
-        KINDS[kind](world.injector, Fault(at=world.now, kind=kind, amount=1.0), node, "")
 
 
 def snapshots(world: PredictionWorld) -> dict[NodeName, Snapshot]:
@@ -243,7 +235,7 @@ def _write_plan(world: PredictionWorld) -> None:
 
 def _all_served(world: PredictionWorld) -> bool:
     return all(
-        world.checker.served.get(group.name)
+        world.tracker.served.get(group.name)
         for group in world.spec.groups
         if _holder(world.state.plan, group.name) in _joining(world.state)
     )
@@ -262,7 +254,7 @@ def _enter_maintenance(world: PredictionWorld) -> None:
         if group.maintenance in (Maintenance.ON, Maintenance.ENTERING)
     ]
     for name in wanted:
-        world.injector.submit(Request(id="", kind=RequestKind.MAINTENANCE_ON, group=name))
+        world.operator.submit(Request(id="", kind=RequestKind.MAINTENANCE_ON, group=name))
     wait(
         world,
         lambda: all(_maintenance(world, name) is Maintenance.ON for name in wanted),
@@ -302,7 +294,7 @@ def _group_differences(
     world: PredictionWorld, spec: GroupSpec, live: GroupPlan, here: GroupPlan
 ) -> Iterator[str]:
     name, nodes = spec.name, world.state.active.get(spec.name, ())
-    active, served = " and ".join(nodes), world.checker.served.get(name, "")
+    active, served = " and ".join(nodes), world.tracker.served.get(name, "")
     if not (served in nodes if spec.clone and nodes else active == served):
         yield _difference(f"the active node of {name}", active, served)
     for role, real, simulated in (

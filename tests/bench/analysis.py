@@ -3,10 +3,10 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from hamgr.lab.probe import Gap, ProbeResult
 from hamgr.lab.spec import VIP
 from hamgr.lab.timeline import Failover, analyze_failover, arrival, format_timeline
 from hamgr.lab.vip_history import Tenure
+from hamgr.model.outage import Gap, ProbeResult
 from hamgr.model.types import MILLISECOND, Instant
 from tests.bench.metrics import (
     Run,

@@ -24,9 +24,9 @@ from msgspec.structs import replace
 
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import RESPONDER, ZOOKEEPER
-from hamgr.lab.probe import SHORTEST_GAP, Acknowledged
 from hamgr.lab.spec import VIP, VIP6
 from hamgr.lab.vip_history import AddressWatch, Tenure
+from hamgr.model.outage import SHORTEST_GAP, Acknowledged
 from hamgr.model.types import MILLISECOND, NEVER, SECOND, Instant
 from tests.bench import keepalived, loads
 from tests.bench.cpu_load import CpuTimes

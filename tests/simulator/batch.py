@@ -10,12 +10,12 @@ from contextlib import ExitStack
 from msgspec import Struct, field, structs
 
 from hamgr.model.types import MILLISECOND, SECOND, Duration
-from hamgr.simulation.invariants import RunResult
-from hamgr.simulation.scenario import Scenario
-from hamgr.simulation.world import World
+from tests.simulator.checks.invariants import RunResult
 from tests.simulator.coverage import count_rules
 from tests.simulator.generators import scenario_for
+from tests.simulator.scenario import Scenario
 from tests.simulator.trace import command
+from tests.simulator.world import World
 
 Output = Callable[[str], None]
 

@@ -55,9 +55,7 @@ LIBRARIES = {
         "simulation.disk",
         "simulation.host",
         "simulation.kernel",
-        "simulation.lease_model",
         "simulation.network",
-        "simulation.safety",
         "simulation.services",
         "simulation.session",
         "simulation.zookeeper",
@@ -68,8 +66,8 @@ SEEDS = 4
 FINGERPRINT_SCRIPT = f"""
 import hashlib
 from hamgr.engine import engine
-from hamgr.simulation.growth import collection_sizes
-from hamgr.simulation.world import World
+from tests.simulator.checks.growth import collection_sizes
+from tests.simulator.world import World
 from tests.simulator.batch import Options, scenario_of
 for seed in range({SEEDS}):
     world = World(scenario_of(seed, Options(seconds=8)), record=True)

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from hamgr.model.reasons import LOG_CODES
-from hamgr.simulation.faults import KINDS
+from tests.simulator.faults import KINDS
 from tests.simulator.incidents import INCIDENTS
 from tests.simulator.sources import DECISION_PACKAGES, source_files
 

@@ -8,8 +8,8 @@ random variations in timing.
 import random
 
 from hamgr.model.types import MILLISECOND, SECOND, Duration
-from hamgr.simulation.scenario import Fault, Scenario
 from tests.simulator.incidents import INCIDENTS, Incident, faults_of
+from tests.simulator.scenario import Fault, Scenario
 
 TARGETS = ("holder", "successor", "leader", "voter", "random")
 NEEDS_PEER = ("cut", "cut_both")

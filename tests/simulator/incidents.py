@@ -8,7 +8,7 @@ import random
 from typing import NamedTuple
 
 from hamgr.model.types import MILLISECOND, Instant
-from hamgr.simulation.scenario import Fault
+from tests.simulator.scenario import Fault
 
 
 class Step(NamedTuple):

@@ -8,8 +8,6 @@ from collections.abc import Sequence
 
 import msgspec
 
-from hamgr.simulation.scenario import Scenario
-from hamgr.simulation.world import World
 from tests.simulator.batch import (
     Options,
     Progress,
@@ -20,9 +18,11 @@ from tests.simulator.batch import (
 )
 from tests.simulator.coverage import table
 from tests.simulator.incidents import INCIDENTS
+from tests.simulator.scenario import Scenario
 from tests.simulator.shrink import describe, shrink
 from tests.simulator.soak import soak
 from tests.simulator.trace import format_timeline
+from tests.simulator.world import World
 
 DAY_S = 86_400
 SEEDS_A_DAY = 10_000

@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import NamedTuple
 
-from hamgr.simulation.invariants import RunResult
-from hamgr.simulation.world import World
 from tests.simulator import mutants_lease, mutants_plan, mutants_service, mutants_stop
+from tests.simulator.checks.invariants import RunResult
 from tests.simulator.generators import scenario_for
+from tests.simulator.world import World
 
 SAFETY_VIOLATIONS = ("two active", "lease", "epoch twice", "epoch order", "fence", "false release")
 

@@ -21,7 +21,7 @@ from hamgr.model.records import GroupPlan, Voters
 from hamgr.model.spec import GroupSpec
 from hamgr.model.timing import Timing, timing_for_interval
 from hamgr.model.types import Instant, LeaseState, RequestState
-from hamgr.simulation import scenario as scenarios
+from tests.simulator import scenario as scenarios
 from tests.simulator.mutants_lease import evicts_on_own_suspicion, patch_attribute
 
 

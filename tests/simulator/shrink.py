@@ -5,7 +5,7 @@ from collections.abc import Callable
 import msgspec
 
 from hamgr.model.types import SECOND
-from hamgr.simulation.scenario import Fault, Scenario
+from tests.simulator.scenario import Fault, Scenario
 
 Fails = Callable[[Scenario], bool]
 RUNS_MAX = 120

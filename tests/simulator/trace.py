@@ -9,8 +9,8 @@ A node's column shows its remaining lease, its reachable peers and its active gr
 
 from hamgr.engine.inspect import snapshot
 from hamgr.model.types import MILLISECOND, SECOND, Instant, NodeName
-from hamgr.simulation.scenario import Scenario, cluster_spec
-from hamgr.simulation.world import TimelineEntry, World
+from tests.simulator.scenario import Scenario, cluster_spec
+from tests.simulator.world import TimelineEntry, World
 
 DEFAULT_LINES = 60
 

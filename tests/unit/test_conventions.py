@@ -10,6 +10,9 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "hamgr"
 SIMULATION = PACKAGE / "simulation"
+SIMULATOR = ROOT / "tests/simulator"
+TIMED_TOOLS = frozenset({"batch", "compiled", "main", "soak"})
+"""The simulator's modules that measure how long its runs take."""
 
 RULES = frozenset(range(1, 37))
 
@@ -219,7 +222,15 @@ def pure_modules() -> list[Path]:
     ]
 
 
-@pytest.mark.parametrize("path", [*pure_modules(), *modules(SIMULATION)], ids=short)
+@pytest.mark.parametrize(
+    "path",
+    [
+        *pure_modules(),
+        *modules(SIMULATION),
+        *(path for path in modules(SIMULATOR) if path.stem not in TIMED_TOOLS),
+    ],
+    ids=short,
+)
 def test_engine_and_simulator_use_no_clock_or_global_randomness(path: Path) -> None:
     assert clock_uses(parse(path)) == []
 

@@ -9,10 +9,11 @@ from typing import Any, NamedTuple
 
 from hamgr.lab import vip_history
 from hamgr.lab.lab import Lab
-from hamgr.lab.probe import Probe, ProbeResult
+from hamgr.lab.probe import Probe
 from hamgr.lab.spec import GROUP, LabSpec
 from hamgr.lab.timeline import AgentLog, agent_logs
 from hamgr.lab.vip_history import AddressWatch, Tenure
+from hamgr.model.outage import ProbeResult
 from hamgr.model.reasons import Code
 from hamgr.model.types import NEVER, Instant
 from tests.integration.lab.leftovers import leftovers

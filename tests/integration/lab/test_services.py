@@ -17,8 +17,8 @@ from hamgr.client.agent import explain
 from hamgr.lab import responder
 from hamgr.lab.hook import FAIL, HANG
 from hamgr.lab.lab import Lab
-from hamgr.lab.probe import Acknowledged, ProbeResult
 from hamgr.lab.spec import CLIENT, VIP
+from hamgr.model.outage import Acknowledged, ProbeResult
 from hamgr.model.types import NEVER, SECOND, Instant
 from tests.integration.lab.harness import (
     Harness,

@@ -24,14 +24,14 @@ from hamgr.replication.actions import Result
 from hamgr.replication.member import Goal, Member
 from hamgr.replication.model import Mode, Policy
 from hamgr.simulation.host import Host
-from hamgr.simulation.invariants import InvariantChecker
-from hamgr.simulation.scenario import Scenario, cluster_spec
 from hamgr.simulation.services import Answer, Services
-from hamgr.simulation.world import World
+from tests.simulator.checks.invariants import InvariantChecker
 from tests.simulator.database.server import Violation
 from tests.simulator.database.site import TICK, Site
 from tests.simulator.generators import scenario_for
 from tests.simulator.mutants import SAFETY_VIOLATIONS
+from tests.simulator.scenario import Scenario, cluster_spec
+from tests.simulator.world import World
 
 GROUP, SERVICE = "g1", "db"
 RECOVERY: Duration = 120 * SECOND

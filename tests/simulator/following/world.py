@@ -15,10 +15,10 @@ from hamgr.model.events import ServiceScored
 from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, NodeName, Role
 from hamgr.simulation.host import Host
-from hamgr.simulation.invariants import InvariantChecker, RunResult
-from hamgr.simulation.scenario import Fault, Scenario, cluster_spec
 from hamgr.simulation.services import Services
-from hamgr.simulation.world import World
+from tests.simulator.checks.invariants import InvariantChecker, RunResult
+from tests.simulator.scenario import Fault, Scenario, cluster_spec
+from tests.simulator.world import World
 
 GROUP, SERVICE = KEY = "g1", "pg"
 TICK: Duration = 20 * MILLISECOND

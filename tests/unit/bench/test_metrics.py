@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from msgspec import to_builtins
 
-from hamgr.lab.probe import Acknowledged, ProbeResult
 from hamgr.lab.spec import VIP, VIP6
 from hamgr.lab.vip_history import Tenure
+from hamgr.model.outage import Acknowledged, ProbeResult
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER
 from tests.bench import batches, idle

@@ -1,6 +1,6 @@
 """Test that CPU stalls are excluded from the measured outage."""
 
-from hamgr.lab.probe import Acknowledged
+from hamgr.model.outage import Acknowledged
 from hamgr.model.types import MILLISECOND
 from tests.bench.metrics import RunTimes, down_ms, outage_ms, reply_gaps, still_ms
 from tests.bench.stalls import Stall, merged, stall_time

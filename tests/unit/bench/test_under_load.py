@@ -2,8 +2,8 @@
 
 import pytest
 
-from hamgr.lab.probe import Acknowledged
 from hamgr.lab.vip_history import Tenure
+from hamgr.model.outage import Acknowledged
 from hamgr.model.types import MILLISECOND, NEVER
 from tests.bench.metrics import down_ms
 from tests.bench.stalls import Stall

@@ -14,9 +14,9 @@ from hamgr.lab import demo, probe, probe_client, readiness, vip_history, vip_wat
 from hamgr.lab.cleanup import abandoned
 from hamgr.lab.lab import Lab
 from hamgr.lab.network import HEARTBEATS, ruleset
-from hamgr.lab.probe import Acknowledged, Gap, ProbeResult
 from hamgr.lab.spec import GROUP, Faults, LabError, LabSpec, LabState, OwnerProcess, load, save
 from hamgr.lab.timeline import analyze_failover, format_timeline
+from hamgr.model.outage import Acknowledged, Gap, ProbeResult
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER
 

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from hamgr.model.types import SECOND
 from hamgr.replication.flush import FlushMonitor
 from hamgr.replication.model import Mode, Policy
-from hamgr.simulation.scenario import Fault, Scenario
 from tests.simulator.database.adversary import Adversary
 from tests.simulator.database.world import DatabaseWorld
+from tests.simulator.scenario import Fault, Scenario
 from tests.unit.replication.test_protocol import THREE, WITNESSED, commits_during, member, started
 
 

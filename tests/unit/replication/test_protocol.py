@@ -25,13 +25,13 @@ from hamgr.replication.model import (
 )
 from hamgr.replication.promotion import LOSS_WAIT
 from hamgr.replication.summary import Summary, summarize
-from hamgr.simulation.scenario import Fault, Scenario
 from tests.simulator.database import server
 from tests.simulator.database.adversary import SHAPES, Adversary
 from tests.simulator.database.mutants import MUTANTS, UNSAFE
 from tests.simulator.database.server import Violation
 from tests.simulator.database.site import Snapshot
 from tests.simulator.database.world import DatabaseWorld, database_scenario
+from tests.simulator.scenario import Fault, Scenario
 
 THREE, WITNESSED, _, REMOTE, _ = SHAPES
 

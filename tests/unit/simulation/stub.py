@@ -5,8 +5,8 @@ from typing import Any
 from hamgr.model.effects import AddAddresses, ArmDeadman, Effect, RunService, SetDeadline
 from hamgr.model.events import Event
 from hamgr.model.types import NEVER, SECOND, Instant, ProbeMode, ServiceAction
-from hamgr.simulation.scenario import Scenario
-from hamgr.simulation.world import World
+from tests.simulator.scenario import Scenario
+from tests.simulator.world import World
 
 
 class StubEngine:

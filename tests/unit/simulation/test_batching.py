@@ -7,9 +7,9 @@ import pytest
 
 from hamgr.engine import engine
 from hamgr.model.types import MILLISECOND
-from hamgr.simulation.world import World
 from tests.simulator.generators import scenario_for
 from tests.simulator.mutants import SAFETY_VIOLATIONS
+from tests.simulator.world import World
 
 _QUICK, _ALL = 4, 100
 

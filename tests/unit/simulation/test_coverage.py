@@ -8,12 +8,12 @@ import pytest
 from hamgr.engine import view
 from hamgr.engine.leader import planner
 from hamgr.model.types import SECOND
-from hamgr.simulation.growth import collection_sizes
-from hamgr.simulation.scenario import Fault, Scenario
-from hamgr.simulation.world import World
+from tests.simulator.checks.growth import collection_sizes
 from tests.simulator.compiled import LIBRARIES
 from tests.simulator.coverage import RULES, cited_rules, count_rules, rule_functions, table
+from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.sources import source_files
+from tests.simulator.world import World
 
 CRASH = Scenario(
     seed=2, fault_period=5 * SECOND, faults=(Fault(at=5 * SECOND, kind="crash", target="holder"),)

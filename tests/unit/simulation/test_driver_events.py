@@ -3,8 +3,8 @@
 import pytest
 
 from hamgr.model.types import SECOND
-from hamgr.simulation.scenario import Fault, Scenario
-from hamgr.simulation.world import World
+from tests.simulator.scenario import Fault, Scenario
+from tests.simulator.world import World
 
 
 def run(*faults: Fault) -> tuple[World, str]:

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from hamgr.model.records import REQUESTS
 from hamgr.model.types import MILLISECOND, SECOND, RequestState
-from hamgr.simulation.scenario import Fault
 from tests.simulator.following import mutants
 from tests.simulator.following.world import (
     GROUP,
@@ -16,6 +15,7 @@ from tests.simulator.following.world import (
     following_scenario,
     scripted,
 )
+from tests.simulator.scenario import Fault
 
 
 def quiet_world(

@@ -9,12 +9,12 @@ from hamgr.engine.engine import Engine
 from hamgr.model.effects import Effect
 from hamgr.model.events import Event
 from hamgr.model.types import SECOND, Instant
-from hamgr.simulation.scenario import Fault, Scenario
-from hamgr.simulation.world import World
 from tests.simulator.generators import scenario_for
 from tests.simulator.mutants import MUTANTS, run_mutant
+from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.shrink import shrink
 from tests.simulator.trace import format_timeline
+from tests.simulator.world import World
 
 QUICK = (
     "eviction-threshold-too-low",

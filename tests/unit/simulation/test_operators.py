@@ -1,8 +1,8 @@
 """Tests that simulated operator actions, fence devices and upgrades take effect."""
 
 from hamgr.model.types import SECOND
-from hamgr.simulation.scenario import Fault, Scenario
-from hamgr.simulation.world import World
+from tests.simulator.scenario import Fault, Scenario
+from tests.simulator.world import World
 
 
 def run_until(
@@ -82,9 +82,9 @@ def test_mixed_versions_preserve_unknown_fields() -> None:
         Fault(at=9 * SECOND, kind="switchover"),
     )
     assert world.hosts["n1"].agent is not None
-    assert world.hosts["n1"].agent.version == 2
+    assert world.hosts["n1"].agent.version.number == 2
     assert world.hosts["n2"].agent is not None
-    assert world.hosts["n2"].agent.version == 1
+    assert world.hosts["n2"].agent.version.number == 1
 
 
 def test_device_with_false_success_powers_off_later() -> None:

@@ -17,11 +17,11 @@ from hamgr.engine.preparation import Preparation
 from hamgr.model.effects import Effect
 from hamgr.model.events import Event
 from hamgr.model.types import CLIENTS, SECOND
-from hamgr.simulation.scenario import Fault, Scenario
-from hamgr.simulation.world import World
 from tests.simulator.generators import scenario_for
 from tests.simulator.incidents import INCIDENTS
+from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.trace import format_timeline
+from tests.simulator.world import World
 
 REGRESSIONS = sorted((Path(__file__).parent / "regressions").glob("*.json"))
 """Reduced scenarios that once failed. `-check-` in a name marks a bug in an invariant check."""

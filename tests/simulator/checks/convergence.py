@@ -12,9 +12,9 @@ from hamgr.model.snapshot import Snapshot
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import SECOND, Duration, GroupName, Instant, NodeName, Role
 from hamgr.placement.constraints import may_be_moved
-from hamgr.simulation.cluster import SimulatedCluster
-from hamgr.simulation.service_safety import ServiceChecker
 from hamgr.simulation.zookeeper import Commit
+from tests.simulator.checks.service_safety import ServiceChecker
+from tests.simulator.cluster import ScenarioCluster
 
 RECOVERY_MIN: Duration = 10 * SECOND
 """The minimum recovery period. It covers an election, lease expiry and the operator's requests."""
@@ -27,7 +27,7 @@ class ConvergenceChecker:
 
     def __init__(
         self,
-        world: SimulatedCluster,
+        world: ScenarioCluster,
         services: ServiceChecker,
         has_zk_lease: Callable[[NodeName], bool],
     ) -> None:
@@ -201,6 +201,6 @@ class ConvergenceChecker:
         return bool(nodes) and not blocked
 
 
-def _is_clone(world: SimulatedCluster, name: GroupName) -> bool:
+def _is_clone(world: ScenarioCluster, name: GroupName) -> bool:
     group = world.spec.group(name)
     return group is not None and group.clone

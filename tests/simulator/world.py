@@ -10,21 +10,19 @@ from hamgr.model import heartbeat
 from hamgr.model.effects import Log
 from hamgr.model.reasons import Code, describe_error
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant, NodeName
-from hamgr.simulation.brief import brief
+from hamgr.model.types import MILLISECOND, SECOND, Instant, NodeName
 from hamgr.simulation.clock import Livelock
-from hamgr.simulation.cluster import SimulatedCluster
-from hamgr.simulation.convergence import RECOVERY_MIN
 from hamgr.simulation.environment import MakeEngine
-from hamgr.simulation.injector import FaultInjector
-from hamgr.simulation.invariants import InvariantChecker, InvariantViolated, RunResult
-from hamgr.simulation.scenario import Scenario, cluster_spec
 from hamgr.simulation.zookeeper import Commit
+from tests.simulator.checks.convergence import RECOVERY_MIN
+from tests.simulator.checks.invariants import InvariantChecker, InvariantViolated, RunResult
+from tests.simulator.cluster import ScenarioCluster
+from tests.simulator.injector import FaultInjector
+from tests.simulator.record_summary import summarize_record
+from tests.simulator.scenario import Scenario, cluster_spec
 
 SMALL_DATAGRAM = 100
 """A datagram size in bytes so small that every heartbeat entry is sent in its own fragment."""
-MANUAL_POWER_ON: Duration = 8 * SECOND
-"""The time after which an operator powers on a fenced host, in case the device has not."""
 HISTORY_KEPT = 10
 """A history limit that is low enough for every run to exercise pruning."""
 ROUTINE = (Code.PEER_REACHABLE, Code.PEER_SUSPECTS, Code.PLAN_WRITTEN)
@@ -44,7 +42,7 @@ class TimelineEntry(Struct, frozen=True):
     """Whether a short timeline omits the entry."""
 
 
-class World(SimulatedCluster):
+class World(ScenarioCluster):
     """One run of the simulator. Its result depends only on the scenario and the engine."""
 
     def __init__(
@@ -55,7 +53,7 @@ class World(SimulatedCluster):
         """
         self.scenario = scenario
         self.spec = self.configuration()
-        super().__init__(scenario, self.spec, self.servers(), make_engine)
+        super().__init__(scenario, self.spec, make_engine)
         self.timeline: list[TimelineEntry] | None = [] if record else None
         self.checker = self.make_checker()
         self.observer = self.checker
@@ -65,10 +63,6 @@ class World(SimulatedCluster):
     def configuration(self) -> ClusterSpec:
         """Return the initial configuration."""
         return cluster_spec(self.scenario)
-
-    def servers(self) -> tuple[NodeName, ...]:
-        """Return the node of each ZooKeeper server, or "" for a dedicated machine."""
-        return self.spec.servers
 
     def make_checker(self) -> InvariantChecker:
         """Return the invariant checker for this run."""
@@ -128,15 +122,16 @@ class World(SimulatedCluster):
             self.note(node, group + str(effect.reason), effect.reason.code in ROUTINE)
 
     def cut_power(self, node: NodeName) -> None:
-        """Power off a host on behalf of its fence device, and schedule a manual power-on."""
-        self.note(node, "FENCED")
-        self.hosts[node].crash()
-        self.scheduler.after(MANUAL_POWER_ON, self.hosts[node].boot)
+        """Power off a host on behalf of its fence device, and tell the checker."""
+        super().cut_power(node)
         self.checker.on_fenced(node)
 
     def _committed(self, commit: Commit) -> None:
         self.checker.on_commit(commit)
         if self.timeline is not None:
-            records = [f"{path or 'root'}={brief(znode.record)}" for path, znode in commit.changed]
+            records = [
+                f"{path or 'root'}={summarize_record(znode.record)}"
+                for path, znode in commit.changed
+            ]
             self.note(commit.by, "WROTE " + ", ".join(records))
         self.injector.on_commit(commit)

@@ -22,12 +22,12 @@ from hamgr.model.types import (
     MemberState,
     NodeName,
 )
-from hamgr.simulation.cluster import SimulatedCluster
-from hamgr.simulation.constraint_safety import ConstraintChecker
 from hamgr.simulation.host import Host
-from hamgr.simulation.service_safety import ServiceChecker
 from hamgr.simulation.services import READ_ONLY
 from hamgr.simulation.zookeeper import MISSING, Commit
+from tests.simulator.checks.constraint_safety import ConstraintChecker
+from tests.simulator.checks.service_safety import ServiceChecker
+from tests.simulator.cluster import ScenarioCluster
 
 PROPAGATION_MAX: Duration = 3 * SECOND
 """How long nodes may still act on outdated information, because writes can be in flight."""
@@ -38,7 +38,7 @@ Violate = Callable[[str, str], None]
 class SafetyChecker:
     """Checks the heartbeats, actions and ZooKeeper writes of each node against the protocol."""
 
-    def __init__(self, world: SimulatedCluster, violate: Violate) -> None:
+    def __init__(self, world: ScenarioCluster, violate: Violate) -> None:
         self._world = world
         self._violate = violate
         self._plan: Plan | None = None

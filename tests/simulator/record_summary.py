@@ -4,7 +4,7 @@ from hamgr.model.records import Grant, GroupPlan, Leader, MemberRecord, Plan, Re
 from hamgr.model.types import GroupName, Maintenance
 
 
-def brief(record: Record | None) -> str:
+def summarize_record(record: Record | None) -> str:
     """Return a one-line summary of a record."""
     if record is None:
         return "nothing"

@@ -17,9 +17,9 @@ from hamgr.model.types import (
     RequestKind,
 )
 from hamgr.simulation.config_changes import document
-from hamgr.simulation.fault_context import FaultContext, Inject, Undo
-from hamgr.simulation.scenario import Fault, group_of_kind
-from hamgr.simulation.versions import NEWER
+from tests.simulator.fault_context import FaultContext, Inject, Undo
+from tests.simulator.scenario import Fault, group_of_kind
+from tests.simulator.versions import NewerVersion
 
 INTERVALS = (60, 110, 100)
 """Heartbeat intervals in ms whose failure timeout is compatible with a `lease_ttl` of 2 s."""
@@ -141,7 +141,7 @@ def remove_node(context: FaultContext, fault: Fault, target: NodeName, peer: Nod
 def upgrade(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> None:
     """Install the newer version on the target and restart its agent cleanly."""
     host = context.world.hosts[target]
-    host.version = NEWER
+    host.version = NewerVersion(context.world.spec.name)
     if host.agent is not None:
         host.agent.stop()
     context.world.scheduler.after(UPGRADE_DURATION, host.start_after_stop)

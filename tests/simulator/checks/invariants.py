@@ -15,17 +15,18 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import PLAN, ConfigRecord, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, Duration, Epoch, GroupName, Instant, NodeName
-from hamgr.simulation.availability import AvailabilityChecker
-from hamgr.simulation.cluster import SimulatedCluster
 from hamgr.simulation.config_changes import spec_of
-from hamgr.simulation.convergence import ConvergenceChecker
 from hamgr.simulation.deadman import LATENESS_MAX
-from hamgr.simulation.growth import leftovers, oversized_records
+from hamgr.simulation.environment import HostObserver
 from hamgr.simulation.host import Host
-from hamgr.simulation.lease_model import LeaseModel
-from hamgr.simulation.safety import SafetyChecker
-from hamgr.simulation.versions import lost_fields
 from hamgr.simulation.zookeeper import Commit
+from tests.simulator.checks.availability import AvailabilityChecker
+from tests.simulator.checks.convergence import ConvergenceChecker
+from tests.simulator.checks.growth import leftovers, oversized_records
+from tests.simulator.checks.lease_model import LeaseModel
+from tests.simulator.checks.safety import SafetyChecker
+from tests.simulator.cluster import ScenarioCluster
+from tests.simulator.versions import lost_fields
 
 SLACK: Duration = LATENESS_MAX + 2 * MILLISECOND
 """The time allowed from lease expiry to VIP removal: the deadman's delay plus netlink."""
@@ -68,10 +69,10 @@ class RunResult(Struct, frozen=True, kw_only=True):
     """Occurrences of each fault kind, incident and log reason."""
 
 
-class InvariantChecker:
-    """Checks the invariants of one run. Implements `environment.Observer`."""
+class InvariantChecker(HostObserver):
+    """Checks the invariants of one run."""
 
-    def __init__(self, world: SimulatedCluster) -> None:
+    def __init__(self, world: ScenarioCluster) -> None:
         self.world = world
         self.violations: list[Violation] = []
         self.activations = 0
@@ -279,16 +280,9 @@ class InvariantChecker:
 
     def _applied(self, spec: ClusterSpec) -> None:
         """Make `spec` the configuration against which the cluster is checked."""
-        world = self.world
-        world.spec = spec
-        world.known_groups |= {group.name: group for group in spec.groups}
+        self.world.configure(spec)
         for group in spec.groups:
             self._active.setdefault(group.name, [])
-            world.stop_within[group.name] = max(
-                group.stop_within, world.stop_within.get(group.name, 0)
-            )
-            for host in self.world.hosts.values():
-                host.services.register(group)
             if self.convergence is not None:
                 self.convergence.update(group.name)
 

@@ -18,9 +18,9 @@ from hamgr.model.types import (
     NodeName,
 )
 from hamgr.placement.constraints import may_be_moved
-from hamgr.simulation.cluster import SimulatedCluster
-from hamgr.simulation.scenario import Fault
-from hamgr.simulation.service_safety import broken_replica, may_block
+from tests.simulator.checks.service_safety import broken_replica, may_block
+from tests.simulator.cluster import ScenarioCluster
+from tests.simulator.scenario import Fault
 
 HEALTHY_AFTER: Duration = 6 * SECOND
 """The time a node needs after a fault to rejoin, refute suspicions and finish its warm-up."""
@@ -65,7 +65,7 @@ HARMLESS = (
 class AvailabilityChecker:
     """Checks that groups stay available as far as the injected faults allow."""
 
-    def __init__(self, world: SimulatedCluster, violate: Callable[[str, str], None]) -> None:
+    def __init__(self, world: ScenarioCluster, violate: Callable[[str, str], None]) -> None:
         self.needless_failovers = 0
         """The number of failovers away from a healthy node."""
         self.faults_ended = False

@@ -2,14 +2,13 @@
 
 from hamgr.model.events import AttributeChanged, ServiceChanged, ServiceScored
 from hamgr.model.records import UNPLANNED
-from hamgr.model.spec import ServiceSpec
-from hamgr.model.types import MILLISECOND, SECOND, GroupName, Maintenance, NodeName, ObservedState
+from hamgr.model.types import MILLISECOND, SECOND, Maintenance, NodeName, ObservedState
 from hamgr.simulation.disk import Disk
-from hamgr.simulation.duplicates import start_duplicate
-from hamgr.simulation.fault_context import FaultContext, Inject, Undo
 from hamgr.simulation.host import Host
 from hamgr.simulation.network import LinkProfile
-from hamgr.simulation.operators import (
+from tests.simulator.duplicates import start_duplicate
+from tests.simulator.fault_context import FaultContext, Inject, Undo
+from tests.simulator.operators import (
     change_timing,
     change_voters,
     configure,
@@ -20,7 +19,7 @@ from hamgr.simulation.operators import (
     stop_group,
     upgrade,
 )
-from hamgr.simulation.scenario import Fault
+from tests.simulator.scenario import Fault
 
 RESTART = 100 * MILLISECOND
 """systemd's RestartSec for the agent. Applies when `kill_agent` has no duration."""
@@ -313,7 +312,7 @@ def _service_dies(context: FaultContext, fault: Fault, target: NodeName, peer: N
     for group in context.world.spec.groups:
         if group.services:
             service = group.services[int(fault.amount) % len(group.services)]
-            crash_service(context, target, group.name, service)
+            _host(context, target).crash_service(group.name, service.name)
 
 
 def _manual_start(context: FaultContext, fault: Fault, target: NodeName, peer: NodeName) -> Undo:
@@ -343,15 +342,6 @@ def _new_hardware(context: FaultContext, fault: Fault, target: NodeName, peer: N
     """Cut the target's power. It boots with another hardware ID."""
     _host(context, target).hardware_id = f"{target}@{context.world.now}"
     return _crash(context, fault, target, peer)
-
-
-def crash_service(
-    context: FaultContext, node: NodeName, group: GroupName, service: ServiceSpec
-) -> None:
-    """Make a service exit. Without a monitor, the driver reports the exit."""
-    host = _host(context, node)
-    host.services.die(group, service.name)
-    host.report_exit(group, service.name)
 
 
 def _device_failure(name: str) -> Inject:

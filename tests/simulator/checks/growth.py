@@ -13,7 +13,7 @@ from hamgr.engine.leader import leader
 from hamgr.model.codec import encode
 from hamgr.model.records import HISTORY, PLAN, REQUESTS, Plan, Request
 from hamgr.model.types import LeaseState, Maintenance, NodeName
-from hamgr.simulation.cluster import SimulatedCluster
+from tests.simulator.cluster import ScenarioCluster
 
 PLAN_BYTES_MAX = 4_000
 UNCLEAN_MAX = 8
@@ -26,7 +26,7 @@ ENGINE_PACKAGES = ("hamgr.engine.", "hamgr.placement.", "hamgr.model.")
 """`collection_sizes` follows the attributes of objects whose classes are defined here."""
 
 
-def oversized_records(world: SimulatedCluster) -> Iterator[str]:
+def oversized_records(world: ScenarioCluster) -> Iterator[str]:
     """Yield a message for each size limit that the ZooKeeper records exceed."""
     tree = world.ensemble.tree
     requests = [stored.record for path, stored in tree.items() if path.startswith(f"{REQUESTS}/")]
@@ -49,7 +49,7 @@ def oversized_records(world: SimulatedCluster) -> Iterator[str]:
             yield f"{name} has {len(unclean)} unclean grants, which is too many or has duplicates"
 
 
-def leftovers(world: SimulatedCluster, dead: list[NodeName]) -> Iterator[str]:
+def leftovers(world: ScenarioCluster, dead: list[NodeName]) -> Iterator[str]:
     """Yield a message for each unfinished operation or unconfigured service left at the end of a
     run.
     """
@@ -91,7 +91,7 @@ def _in_plan(plan: Plan) -> Iterator[str]:
 
 
 def _in_engine(
-    world: SimulatedCluster, name: NodeName, engine: Any, plan: Plan | None
+    world: ScenarioCluster, name: NodeName, engine: Any, plan: Plan | None
 ) -> Iterator[str]:
     view = engine.view
     paths = world.ensemble.tree

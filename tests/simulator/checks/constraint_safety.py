@@ -10,9 +10,9 @@ from hamgr.model.effects import AddAddresses, RunService
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import SECOND, Duration, Epoch, GroupName, Instant, NodeName
-from hamgr.simulation.cluster import SimulatedCluster
 from hamgr.simulation.host import Host
 from hamgr.simulation.services import UPWARD
+from tests.simulator.cluster import ScenarioCluster
 
 REPORT_LIFETIME: Duration = SECOND
 """An upper bound on how long a node relies on a group report that is not repeated."""
@@ -21,7 +21,7 @@ REPORT_LIFETIME: Duration = SECOND
 class ConstraintChecker:
     """Checks the starts of groups that have constraints."""
 
-    def __init__(self, world: SimulatedCluster, violate: Callable[[str, str], None]) -> None:
+    def __init__(self, world: ScenarioCluster, violate: Callable[[str, str], None]) -> None:
         self._world = world
         self._violate = violate
         self._required = tuple(

@@ -6,9 +6,7 @@ heartbeats have then had their effect, and all other checks can keep treating th
 node.
 """
 
-from hamgr.model.effects import Effect, RunDevice, Write
-from hamgr.model.events import Event
-from hamgr.model.heartbeat import Heartbeat
+from hamgr.model.effects import Write
 from hamgr.model.records import Leader, MemberRecord, member_path
 from hamgr.model.types import (
     MILLISECOND,
@@ -21,9 +19,11 @@ from hamgr.model.types import (
     MemberState,
     NodeName,
 )
-from hamgr.simulation.fault_context import FaultContext, Undo
+from hamgr.simulation.environment import HostObserver
 from hamgr.simulation.host import Host
-from hamgr.simulation.scenario import Fault
+from tests.simulator.checks.invariants import InvariantChecker
+from tests.simulator.fault_context import FaultContext, Undo
+from tests.simulator.scenario import Fault
 
 POLL_INTERVAL: Duration = 20 * MILLISECOND
 MEMBER_FOR: Duration = 40 * MILLISECOND
@@ -59,11 +59,12 @@ def start_duplicate(
     return duplicate.remove
 
 
-class Duplicate:
-    """Watches one duplicate machine. Implements `environment.HostObserver`."""
+class Duplicate(HostObserver):
+    """Watches one duplicate machine."""
 
     def __init__(self, context: FaultContext, host: Host) -> None:
         self._world = context.world
+        assert isinstance(context.world.observer, InvariantChecker)
         self._checker = context.world.observer
         self._host = host
         self._claimed_at: Instant = NEVER
@@ -132,30 +133,3 @@ class Duplicate:
     def on_start(self, node: NodeName, group: GroupName, epoch: Epoch) -> None:
         """Check that the group runs on no other machine."""
         self._checker.on_duplicate_start(node, group)
-
-    def on_incarnation(self, node: NodeName) -> None:
-        """Ignore the duplicate's engines."""
-
-    def on_event(self, node: NodeName, event: Event) -> None:
-        """Ignore the duplicate's events."""
-
-    def on_effect(self, node: NodeName, effect: Effect) -> None:
-        """Ignore the order of the duplicate's actions."""
-
-    def on_heartbeat(self, node: NodeName, heartbeat: Heartbeat) -> None:
-        """Ignore the duplicate's heartbeats."""
-
-    def on_group_change(self, node: NodeName, group: GroupName) -> None:
-        """Ignore the duplicate's VIPs and services after their start."""
-
-    def on_host_change(self, node: NodeName) -> None:
-        """Ignore the duplicate's power and processes."""
-
-    def on_resources_lost(self, node: NodeName) -> None:
-        """Ignore the duplicate's loss of power."""
-
-    def on_fence_request(self, node: NodeName, fence: RunDevice) -> None:
-        """Ignore the duplicate's fence requests."""
-
-    def on_fence_start(self, node: NodeName, target: NodeName) -> None:
-        """Ignore the duplicate's fence actions."""

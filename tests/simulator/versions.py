@@ -16,10 +16,9 @@ from hamgr.model.effects import Op, Write
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import Plan
 from hamgr.model.types import NodeName
+from hamgr.simulation.environment import KEY, Version
 from hamgr.simulation.zookeeper import Commit
 
-KEY = b"the key of a simulated cluster.."
-CURRENT, NEWER = 1, 2
 FIELD = "since_2"
 """The field that the newer version adds to the plan and its groups."""
 
@@ -43,11 +42,17 @@ class NewerWire(HeartbeatCodec):
         return super().encode(NewerHeartbeat(**fields), to)
 
 
-def as_newer(write: Write) -> Write:
-    """Return a ZooKeeper transaction as a future version of hamgr would write it: with an
-    additional field in the plan record.
-    """
-    return replace(write, ops=tuple(_with_field(op) for op in write.ops))
+class NewerVersion(Version):
+    """The formats of the newer version."""
+
+    number = 2
+
+    def __init__(self, cluster: str) -> None:
+        super().__init__(NewerWire(cluster, [KEY]))
+
+    def convert(self, write: Write) -> Write:
+        """Add the new field to each plan in the transaction."""
+        return replace(write, ops=tuple(_with_field(op) for op in write.ops))
 
 
 def lost_fields(before: Plan | None, commit: Commit, plan: Plan) -> str:

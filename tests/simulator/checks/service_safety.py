@@ -21,9 +21,9 @@ from hamgr.model.types import (
     Role,
     ServiceName,
 )
-from hamgr.simulation.cluster import SimulatedCluster
 from hamgr.simulation.host import Host
 from hamgr.simulation.services import REACHES, UPWARD
+from tests.simulator.cluster import ScenarioCluster
 
 PROPAGATION_MAX: Duration = 3 * SECOND
 """How long a node may still act on an outdated plan or replica state."""
@@ -32,7 +32,7 @@ PROPAGATION_MAX: Duration = 3 * SECOND
 class ServiceChecker:
     """Checks the service actions on all nodes, and the leader's choice of failover targets."""
 
-    def __init__(self, world: SimulatedCluster, violate: Callable[[str, str], None]) -> None:
+    def __init__(self, world: ScenarioCluster, violate: Callable[[str, str], None]) -> None:
         self._world = world
         self._violate = violate
         self._standby_at: dict[NodeName, Instant] = {}

@@ -6,13 +6,13 @@ injected, so a scenario keeps its meaning when other faults are removed to shrin
 
 from hamgr.model.records import MemberRecord, Request, member_path
 from hamgr.model.types import MILLISECOND, SECOND, GroupName, Maintenance, NodeName, RequestKind
-from hamgr.simulation.availability import AvailabilityChecker
-from hamgr.simulation.cluster import SimulatedCluster
-from hamgr.simulation.fault_context import FaultContext, Undo
-from hamgr.simulation.faults import KINDS, RESTART
-from hamgr.simulation.scenario import Fault
-from hamgr.simulation.service_safety import may_block
 from hamgr.simulation.zookeeper import Commit
+from tests.simulator.checks.availability import AvailabilityChecker
+from tests.simulator.checks.service_safety import may_block
+from tests.simulator.cluster import ScenarioCluster
+from tests.simulator.fault_context import FaultContext, Undo
+from tests.simulator.faults import KINDS, RESTART
+from tests.simulator.scenario import Fault
 
 ELECTION_OVER = 5 * SECOND
 CONFIRM_INTERVAL = 3 * SECOND
@@ -21,7 +21,7 @@ CONFIRM_INTERVAL = 3 * SECOND
 class FaultInjector(FaultContext):
     """Injects the faults of one run and undoes each of them when it expires."""
 
-    def __init__(self, world: SimulatedCluster, availability: AvailabilityChecker) -> None:
+    def __init__(self, world: ScenarioCluster, availability: AvailabilityChecker) -> None:
         super().__init__(world)
         self._availability = availability
         self._undo: dict[int, Undo] = {}
