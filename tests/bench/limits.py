@@ -13,7 +13,7 @@ KERNEL_LIFETIME_MS = 2000 + 1250
 """The VIP's valid_lft, plus the 1.25 s by which the kernel can be late in removing it."""
 _TWO_OWNERS_MS = {"process_freeze": 20, "process_kill": 20, "all_freeze": KERNEL_LIFETIME_MS}
 """How long a VIP may be on two nodes, in milliseconds. The limit is 0 in other scenarios."""
-_INTERVALS = (100.0, 20.0, 10.0)
+_INTERVALS = (100.0, 50.0, 20.0, 10.0)
 
 
 def check_limits(results: Results) -> list[LimitCheck]:
@@ -67,6 +67,8 @@ def _crashes(results: Results) -> Iterator[LimitCheck]:
         ):
             for ratio in _ratio(results, (name, _hamgr_at(ms)), baseline):
                 yield LimitCheck(f"{name} at {ms:g} ms / node_crash", ratio, 1.1)
+    for ratio in _ratio(results, ("tuned_crash", _hamgr_at(50)), ("tuned_crash", (TUNED, 100))):
+        yield LimitCheck(f"tuned_crash, hamgr at 50 ms / {TUNED} at 100 ms", ratio, 0.7)
     defaults = ("node_crash", _hamgr_at(100)), ("node_crash", (KEEPALIVED, 1000.0))
     for ratio in _ratio(results, *defaults):
         yield LimitCheck("node_crash at the defaults, hamgr / keepalived", ratio, 0.12)

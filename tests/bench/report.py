@@ -37,6 +37,7 @@ COMPARISONS = (
     Comparison("Both at their defaults: 100 ms and 1 s", (HAMGR, 100), (KEEPALIVED, 1000)),
     Comparison("Priorities 254, 244, 234, both at 100 ms", (HAMGR, 100), (TUNED, 100)),
     Comparison("Priorities 254, 244, 234, both at 10 ms", (HAMGR, 10), (TUNED, 10)),
+    Comparison("Priorities 254, 244, 234 at 100 ms, hamgr at 50 ms", (HAMGR, 50), (TUNED, 100)),
     Comparison(
         "No limits: Pacemaker, both at their defaults",
         (HAMGR, 100),

@@ -13,6 +13,7 @@ from hamgr.model.types import SECOND, Instant
 from tests.bench.settings import (
     DEFAULT,
     DEFAULT_TOKEN,
+    HALF,
     HAMGR,
     KEEPALIVED,
     LONG,
@@ -349,7 +350,8 @@ SCENARIOS = (
         fault=_crash,
         hold_s=0.2,
         until_served=True,
-        runs={(system, ns): 30 for system in (HAMGR, TUNED) for ns in (DEFAULT, SHORTEST)},
+        runs={(system, ns): 30 for system in (HAMGR, TUNED) for ns in (DEFAULT, SHORTEST)}
+        | {(HAMGR, HALF): 30},
     ),
 )
 """Ordered by batch number."""

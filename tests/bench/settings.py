@@ -74,15 +74,20 @@ class Setting(Struct, frozen=True, kw_only=True):
 
 SHORT, DEFAULT, LONG = 20 * MILLISECOND, 100 * MILLISECOND, SECOND
 """The default interval is 100 ms for hamgr and 1 s for Keepalived."""
+HALF = DEFAULT // 2
+"""hamgr's interval in the comparison with tuned Keepalived at DEFAULT."""
 SHORTEST = 10 * MILLISECOND
 """The shortest interval that VRRPv3 can express."""
 DEFAULT_TOKEN, TUNED_TOKEN = 3 * SECOND, 300 * MILLISECOND
 TUNED_PRIORITIES = (254, 244, 234)
+HAMGR_HALF = Setting(system=HAMGR, interval=HALF)
+TUNED_DEFAULT = Setting(system=TUNED, interval=DEFAULT, priorities=TUNED_PRIORITIES)
 
 SETTINGS = (
     Setting(system=HAMGR, interval=DEFAULT),
     Setting(system=KEEPALIVED, interval=DEFAULT),
-    Setting(system=TUNED, interval=DEFAULT, priorities=TUNED_PRIORITIES),
+    TUNED_DEFAULT,
+    HAMGR_HALF,
     Setting(system=HAMGR, interval=SHORT),
     Setting(system=KEEPALIVED, interval=SHORT),
     Setting(system=KEEPALIVED, interval=LONG),

@@ -4,6 +4,7 @@ A hamgr cluster and a Keepalived cluster run at the same time in two labs, so th
 the same load. Each has three nodes, one network, an interval of 100 ms and real-time priority. No
 node fails, so every failover is needless. The kernels report where the VIPs are, and a client of
 each cluster sends a request every millisecond. Downtime excludes CPU stalls (tests.bench.stalls).
+In `tuned_loss`, hamgr's interval is 50 ms, and Keepalived has the tuned priorities.
 
 A run is too long to repeat for a diagnosis, so it leaves its evidence in build/load/NAME-TIME:
 `events.txt` lists the VIP changes, outages and CPU stalls in CLOCK_MONOTONIC seconds, and `end`
@@ -34,7 +35,15 @@ from tests.bench.loads import MACHINE, MIB, Clusters, Load, Step
 from tests.bench.measurement import LimitCheck, Measurement, Options, Value, values
 from tests.bench.memory_group import memory_group
 from tests.bench.metrics import Figure, ReplyGap, down_ms, reply_gaps, two_owners_ms
-from tests.bench.settings import DEFAULT, HAMGR, KEEPALIVED, Setting, Topology
+from tests.bench.settings import (
+    DEFAULT,
+    HAMGR,
+    HAMGR_HALF,
+    KEEPALIVED,
+    TUNED_DEFAULT,
+    Setting,
+    Topology,
+)
 from tests.bench.stalls import Stall, StallMonitor
 
 EVIDENCE = Path("build/load")
@@ -45,6 +54,7 @@ _AFTER_S = 2.0
 """How long the observation continues after the load, which can have a delayed effect."""
 _SERVED_WITHIN_S = 20.0
 _EARLY_COPIES = 3
+_EQUAL = Setting(system=HAMGR, interval=DEFAULT), Setting(system=KEEPALIVED, interval=DEFAULT)
 
 Tenures = Mapping[str, Sequence[Tenure]]
 """The periods in which a node held a VIP, by address."""
@@ -110,9 +120,11 @@ class _Counters(NamedTuple):
 
 
 @contextmanager
-def start_clusters(*, confined: bool) -> Iterator[Clusters]:
+def start_clusters(
+    settings: tuple[Setting, Setting] = _EQUAL, *, confined: bool
+) -> Iterator[Clusters]:
     """Start both clusters, in a memory control group if `confined`, and remove them on exit."""
-    ours, theirs = (Setting(system=system, interval=DEFAULT) for system in (HAMGR, KEEPALIVED))
+    ours, theirs = settings
     with ExitStack() as stack:
         memory = stack.enter_context(memory_group()) if confined else None
         with memory.entered() if memory else nullcontext():
@@ -249,9 +261,11 @@ def _events(
     return "".join(f"{at / SECOND:.4f}  {text}\n" for at, text in sorted(events) if at != NEVER)
 
 
-def _measure(name: str, load: Load, options: Options) -> Iterator[Value]:
+def _measure(
+    name: str, load: Load, settings: tuple[Setting, Setting], options: Options
+) -> Iterator[Value]:
     evidence = EVIDENCE / f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
-    with start_clusters(confined=load is loads.memory) as clusters:
+    with start_clusters(settings, confined=load is loads.memory) as clusters:
         yield from observe(clusters, load, options.seconds or _SECONDS, evidence)
 
 
@@ -265,12 +279,15 @@ def _limits(name: str, figures: Sequence[Figure]) -> Iterator[LimitCheck]:
 
 
 MEASUREMENTS = tuple(
-    Measurement(name, _SECONDS / 60 + 0.5, partial(_measure, name, load), partial(_limits, name))
-    for name, load in (
-        ("load_cpu", loads.cpu),
-        ("load_disk", loads.disk),
-        ("load_memory", loads.memory),
-        ("load_loss", loads.loss),
-        ("load_apply", loads.apply),
+    Measurement(
+        name, _SECONDS / 60 + 0.5, partial(_measure, name, load, settings), partial(_limits, name)
+    )
+    for name, load, settings in (
+        ("load_cpu", loads.cpu, _EQUAL),
+        ("load_disk", loads.disk, _EQUAL),
+        ("load_memory", loads.memory, _EQUAL),
+        ("load_loss", loads.loss, _EQUAL),
+        ("load_apply", loads.apply, _EQUAL),
+        ("tuned_loss", loads.loss, (HAMGR_HALF, TUNED_DEFAULT)),
     )
 )

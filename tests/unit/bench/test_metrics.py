@@ -217,6 +217,13 @@ HAMGR_CRASH = make_run(HAMGR, 100, "node_crash")
             ],
             "hamgr / keepalived-tuned",
         ),
+        (
+            [
+                make_run(HAMGR, 50, "tuned_crash", outage_ms=185.0),
+                make_run(TUNED, 100, "tuned_crash", outage_ms=260.0),
+            ],
+            "hamgr at 50 ms",
+        ),
         ([make_run(HAMGR, 10, "tuned_crash", two_owners_ms=0.5)], "on two nodes"),
         ([make_run(HAMGR, 20, "planned_switchover", outage_ms=11.0)], "planned_switchover"),
         ([make_run(HAMGR, 100, "node_crash", two_owners_ms=0.5)], "on two nodes"),
