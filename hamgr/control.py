@@ -8,7 +8,7 @@ ErrorCode}. Programs should test the codes, because the texts may change.
 from contextlib import suppress
 from enum import StrEnum
 from hashlib import blake2b
-from typing import Annotated, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 from msgspec import DecodeError, Meta, Struct, field, json
 
@@ -54,6 +54,11 @@ DEADMAN = "deadman"
 DEADMAN_CHILD = "deadman (child)"
 """Name of that layer if the deadman runs in the agent's systemd unit. It then does not protect
 against a killed agent, because systemd kills the deadman along with the rest of the unit."""
+
+
+AgentPhase = Literal["starting", "running", "stopping"]
+FenceTestState = Literal["passed", "failed", "unknown", "refused"]
+"""`unknown` means that there was no response in time, and `refused` that no test has run."""
 
 
 class ErrorCode(StrEnum):
@@ -111,8 +116,7 @@ class ProcessStatus(Struct, frozen=True, kw_only=True):
     pid: int
     version: str
     started_ago_s: float
-    phase: str
-    """One of "starting", "running" and "stopping"."""
+    phase: AgentPhase
     reason: str = ""
     """The error that blocks startup or makes this status incomplete; empty if there is none."""
     is_realtime: bool = False
@@ -533,8 +537,7 @@ class DeviceTestResult(Struct, frozen=True, kw_only=True):
 
     device: DeviceName
     level: int
-    state: str
-    """One of "passed", "failed" and "unknown" (no response in time)."""
+    state: FenceTestState
     power: str = ""
     """The reported power state, "on" or "off"; empty if the device did not report one."""
     detail: str
@@ -570,8 +573,7 @@ class FenceTestResult(Struct, frozen=True, kw_only=True):
     node: NodeName
     by: NodeName
     """The node that ran the test."""
-    state: str
-    """One of "passed", "failed" and "unknown"."""
+    state: FenceTestState
     reason: str
     """Why the test did not pass; empty if it did."""
     devices: tuple[DeviceTestResult, ...]

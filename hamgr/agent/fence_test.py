@@ -22,6 +22,7 @@ from hamgr.control import (
     FenceCycle,
     FenceTestCommand,
     FenceTestResult,
+    FenceTestState,
     GroupRecovery,
 )
 from hamgr.engine import inspect
@@ -40,6 +41,7 @@ from hamgr.model.types import (
     MemberState,
     NodeName,
     Power,
+    RequestState,
 )
 from hamgr.ports import FenceDevices, FenceTestHistory, FenceTestRecord
 
@@ -99,7 +101,9 @@ class FenceTester:
             *(self._test_device(node, device, within_s, progress) for device in devices)
         )
         states = {result.state for result in results}
-        state = next((state for state in ("failed", "unknown") if state in states), "passed")
+        state: FenceTestState = (
+            "failed" if "failed" in states else "unknown" if "unknown" in states else "passed"
+        )
         details = [
             f"{result.device}: {result.detail}" for result in results if result.state == state
         ]
@@ -119,7 +123,8 @@ class FenceTester:
     ) -> DeviceTestResult:
         started_at, was_reachable = self._clock(), self._is_reachable(node)
         # These values stand if the device is busy with other actions until the timeout.
-        state, power, detail = "unknown", Power.UNKNOWN, f"no response within {within_s:g} s"
+        state: FenceTestState = "unknown"
+        power, detail = Power.UNKNOWN, f"no response within {within_s:g} s"
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 result = await self._run_action(node, device, DeviceAction.MONITOR, within_s)
@@ -273,7 +278,7 @@ class _PowerCycle:
 
     def on_request_done(self, request: Request | None) -> None:
         """Fail the fence test unless the leader completed the request. None means no result."""
-        if not self.is_confirmed_off and (request is None or request.state != "done"):
+        if not self.is_confirmed_off and (request is None or request.state != RequestState.DONE):
             self._failure = (
                 request.reason if request is not None else "the leader did not answer the request"
             )
@@ -285,7 +290,7 @@ class _PowerCycle:
             off_s=self._off_s, groups=tuple(self._groups.values()), back_s=self._back_s
         )
 
-    def outcome(self, within_s: float) -> tuple[str, str]:
+    def outcome(self, within_s: float) -> tuple[FenceTestState, str]:
         """Return the state of the test and, unless it passed, the reason."""
         if self._failure:
             return "failed", self._failure
@@ -354,7 +359,7 @@ def _check_cycle_allowed(engine: Engine, node: NodeName, now: Instant) -> None:
 
 def _evaluate(
     node: NodeName, device: DeviceSpec, result: DeviceAnswered, is_reachable: bool
-) -> tuple[str, str]:
+) -> tuple[FenceTestState, str]:
     """Return "passed" or "failed" for a device's result, and a description for the operator."""
     if not result.ok:
         return "failed", result.reason or "the action failed without an error message"

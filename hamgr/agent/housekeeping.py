@@ -21,7 +21,15 @@ from hamgr.model.effects import (
     Write,
 )
 from hamgr.model.events import Event, StopRequested
-from hamgr.model.types import MICROSECOND, MILLISECOND, NEVER, SECOND, Duration, Instant
+from hamgr.model.types import (
+    MICROSECOND,
+    MILLISECOND,
+    NEVER,
+    SECOND,
+    Duration,
+    Instant,
+    ServiceAction,
+)
 from hamgr.ports import Runtime
 
 GC_INTERVAL: Duration = 10 * SECOND
@@ -82,7 +90,7 @@ class Housekeeping:
         if isinstance(event, StopRequested) and self._stop_deadline == -NEVER:
             self._stop_deadline = now + self._max_stop_time()
         for effect in effects:
-            is_monitor = isinstance(effect, RunService) and effect.action == "monitor"
+            is_monitor = isinstance(effect, RunService) and effect.action == ServiceAction.MONITOR
             if not is_monitor and not isinstance(effect, _STEADY_EFFECTS):
                 self._changed_at = now
 

@@ -86,7 +86,7 @@ class RequestSubmitter:
             if (
                 isinstance(record, Request)
                 and record.id == request.id
-                and record.state != "open"
+                and record.state != RequestState.OPEN
                 and not result.done()
             ):
                 result.set_result(record)

@@ -17,12 +17,13 @@ from hamgr.control import (
     DEADMAN_CHILD,
     LINKS,
     WATCHDOG,
+    AgentPhase,
     AgentStatus,
     ProcessStatus,
     text_hash,
 )
 from hamgr.model.snapshot import GroupView, Snapshot
-from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, NodeName
+from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, NodeName, Phase
 from hamgr.ports import AdapterStatus, KernelAddress, Ports
 
 
@@ -66,7 +67,9 @@ class StatusReporter:
         except OSError as error:
             addresses, reason = (), f"cannot read the addresses from the kernel: {error}"
         adapters, watchdog = ports.diagnostics.status(), ports.watchdog.status
-        phase = "stopping" if stopping else "starting" if snapshot is None else "running"
+        phase: AgentPhase = (
+            "stopping" if stopping else "starting" if snapshot is None else "running"
+        )
         return AgentStatus(
             process=self._process(adapters, phase, reason, worst_lateness),
             node=self._info.node,
@@ -100,7 +103,7 @@ class StatusReporter:
         )
 
     def _process(
-        self, adapters: AdapterStatus, phase: str, reason: str, worst_lateness: Duration
+        self, adapters: AdapterStatus, phase: AgentPhase, reason: str, worst_lateness: Duration
     ) -> ProcessStatus:
         record, refusal = self._config.current.record, self._config.refusal
         return ProcessStatus(
@@ -160,7 +163,7 @@ def _protection_layers(
         )
         return tuple(name for name, is_in_effect in candidates if is_in_effect)
 
-    return {group.name: layers(group) for group in snapshot.groups if group.phase != "inactive"}
+    return {group.name: layers(group) for group in snapshot.groups if group.phase != Phase.INACTIVE}
 
 
 def encode_for_peers(status: AgentStatus) -> bytes:
@@ -186,7 +189,7 @@ def encode_for_peers(status: AgentStatus) -> bytes:
 
 def status_line(snapshot: Snapshot) -> str:
     """Return the one-line summary that `systemctl status` shows."""
-    active = [group.name for group in snapshot.groups if group.phase == "active"]
+    active = [group.name for group in snapshot.groups if group.phase == Phase.ACTIVE]
     reachable = sum(
         peer.last_seen_ago is not None and not peer.suspected for peer in snapshot.peers
     )

@@ -29,7 +29,7 @@ from hamgr.config.revisions import next_record, split_header
 from hamgr.config.schema import Config
 from hamgr.control import text_hash
 from hamgr.model.records import ConfigRecord, Request, Trial
-from hamgr.model.types import NodeName, RequestKind
+from hamgr.model.types import NodeName, RequestKind, RequestState
 from hamgr.options.issues import ConfigIssue
 from hamgr.status.build import build_status
 
@@ -354,7 +354,7 @@ class _Rollout:
                 f"the {subject} did not change within {self._timeout_s:g} s; the change may still "
                 "complete, so check `hamgr config diff`"
             )
-        if result.state != "done":
+        if result.state != RequestState.DONE:
             raise ChangeRefused(
                 f"cannot change the {subject}: {result.reason}; correct this and apply again"
             )

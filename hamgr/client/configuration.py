@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -47,8 +47,7 @@ class ChangeRefused(Exception):
 class AppliedConfig(Struct, frozen=True, kw_only=True):
     """The applied configuration and the state of its rollout."""
 
-    source: str
-    """agent or zookeeper."""
+    source: Literal["agent", "zookeeper"]
     source_detail: str
     """Description of the source, including the reason if the agent was not used."""
     node: NodeName = ""

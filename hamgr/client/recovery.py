@@ -14,7 +14,7 @@ from hamgr.client.operator_requests import (
 )
 from hamgr.control import AgentStatus, ErrorCode
 from hamgr.model.records import Request
-from hamgr.model.types import NodeName, RequestKind
+from hamgr.model.types import NodeName, RequestKind, RequestState
 
 TIMEOUT_S = 60.0
 """The limit of each step."""
@@ -57,7 +57,7 @@ def finish(down: tuple[NodeName, ...], run_dir: Path, progress: Progress) -> Ope
         answer = submit_to_agent(request, run_dir, TIMEOUT_S, progress)
     except (AgentDown, AgentRefused) as error:
         return _failure(error)
-    if answer is None or answer.state != "done":
+    if answer is None or answer.state != RequestState.DONE:
         return OperationResult(
             state="unknown",
             reason=f"the recovery has ended, but {status.node} may still be the only voter "

@@ -49,7 +49,7 @@ from hamgr.model.records import (
     bind_to_incarnation,
     member_path,
 )
-from hamgr.model.types import SECOND, NodeName, Rejection
+from hamgr.model.types import SECOND, NodeName, Rejection, RequestState
 from hamgr.options.secrets import SecretFileError
 from hamgr.ports import RejectedRecord
 from hamgr.status.inputs import ClusterRecords
@@ -237,7 +237,7 @@ async def _submit(
     revision = 0
     while time.monotonic() < deadline:
         stored, plan = await _read(tree, path, Request), await _read(tree, PLAN, Plan)
-        if stored is not None and stored.state != "open":
+        if stored is not None and stored.state != RequestState.OPEN:
             return stored
         if plan is not None and plan.revision > revision:
             if revision:

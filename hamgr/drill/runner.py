@@ -32,10 +32,10 @@ from hamgr.model.drill import (
 )
 from hamgr.model.operation import TIMEOUT_MAX_S, OperationState
 from hamgr.model.records import Request
-from hamgr.model.types import SECOND, Instant, NodeName, RequestKind
+from hamgr.model.types import SECOND, InstanceState, Instant, NodeName, RequestKind, RequestState
 from hamgr.operations import tracking
 from hamgr.operations.drill_cleanup import DrillCleanup
-from hamgr.status.model import ClusterStatus
+from hamgr.status.model import ClusterStatus, NodeState
 
 POLL_S = 0.5
 BASELINE_S = 1.0
@@ -217,7 +217,7 @@ class DrillRunner:
             )
         except (AgentDown, AgentRefused) as error:
             raise _DrillFailed(f"{kind}: {error}") from None
-        if answer is None or answer.state != "done":
+        if answer is None or answer.state != RequestState.DONE:
             raise _DrillFailed(f"{kind}: {answer.reason if answer else 'no result in time'}")
 
     def _await_recovery(self, probe: Traffic, began: Instant) -> Instant:
@@ -283,7 +283,7 @@ class DrillRunner:
             if not self._cleanup.state.is_open and self._cleanup.state is not OperationState.DONE:
                 raise _DrillFailed(f"the cleanup has not finished: {self._cleanup.reason}")
             return not self._cleanup.state.is_open
-        return all(node.state == "online" for node in status.nodes) and all(
+        return all(node.state == NodeState.ONLINE for node in status.nodes) and all(
             group.active and not group.moving for group in status.groups
         )
 
@@ -301,7 +301,8 @@ def _shows(fault: DrillFault, before: ClusterStatus, now: ClusterStatus, elapsed
         # A database primary that dies hands its group over without recording an error.
         epochs = {g.epoch for s in (before, now) for g in s.groups if g.name == fault.group}
         return len(epochs) > 1 or any(
-            service.state not in ("started", "promoted", "unknown")
+            service.state
+            not in (InstanceState.STARTED, InstanceState.PROMOTED, InstanceState.UNKNOWN)
             or (service.last_error_age_s is not None and service.last_error_age_s <= elapsed_s)
             for group in now.groups
             for service in group.services

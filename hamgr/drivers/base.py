@@ -48,7 +48,7 @@ from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import ServiceAnswered, ServiceScored
 from hamgr.model.jobs import JobStatus
 from hamgr.model.topology import ClusterTopology
-from hamgr.model.types import SECOND, Duration, GroupName, NodeName, ObservedState
+from hamgr.model.types import SECOND, Duration, GroupName, NodeName, ObservedState, ServiceAction
 from hamgr.options.issues import Issues
 from hamgr.ports import Post, ServiceDetails
 from hamgr.replication.summary import Summary
@@ -587,7 +587,7 @@ def action_environment(cluster: str, node: NodeName, effect: RunService) -> dict
         "NODE": node,
         "GROUP": effect.group,
         "SERVICE": effect.service,
-        "ACTION": "monitor" if effect.action == "probe" else effect.action,
+        "ACTION": "monitor" if effect.action == ServiceAction.PROBE else effect.action,
         "ROLE": _ROLES.get(effect.action, "active" if effect.active else "passive"),
         "EPOCH": str(effect.epoch),
         "FROM": effect.origin,

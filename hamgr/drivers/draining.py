@@ -58,7 +58,10 @@ class Draining:
         if service.group not in self._balancers:
             return False
         if effect.epoch:
-            is_orderly = effect.planned and effect.action in ("stop", "demote")
+            is_orderly = effect.planned and effect.action in (
+                ServiceAction.STOP,
+                ServiceAction.DEMOTE,
+            )
         else:
             is_stop = effect.action == ServiceAction.STOP
             is_orderly = service.clone and (is_stop or effect.action == ServiceAction.DEMOTE)

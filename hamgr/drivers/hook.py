@@ -20,7 +20,7 @@ from hamgr.drivers.installation import InstallationWatch
 from hamgr.drivers.settings import ACTIONS, Diagnosis, ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceScored
-from hamgr.model.types import SECOND, ObservedState
+from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.options.issues import Issues
 from hamgr.options.values import Command
 
@@ -156,7 +156,7 @@ class HookDriver(Driver[HookSettings]):
         elif result.ok:
             state = ObservedState.STARTED
             self._post_score(effect, result.summary)
-        ok = result.ok or effect.action == "probe"
+        ok = result.ok or effect.action == ServiceAction.PROBE
         self.finish(effect, ActionResult(ok, state, result.reason))
 
     def _post_score(self, effect: RunService, output: str) -> None:

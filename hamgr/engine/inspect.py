@@ -47,7 +47,7 @@ from hamgr.model.records import (
     Request,
     operation_in_progress,
 )
-from hamgr.model.snapshot import GroupView, PeerView, ServiceView, Snapshot
+from hamgr.model.snapshot import GrantRole, GroupView, PeerView, ServiceView, Snapshot
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.topology import ClusterTopology, Instance, ServiceLocations
 from hamgr.model.types import (
@@ -61,6 +61,7 @@ from hamgr.model.types import (
     MemberState,
     NodeName,
     OpKind,
+    Phase,
     ServiceName,
 )
 from hamgr.placement.explain import explain, headline, why_not
@@ -160,20 +161,21 @@ def _peer(peer: Peer, view: ClusterView, heartbeats: HeartbeatBuilder, now: Inst
     )
 
 
+def _grant_role(plan: GroupPlan, node: NodeName) -> GrantRole:
+    if plan.successor is not None and plan.successor.node == node:
+        return "successor"
+    if plan.holder is not None and plan.holder.node == node:
+        return "holder"
+    return "revoked" if any(grant.node == node for grant in plan.revoked) else "none"
+
+
 def _group(managed: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
     local = managed.local
     plan = view.plan.groups.get(managed.name) if view.plan is not None else None
-    role = "none"
-    if plan is not None:
-        for grant, name in ((plan.holder, "holder"), (plan.successor, "successor")):
-            if grant is not None and grant.node == view.node:
-                role = name
-        if role == "none" and any(grant.node == view.node for grant in plan.revoked):
-            role = "revoked"
     ineligibility = managed.eligibility.ineligibility(now)
     return GroupView(
         name=managed.name,
-        role=role,
+        role=_grant_role(plan, view.node) if plan is not None else "none",
         phase=local.phase,
         epoch=local.epoch,
         released=managed.grants.released,
@@ -187,7 +189,7 @@ def _group(managed: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
         unexpected=unexpected_instance(local),
         up=local.is_up(),
         restarted_by=local.restarted_by,
-        active_for=now - local.active_since if local.phase.value == "active" else None,
+        active_for=now - local.active_since if local.phase == Phase.ACTIVE else None,
         services=tuple(
             ServiceView(
                 name=service.spec.name,

@@ -3,6 +3,8 @@
 `hamgr.engine.inspect` creates these values. Commands decode them without importing the engine.
 """
 
+from typing import Literal
+
 from msgspec import Struct
 
 from hamgr.model.heartbeat import GroupReport
@@ -19,6 +21,8 @@ from hamgr.model.types import (
     Phase,
     ServiceName,
 )
+
+GrantRole = Literal["holder", "successor", "revoked", "none"]
 
 
 class PeerView(Struct, frozen=True, kw_only=True):
@@ -80,8 +84,8 @@ class GroupView(Struct, frozen=True, kw_only=True):
     """The state of a group on this node."""
 
     name: GroupName
-    role: str
-    """This node's grant in the plan that it has read: holder, successor, revoked or none."""
+    role: GrantRole
+    """This node's grant in the plan that it has read."""
     phase: Phase
     epoch: Epoch = 0
     """The epoch in use, or 0 if the group is inactive."""

@@ -4,6 +4,7 @@ The roles follow the health check endpoints of Patroni's REST API.
 """
 
 import re
+from typing import Literal
 
 from msgspec import Struct
 
@@ -23,6 +24,8 @@ from hamgr.status.model import (
 LAG_PATTERN = r"^[0-9]{1,15} ?(B|kB|MB|GB|TB)?$"
 _UNITS = ("B", "kB", "MB", "GB", "TB")
 
+RoleName = Literal["primary", "replica", "clone", "none"]
+
 
 class Role(Struct, frozen=True, kw_only=True):
     """What a node does for a group."""
@@ -30,7 +33,7 @@ class Role(Struct, frozen=True, kw_only=True):
     group: GroupName
     node: NodeName | None
     """None if the agent does not respond."""
-    role: str
+    role: RoleName
     """primary (the group is active here), replica, clone, or none."""
     lag_bytes: int | None = None
     """The replication lag, if the driver reports it."""
@@ -47,7 +50,7 @@ def parse_lag(text: str) -> int:
 def local_role(agent: AgentStatus, status: ClusterStatus, group: GroupName, now: Instant) -> Role:
     """Return the role at the monotonic time `now`. The group must be configured."""
 
-    def role(name: str, reason: str = "", lag_bytes: int | None = None) -> Role:
+    def role(name: RoleName, reason: str = "", lag_bytes: int | None = None) -> Role:
         return Role(group=group, node=agent.node, role=name, reason=reason, lag_bytes=lag_bytes)
 
     snapshot = agent.snapshot
@@ -63,7 +66,9 @@ def local_role(agent: AgentStatus, status: ClusterStatus, group: GroupName, now:
     ]
     # A group stays active while a service is blocked, or has failed in maintenance. At other times,
     # a failed service of an active group is a new one, on which the group does not depend yet.
-    down = ("blocked", "failed") if view.maintenance else ("blocked",)
+    down = [InstanceState.BLOCKED]
+    if view.maintenance:
+        down.append(InstanceState.FAILED)
     if view.up and (failed := [item for item in services if item.state in down]):
         return role("none", f"service {failed[0].name} is {failed[0].state}")
     if view.up and row.clone:

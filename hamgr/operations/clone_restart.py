@@ -4,7 +4,7 @@ import time
 from dataclasses import dataclass
 from functools import partial
 
-from hamgr.model.types import SECOND, GroupName, NodeName, RequestKind
+from hamgr.model.types import SECOND, GroupName, InstanceState, NodeName, RequestKind
 from hamgr.operations.execution import Execution, OperationError, find_request
 from hamgr.operations.procedure import cluster_of, is_down, standby_nodes, started_group
 from hamgr.status.inputs import StatusInputs
@@ -144,7 +144,10 @@ class CloneRestart:
         return (
             view is not None
             and view.up
-            and not any(service.state in ("blocked", "failed") for service in view.services)
+            and not any(
+                service.state in (InstanceState.BLOCKED, InstanceState.FAILED)
+                for service in view.services
+            )
             and "down" not in self._backend_states(inputs, node).values()
         )
 

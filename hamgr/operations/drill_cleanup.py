@@ -3,11 +3,12 @@
 import time
 
 from hamgr.model.drill import RESERVATION_MARGIN_S
-from hamgr.model.types import GroupName, NodeName, RequestKind
+from hamgr.model.types import GroupName, InstanceState, NodeName, RequestKind
 from hamgr.operations.execution import Execution
 from hamgr.operations.procedure import Procedure, standby_nodes
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import NodeState
 
 VISIBLE_S = 2.0
 """How long the effect of the fault remains, so that the drill's observer sees it."""
@@ -38,7 +39,8 @@ class DrillCleanup(Procedure, frozen=True):
             view = inputs.group_view(self.group, self.node)
             elapsed_ns = (time.monotonic() - began) * 1e9
             has_failed = any(
-                each.state not in ("started", "promoted", "unknown")
+                each.state
+                not in (InstanceState.STARTED, InstanceState.PROMOTED, InstanceState.UNKNOWN)
                 or (each.last_error_ago is not None and each.last_error_ago <= elapsed_ns)
                 for each in (view.services if view is not None else ())
                 if each.name == self.service
@@ -72,6 +74,8 @@ class DrillCleanup(Procedure, frozen=True):
 
 def _not_recovered(inputs: StatusInputs) -> str:
     status = build_status(inputs)
-    waits = [f"{node.name} is {node.state}" for node in status.nodes if node.state != "online"]
+    waits = [
+        f"{node.name} is {node.state}" for node in status.nodes if node.state != NodeState.ONLINE
+    ]
     waits += [f"{row.name} is not running" for row in status.groups if row.moving or not row.active]
     return "; ".join(waits)

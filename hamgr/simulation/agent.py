@@ -26,6 +26,7 @@ from hamgr.model.types import (
     MICROSECOND,
     MILLISECOND,
     NEVER,
+    DeviceAction,
     Duration,
     GroupName,
     Instant,
@@ -444,7 +445,7 @@ class SimulatedAgent:
         self.host.services.notify(effect)
 
     def _run_device(self, effect: fx.RunDevice) -> None:
-        if effect.action == "off":
+        if effect.action == DeviceAction.OFF:
             self.host.observer.on_fence_request(self.host.name, effect)
         self._world.fence_devices[effect.node].run(
             self, effect, lambda answered: self.in_process(self.post, answered)

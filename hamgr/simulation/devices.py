@@ -6,7 +6,7 @@ from typing import Protocol
 
 from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered
-from hamgr.model.types import MILLISECOND, SECOND, Duration, NodeName, Power
+from hamgr.model.types import MILLISECOND, SECOND, DeviceAction, Duration, NodeName, Power
 from hamgr.simulation.clock import Scheduler
 
 Answer = Callable[[DeviceAnswered], None]
@@ -72,27 +72,27 @@ class FenceDevice:
         answer = self._delayed.pop((agent, effect.run), None)
         if answer is None or not agent.alive:
             return
-        if effect.action == "off":
+        if effect.action == DeviceAction.OFF:
             agent.fence_started(effect.node)
         scheduler = self._scheduler
-        if effect.action == "off" and self._rng.random() < self.hangs:
+        if effect.action == DeviceAction.OFF and self._rng.random() < self.hangs:
             scheduler.after(
                 effect.timeout,
                 answer,
                 DeviceAnswered(run=effect.run, ok=False, reason="timed out"),
             )
             return
-        slowness = 2 if effect.action == "off" else 0.2
+        slowness = 2 if effect.action == DeviceAction.OFF else 0.2
         takes = int((0.1 + slowness * self._rng.random()) * SECOND)
         scheduler.after(takes, self._act, effect, answer)
 
     def _act(self, effect: RunDevice, answer: Answer) -> None:
         reason, power = "", Power.UNKNOWN
-        if effect.action == "off":
+        if effect.action == DeviceAction.OFF:
             reason = self._cut()
         elif self._rng.random() < self.fails / 4:
             reason = "device timed out"
-        elif effect.action == "on":
+        elif effect.action == DeviceAction.ON:
             self._host.boot()
         else:
             power = (

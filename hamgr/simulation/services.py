@@ -14,6 +14,7 @@ from hamgr.model.types import (
     Instant,
     ObservedState,
     Role,
+    ServiceAction,
     ServiceName,
 )
 from hamgr.simulation.clock import Scheduler
@@ -142,7 +143,7 @@ class Services:
                 self._indeterminate[key], self.since[key] = None, self._scheduler.now
         self._changed(effect.group)
         hangs = self.failure_rates.hangs + self.failure_rates.demote_hangs * (
-            effect.action == "demote"
+            effect.action == ServiceAction.DEMOTE
         )
         if self._rng.random() < hangs:
             return_at, ok, reason = effect.timeout, False, "timed out"
@@ -158,7 +159,7 @@ class Services:
 
     def notify(self, effect: NotifyReplicas) -> None:
         """Point the group's replicas at a new primary."""
-        if effect.action == "promote":
+        if effect.action == ServiceAction.PROMOTE:
             self.primaries[effect.group] = effect
 
     def register(self, group: GroupSpec) -> None:
@@ -249,23 +250,23 @@ class Services:
             looks_healthy = found in (ObservedState.STARTED, ObservedState.PROMOTED) or (
                 self._rng.random() < self.failure_rates.false_success
             )
-            if ok and effect.action == "monitor" and not looks_healthy:
+            if ok and effect.action == ServiceAction.MONITOR and not looks_healthy:
                 ok, reason = False, "not running"
         elif ok:
             self.manual.pop(key, None)
-            bare = effect.action == "demote" and key in self._without_stop
+            bare = effect.action == ServiceAction.DEMOTE and key in self._without_stop
             self._roles[key] = Role.STOPPED if bare else REACHES[effect.action]
             self._indeterminate.pop(key, None)
             self.last_action[key], self.since[key] = effect.action, self._scheduler.now
         if not ok and effect.action not in HANDOVER_ACTIONS:
             self.failed[key] = None
-        elif effect.action == "start":
+        elif effect.action == ServiceAction.START:
             self.failed.pop(key, None)
         self._changed(effect.group)
         answer(effect, ok, reason, found)
         if (
             ok
-            and effect.action == "start"
+            and effect.action == ServiceAction.START
             and self.failure_rates.false_success
             and (self._rng.random() < self.failure_rates.false_success)
         ):

@@ -34,6 +34,7 @@ from hamgr.model.types import (
     SECOND,
     Duration,
     GroupName,
+    LeaseState,
     Maintenance,
     MemberState,
     NodeName,
@@ -146,7 +147,7 @@ def _put(world: PredictionWorld, *ops: Op) -> None:
 def _all_members(world: PredictionWorld) -> bool:
     views = snapshots(world)
     return all(
-        name in views and views[name].lease == "online" for name in _joining(world.state)
+        name in views and views[name].lease == LeaseState.ONLINE for name in _joining(world.state)
     ) and any(view.leading for view in views.values())
 
 
@@ -274,7 +275,9 @@ def _differences(world: PredictionWorld) -> Iterator[str]:
     views = snapshots(world)
     for name in (node.name for node in state.spec.nodes):
         lease = views[name].lease if name in views else "down"
-        if (name in state.up) != (lease in ("online", "zk-lease", "settling")):
+        if (name in state.up) != (
+            lease in (LeaseState.ONLINE, LeaseState.ZK_LEASE, LeaseState.SETTLING)
+        ):
             yield _difference(f"the state of {name}", "up" if name in state.up else "down", lease)
     for spec in state.spec.groups:
         yield from _group_differences(

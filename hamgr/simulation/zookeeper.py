@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol
 from hamgr.model.codec import decode, encode
 from hamgr.model.effects import Op
 from hamgr.model.records import ROOT, Record
-from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant, NodeName, Outcome
+from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant, NodeName, OpKind, Outcome
 from hamgr.simulation.clock import Scheduler
 
 ELECTION_MIN = 1 * SECOND
@@ -378,17 +378,17 @@ class Ensemble:
 
 
 def _precondition_holds(op: Op, stored: Znode) -> bool:
-    if op.kind == "create":
+    if op.kind == OpKind.CREATE:
         return stored == MISSING or (op.path == ROOT and stored == FOLDER)
-    assert op.kind in ("check", "set", "delete"), f"unknown operation {op.kind}"
+    assert op.kind in (OpKind.CHECK, OpKind.SET, OpKind.DELETE), f"unknown operation {op.kind}"
     assert op.version >= 0, f"{op.kind} of {op.path!r} without a version"
-    return stored.version == op.version and not (op.kind == "delete" and op.path == ROOT)
+    return stored.version == op.version and not (op.kind == OpKind.DELETE and op.path == ROOT)
 
 
 def _apply(op: Op, stored: Znode, changed: dict[str, Znode], number: int) -> int:
-    if op.kind == "check":
+    if op.kind == OpKind.CHECK:
         return -1
-    if op.kind == "delete":
+    if op.kind == OpKind.DELETE:
         changed[op.path] = MISSING
         return -1
     assert op.record is not None, f"{op.kind} of {op.path!r} without a record"

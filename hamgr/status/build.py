@@ -21,6 +21,7 @@ from hamgr.model.types import (
     MemberState,
     NodeName,
     Phase,
+    RequestState,
     majority,
 )
 from hamgr.ports import WatchdogStatus
@@ -35,6 +36,7 @@ from hamgr.status.model import (
     NodeState,
     ProbeResult,
     RequirementState,
+    Source,
     VipRow,
     overall_health,
 )
@@ -117,7 +119,9 @@ def _with_records(status: ClusterStatus, records: ClusterRecords) -> ClusterStat
             else sum(node.voter for node in status.nodes)
         ),
         requests=tuple(
-            _describe_request(request) for request in records.requests if request.state == "open"
+            _describe_request(request)
+            for request in records.requests
+            if request.state == RequestState.OPEN
         ),
     )
 
@@ -161,7 +165,7 @@ def _zookeeper_state(agent: AgentStatus, snapshot: Snapshot) -> str:
     return f"down ({cause})" if cause else "down"
 
 
-def _source(inputs: StatusInputs) -> tuple[str, str]:
+def _source(inputs: StatusInputs) -> tuple[Source, str]:
     """Return where the status data comes from (agent, ZooKeeper or nothing): a name and a
     description.
     """

@@ -6,6 +6,7 @@ users in docs/reference/status.md.
 
 from collections.abc import Iterable
 from enum import StrEnum, auto
+from typing import Literal
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -29,6 +30,9 @@ from hamgr.status.codes import ProblemCode as ProblemCode
 
 SCHEMA = 2
 """Increase this when a field is renamed or removed, or changes its meaning."""
+
+
+Source = Literal["agent", "zookeeper", "nothing"]
 
 
 class Health(StrEnum):
@@ -257,8 +261,7 @@ class ClusterStatus(Struct, frozen=True, kw_only=True):
     """The state of the cluster as seen from one node at one time."""
 
     schema: int = SCHEMA
-    source: str
-    """agent, zookeeper or nothing."""
+    source: Source
     source_detail: str
     """Description of the source, including the reason if the agent was not used."""
     cluster: str | None

@@ -19,7 +19,7 @@ from hamgr.adapters.fence.secrets import Secrets
 from hamgr.adapters.process.client import CommandResult, CommandRunner
 from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered
-from hamgr.model.types import SECOND, DeviceName, Power
+from hamgr.model.types import SECOND, DeviceAction, DeviceName, Power
 from hamgr.ports import Post
 
 log = logging.getLogger(__name__)
@@ -189,7 +189,7 @@ class Devices:
         effect, device = request
         self._command_ids.pop(effect.run, None)
         power, ok = Power.UNKNOWN, ended.ok
-        if effect.action == "status":
+        if effect.action == DeviceAction.STATUS:
             power = _power(ended)
             ok = power is not Power.UNKNOWN
         self._answer(effect, ok, summarize(ended, secrets, well=ok), power)

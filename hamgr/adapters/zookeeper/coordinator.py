@@ -47,7 +47,7 @@ from hamgr.model.codec import encode
 from hamgr.model.effects import Op, Write
 from hamgr.model.events import RecordRead, WriteAnswered, ZooKeeperChanged
 from hamgr.model.records import HISTORY, MEMBERS, REQUESTS, ROOT, Root, member_path
-from hamgr.model.types import NodeName, Outcome
+from hamgr.model.types import NodeName, OpKind, Outcome
 from hamgr.ports import Post, RejectedRecord
 
 log = logging.getLogger(__name__)
@@ -163,7 +163,7 @@ class ZooKeeper:
 
     def write(self, write: Write) -> None:
         """Send a transaction. Exactly one WriteAnswered is posted within the call deadline."""
-        assert all(op.version >= 0 for op in write.ops if op.kind != "create"), write
+        assert all(op.version >= 0 for op in write.ops if op.kind != OpKind.CREATE), write
         try:
             future = (
                 _not_sent(self._permission.reason)
@@ -478,7 +478,7 @@ class ZooKeeper:
 
     def _send(self, ops: tuple[Op, ...]) -> "asyncio.Future[Any]":
         """Sign and submit a transaction. Raises UnwritableRecordError or NotSent."""
-        if any(op.kind == "create" and needs_placeholder(op.path) for op in ops):
+        if any(op.kind == OpKind.CREATE and needs_placeholder(op.path) for op in ops):
             (op,) = ops  # Such a record takes two steps, so it cannot be part of a transaction.
             task = asyncio.ensure_future(self._create(op))
             self._creating.add(task)
@@ -495,24 +495,24 @@ class ZooKeeper:
     def _sign(self, op: Op, cluster_id: str) -> bytes:
         if op.record is None:
             return b""
-        replaces = op.version if op.kind == "set" else 0 if op.path == ROOT else -1
+        replaces = op.version if op.kind == OpKind.SET else 0 if op.path == ROOT else -1
         return self._tree.sign(op.path, encode(op.record), replaces, cluster_id)
 
     def _transaction(self, ops: tuple[Op, ...], signed: list[bytes], client: Any) -> Any:
         transaction = client.transaction()
         for op, data in zip(ops, signed, strict=True):
             path = self._tree.at(op.path)
-            if op.kind == "create" and op.path == ROOT:
+            if op.kind == OpKind.CREATE and op.path == ROOT:
                 # The root exists already, without data.
                 transaction.set_data(path, data, version=0)
-            elif op.kind == "create":
+            elif op.kind == OpKind.CREATE:
                 transaction.create(path, data)
-            elif op.kind == "set":
+            elif op.kind == OpKind.SET:
                 transaction.set_data(path, data, version=op.version)
-            elif op.kind == "check":
+            elif op.kind == OpKind.CHECK:
                 transaction.check(path, op.version)
             else:
-                assert op.kind == "delete", op
+                assert op.kind == OpKind.DELETE, op
                 # A key rotation raises the versions of history entries, which no leader reads.
                 transaction.delete(path, -1 if op.path.startswith(HISTORY) else op.version)
         return transaction.commit_async()
@@ -543,7 +543,7 @@ class ZooKeeper:
         disagree permanently after ZooKeeper has lost transactions (ZOOKEEPER-4785). Another server
         shows the loss, which the engine then reports (rule 25.2).
         """
-        expected = tuple((op.path, op.version) for op in ops if op.kind != "create")
+        expected = tuple((op.path, op.version) for op in ops if op.kind != OpKind.CREATE)
         self._contradictions[expected] += 1
         for versions in list(self._contradictions):
             if not all(self._was_read(path, version) for path, version in versions):
@@ -586,8 +586,8 @@ def _outcome(error: BaseException | None) -> Outcome:
 
 def _version(op: Op, result: Any) -> int:
     """Return a record's version after an operation, or -1 for checks and deletes."""
-    if isinstance(result, int) and op.kind == "create":
+    if isinstance(result, int) and op.kind == OpKind.CREATE:
         return result
-    if op.kind == "set" or (op.kind == "create" and op.path == ROOT):
+    if op.kind == OpKind.SET or (op.kind == OpKind.CREATE and op.path == ROOT):
         return int(result.version)
-    return 0 if op.kind == "create" else -1
+    return 0 if op.kind == OpKind.CREATE else -1

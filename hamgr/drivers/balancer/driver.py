@@ -64,7 +64,7 @@ from hamgr.drivers.settings import (
 from hamgr.drivers.units.definition import Profile, missing_systemd, validate_limits
 from hamgr.drivers.units.driver import UnitDriver, worker_stop_time_s
 from hamgr.model.effects import RunService
-from hamgr.model.types import SECOND, Duration, ObservedState
+from hamgr.model.types import SECOND, Duration, ObservedState, ServiceAction
 from hamgr.options.issues import Issues
 from hamgr.options.values import TimeSpan
 from hamgr.ports import ServiceDetails
@@ -149,7 +149,7 @@ class BalancerDriver(UnitDriver[SettingsT]):
 
     async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
         """Pass an action to the worker."""
-        if effect.action == "stop":
+        if effect.action == ServiceAction.STOP:
             return await self._stop(service, effect)
         try:
             state = await self._act(service, effect)
@@ -157,7 +157,7 @@ class BalancerDriver(UnitDriver[SettingsT]):
             return ActionResult(False, ObservedState.FAILED, str(error))
         except WorkerError as error:
             # A proxy works without its worker, so the loss of a worker must not restart it.
-            return ActionResult(effect.action == "monitor", reason=str(error))
+            return ActionResult(effect.action == ServiceAction.MONITOR, reason=str(error))
         return ActionResult(True, state)
 
     async def _stop(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
@@ -186,10 +186,13 @@ class BalancerDriver(UnitDriver[SettingsT]):
                     request,
                     ObservedState,
                     timeout_s + 1,
-                    fail_fast=effect.action in ("probe", "stop"),
+                    fail_fast=effect.action in (ServiceAction.PROBE, ServiceAction.STOP),
                 )
             except WorkerLostError:
-                if effect.action == "monitor" or self._links.get(service.key) is not link:
+                if (
+                    effect.action == ServiceAction.MONITOR
+                    or self._links.get(service.key) is not link
+                ):
                     raise
 
     def _local_services(self) -> list[ServiceConfig[SettingsT]]:

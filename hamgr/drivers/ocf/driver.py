@@ -262,19 +262,19 @@ class OcfDriver(Driver[OcfSettings]):
         instance = instance_name(*key)
         timeout_s = effect.timeout / SECOND
         deadline = asyncio.get_running_loop().time() + timeout_s
-        is_check = effect.action in ("probe", "monitor")
+        is_check = effect.action in (ServiceAction.PROBE, ServiceAction.MONITOR)
         wait_s = timeout_s / 2 if is_check else min(timeout_s / 2, PREEMPT_AFTER_S)
         await self._notifications.pause(key, wait_s, requeue=is_check)
-        if effect.action == "promote" and (obstacle := self._crash_obstacle(key)):
+        if effect.action == ServiceAction.PROMOTE and (obstacle := self._crash_obstacle(key)):
             return AgentResult(False, ObservedState.STARTED, obstacle)
 
-        if effect.action == "start":
+        if effect.action == ServiceAction.START:
             self._start_parameters.save(instance, agent.parameters)
         else:
             agent = await self._with_effective_parameters(effect, agent, deadline)
-        if effect.action == "promote":
+        if effect.action == ServiceAction.PROMOTE:
             self._notifications.discard(key)
-        elif effect.action == "start" and agent.promotable:
+        elif effect.action == ServiceAction.START and agent.promotable:
 
             def primaries() -> tuple[NodeName, ...]:
                 return self._topology().locate(*key).promoted
@@ -288,7 +288,7 @@ class OcfDriver(Driver[OcfSettings]):
             await self._notify_local_change(effect, agent, "pre", deadline)
         # In OCF, a probe is a monitor with an interval of 0.
         action = "monitor" if is_check else effect.action
-        interval = agent.interval if effect.action == "monitor" else 0
+        interval = agent.interval if effect.action == ServiceAction.MONITOR else 0
         call = AgentCall(agent, instance, action, effect.timeout, interval)
         sources = self._sources(key)
         command = await self._call(effect, call, deadline)
@@ -297,9 +297,9 @@ class OcfDriver(Driver[OcfSettings]):
 
         if result.ok and notifies and effect.action in _POST_NOTIFIED:
             await self._notify_local_change(effect, agent, "post", deadline)
-        if result.ok and notifies and effect.action == "promote":
+        if result.ok and notifies and effect.action == ServiceAction.PROMOTE:
             self._markers.record_promotion(key, effect.epoch)
-        if result.ok and effect.action == "stop":
+        if result.ok and effect.action == ServiceAction.STOP:
             self._start_parameters.save(instance, None)
         return result
 
@@ -317,7 +317,7 @@ class OcfDriver(Driver[OcfSettings]):
             return agent
         old_agent = replace(agent, parameters=old_parameters)
         unmatched = self._unmatched_parameters.get(instance)
-        if effect.action == "monitor" and unmatched == agent.parameters:
+        if effect.action == ServiceAction.MONITOR and unmatched == agent.parameters:
             return old_agent
 
         async def probe(variant: ResourceAgent) -> ObservedState:
@@ -409,7 +409,7 @@ class OcfDriver(Driver[OcfSettings]):
         if agent is None or self._local_states.get(key) is not ObservedState.STARTED:
             return
         deadline = asyncio.get_running_loop().time() + NOTIFY_TIMEOUT_S
-        for phase in ("pre", "post") if effect.action == "promote" else ("post",):
+        for phase in ("pre", "post") if effect.action == ServiceAction.PROMOTE else ("post",):
             self._notification_commands[key], finished = self._spawn_notification(
                 key, agent, effect, phase, deadline
             )
@@ -428,7 +428,7 @@ class OcfDriver(Driver[OcfSettings]):
                 return
             if result.ok and phase == "post":
                 self._markers.record_notification(key, effect)
-                if effect.action == "promote" and effect.node in self._sources(key):
+                if effect.action == ServiceAction.PROMOTE and effect.node in self._sources(key):
                     self._guards[key].record_following(self._node)
 
     def _spawn_notification(
@@ -459,7 +459,9 @@ class OcfDriver(Driver[OcfSettings]):
         )
         # As in Pacemaker, the lists of instances describe the state before the change.
         previous_state = (
-            ObservedState.STARTED if effect.action == "promote" else ObservedState.PROMOTED
+            ObservedState.STARTED
+            if effect.action == ServiceAction.PROMOTE
+            else ObservedState.PROMOTED
         )
         topology = self._topology()
         locations = _with_state(topology.locate(*key), effect.node, previous_state)
@@ -480,7 +482,7 @@ class OcfDriver(Driver[OcfSettings]):
             self._local_states[key] = state
         # A successful start overrides a failed probe: an earlier service of the group may have
         # provided what was missing.
-        if result.ok and (effect.action == "probe" or state in _RUNNING):
+        if result.ok and (effect.action == ServiceAction.PROBE or state in _RUNNING):
             previous = self._cannot_run.pop(key, "")
             if result.cannot_run:
                 self._cannot_run[key] = result.reason

@@ -23,7 +23,7 @@ from hamgr.attributes.store import CLUSTER, Attributes, InvalidAttributeError, L
 from hamgr.drivers.ocf.agent import instance_name
 from hamgr.drivers.settings import ServiceKey
 from hamgr.model.effects import NotifyReplicas
-from hamgr.model.types import Epoch, NodeName
+from hamgr.model.types import Epoch, NodeName, ServiceAction
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +86,7 @@ class NotificationMarkers:
     def record_notification(self, key: ServiceKey, effect: NotifyReplicas) -> None:
         """Record that the local replica has received a notification."""
         self._primaries_at_start.pop(key, None)
-        if effect.action == "promote":
+        if effect.action == ServiceAction.PROMOTE:
             name = instance_name(*key) + NOTIFIED
             self._set(self._node, name, str(effect.epoch), Lifetime.REBOOT)
 
@@ -95,7 +95,7 @@ class NotificationMarkers:
 
         A promotion that the replica learned of at its start is recorded as notified.
         """
-        if effect.action != "promote":
+        if effect.action != ServiceAction.PROMOTE:
             return False
         if effect.node in self._primaries_at_start.get(key, ()):
             self.record_notification(key, effect)
@@ -104,7 +104,7 @@ class NotificationMarkers:
 
     def is_ready(self, key: ServiceKey, effect: NotifyReplicas) -> bool:
         """Return whether the new primary's attributes have arrived. True for a demotion."""
-        if effect.action != "promote":
+        if effect.action != ServiceAction.PROMOTE:
             return True
         name = instance_name(*key) + PROMOTED
         return effect.epoch <= self._epoch(CLUSTER, name, Lifetime.FOREVER)
@@ -239,7 +239,8 @@ class NotificationQueue:
         """Kill the running notification after OBSOLETE_TIMEOUT_S if a later promotion is queued."""
         task = self._running.get(key)
         if task is not None and any(
-            effect.action == "promote" and effect.epoch > self._last_started[key].effect.epoch
+            effect.action == ServiceAction.PROMOTE
+            and effect.epoch > self._last_started[key].effect.epoch
             for effect, _ in self._queues[key]
         ):
             timer = asyncio.get_running_loop().call_later(OBSOLETE_TIMEOUT_S, self._kill, key)
