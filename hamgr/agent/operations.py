@@ -42,7 +42,7 @@ class OperationSupervisor:
         self._task: asyncio.Task[None] | None = None
         self._assignment = ("", 0)
         """The ID of the worker's operation, and the term in which the worker was started."""
-        self._heard_at = 0.0
+        self._last_contact = 0.0
 
     def observe(self, event: Event) -> None:
         """Begin to supervise when an operation is read. An idle cluster needs no timer."""
@@ -66,7 +66,7 @@ class OperationSupervisor:
         if engine is None or request is None or request.id != operation:
             raise CommandError(ErrorCode.NOT_ALLOWED, "this node does not run the operation")
         assert request.operation is not None
-        self._heard_at, before = time.monotonic(), request.operation.checkpoint
+        self._last_contact, before = time.monotonic(), request.operation.checkpoint
         if checkpoint != before:
             ops = request_update(engine, request.with_checkpoint(checkpoint))
             if await self._calls.write(self._coordinator, *ops) is not Outcome.DONE:
@@ -114,12 +114,12 @@ class OperationSupervisor:
     async def _run_worker(self, operation: str) -> str:
         """Return why the worker has failed, or "" if it has finished or is no longer needed."""
         worker = asyncio.ensure_future(self._procedures.run(operation))
-        self._heard_at = time.monotonic()
+        self._last_contact = time.monotonic()
         try:
             while not worker.done():
                 if self._assigned() is None:
                     return ""
-                if time.monotonic() > self._heard_at + SILENCE_MAX_S:
+                if time.monotonic() > self._last_contact + SILENCE_MAX_S:
                     return f"it did not respond for {SILENCE_MAX_S:g} s"
                 await asyncio.wait([worker], timeout=POLL_S)
             return worker.result()

@@ -120,10 +120,10 @@ class Prober:
         while True:
             topology = self.topology()
             self._placements = dict(placements(self.plan, topology))
-            situation = (self.plan, self._placements, topology.reachable)
-            if situation != self._assigned_for:
-                self._assigned_for = situation
-                self._assign(list(jobs(self._node, *situation)))
+            inputs = (self.plan, self._placements, topology.reachable)
+            if inputs != self._assigned_for:
+                self._assigned_for = inputs
+                self._assign(list(jobs(self._node, *inputs)))
             for name, group in self._groups.items():
                 members = self.plan.nodes.get(name, ())
                 reason = group.exclusion(self._placements.get(name), members, time.monotonic())

@@ -15,7 +15,7 @@ from hamgr.model.types import GroupName
 
 POLL_S = 0.25
 SILENCE_S = 60.0
-"""How long `follow` waits without news, which covers a failover or a restart of the agent."""
+"""How long `follow` waits without a reply, which covers a failover or a restart of the agent."""
 _CALL_S = 10.0
 
 
@@ -44,15 +44,15 @@ def cancel(run_dir: Path, group: GroupName, name: str) -> Run:
 def follow(run_dir: Path, group: GroupName, name: str, current: Run, progress: Progress) -> Run:
     """Report the state and the latest line of output until the run has finished, and return it."""
     query = JobRequest(action="query", group=group, name=name, run=current.id)
-    shown, heard_at = "", time.monotonic()
+    shown, last_contact = "", time.monotonic()
     while not current.is_finished:
         if (text := current.message or f"{current.state} on {current.node}") != shown:
             progress(shown := text)
         time.sleep(POLL_S)
         try:
-            current, heard_at = _call(run_dir, query), time.monotonic()
+            current, last_contact = _call(run_dir, query), time.monotonic()
         except (AgentDown, AgentRefused) as error:
-            if time.monotonic() > heard_at + SILENCE_S:
+            if time.monotonic() > last_contact + SILENCE_S:
                 raise AgentDown(f"the result is unknown: {error}; see `hamgr job list`") from None
     return current
 

@@ -199,7 +199,7 @@ class Eligibility:
         return reason or (self._negative_score() if local.is_active else None)
 
     def service_ineligibility(self) -> Reason | None:
-        """Return why a local service makes this node unfit to run the group, or None.
+        """Return why a local service makes this node ineligible for the group, or None.
 
         The cause is a replica or clone instance that is not ready, or a negative promotion score.
         """

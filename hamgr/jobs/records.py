@@ -25,9 +25,9 @@ class JobRecords:
         """Return what this node knows about a job's runs."""
         return self._histories.get(_name(job), _EMPTY)
 
-    def add(self, job: JobConfig, news: JobHistory) -> None:
+    def add(self, job: JobConfig, update: JobHistory) -> None:
         """Add to a job's history. ZooKeeper receives the change as soon as it is available."""
-        self._histories[_name(job)] = self.history(job).merge(news)
+        self._histories[_name(job)] = self.history(job).merge(update)
         self.publish(_name(job))
 
     def names(self) -> tuple[str, ...]:

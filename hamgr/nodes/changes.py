@@ -179,15 +179,15 @@ class NodeChanges:
                 self._request(RequestKind.RESUME, name)
             raise
 
-    def _read(self, patience_s: float = 0) -> tuple[AppliedConfig, Config, NodeEditor]:
+    def _read(self, retry_s: float = 0) -> tuple[AppliedConfig, Config, NodeEditor]:
         """Return the applied configuration, once the local agent can use ZooKeeper."""
-        applied = self._applied(patience_s)
+        applied = self._applied(retry_s)
         if (config := applied.parsed.config) is None:
             raise ChangeRefused("the applied configuration is invalid; see `hamgr config diff`")
         return applied, config, NodeEditor(applied.parsed.text, config, applied.record.revision)
 
-    def _applied(self, patience_s: float) -> AppliedConfig:
-        deadline = time.monotonic() + patience_s
+    def _applied(self, retry_s: float) -> AppliedConfig:
+        deadline = time.monotonic() + retry_s
         while True:
             try:
                 snapshot = agent.status(self.run_dir).snapshot

@@ -122,14 +122,14 @@ class RestoreDatabase(Procedure, frozen=True):
     def _finish(self, run: Execution, task: Task, silence_s: float) -> TaskState:
         """Send a task until it has ended. A restarted member thus begins it again."""
         database = Database(run.run_dir, self.group, self.service)
-        state, heard_at = TaskState(), time.monotonic()
+        state, last_contact = TaskState(), time.monotonic()
 
         def obstacle(_: StatusInputs) -> str:
-            nonlocal state, heard_at
+            nonlocal state, last_contact
             try:
-                state, heard_at = backups.send(database, self.node, task), time.monotonic()
+                state, last_contact = backups.send(database, self.node, task), time.monotonic()
             except (DatabaseError, AgentDown, AgentRefused) as error:
-                if time.monotonic() - heard_at >= silence_s:
+                if time.monotonic() - last_contact >= silence_s:
                     raise OperationError(str(error)) from None
                 return str(error)
             return "" if state.error or state.result else state.progress or "reading the repository"

@@ -132,8 +132,10 @@ class Host:
     def unguarded(self) -> bool:
         """Whether the host is on, but no process on it could stop a group if the lease expired."""
         agent_able = self.agent is not None and self.agent.is_running
-        switch_able = self.deadman is not None and self.deadman.is_running and not self.deadman.idle
-        return self.powered and not (agent_able or switch_able)
+        deadman_able = (
+            self.deadman is not None and self.deadman.is_running and not self.deadman.idle
+        )
+        return self.powered and not (agent_able or deadman_able)
 
     def reaches(self, server: Server, to_server: bool) -> bool:
         """Return whether messages to (or from) a ZooKeeper server are delivered."""

@@ -75,9 +75,9 @@ def run_cluster(
     number = faults[0][0] if faults else 0
     try:
         run.start()
-        if arguments.plant_fsync_off:
+        if arguments.disable_fsync:
             assert isinstance(run.database, Postgresql)
-            run.database.plant_fsync_off()
+            run.database.disable_fsync()
             run.recover()
         if arguments.quiet:
             run.stay_quiet(arguments.quiet * 60)
@@ -136,15 +136,15 @@ def parse_arguments() -> argparse.Namespace:
     add("--first", type=int, default=1, help="skip the earlier faults")
     add("--within", type=float, default=120, help="seconds allowed for a recovery")
     add("--timing", default=Options().timing, help="as for `hamgr init`")
-    add("--plant-fsync-off", action="store_true", help="make PostgreSQL lose commits")
+    add("--disable-fsync", action="store_true", help="make PostgreSQL lose commits")
     add("--restores", type=int, default=0, help="take backups, and restore to so many random times")
     add("--logs", type=Path, default=Path("build/crm-soak"))
     arguments = parser.parse_args()
     if min(arguments.faults, arguments.first) < 1:
         parser.error("--faults and --first must be at least 1")
-    needs_postgresql = arguments.plant_fsync_off or arguments.mode is not Mode.SYNCHRONOUS
+    needs_postgresql = arguments.disable_fsync or arguments.mode is not Mode.SYNCHRONOUS
     if (needs_postgresql or arguments.restores) and arguments.database != "postgresql":
-        parser.error("--mode, --restores and --plant-fsync-off need --database postgresql")
+        parser.error("--mode, --restores and --disable-fsync need --database postgresql")
     if arguments.database != "crm" and CRM_KINDS.keys() & set(arguments.kinds or ()):
         parser.error("these kinds need --database crm")
     arguments.logs /= f"{arguments.database}-{images.RELEASE}-{arguments.mode}-{arguments.seed}"

@@ -69,14 +69,14 @@ def statements(node: Node) -> list[Statement]:
 
 
 def false_healthy(
-    said: Iterable[Statement], acknowledged: Sequence[Instant], now: Instant
+    statements: Iterable[Statement], acknowledged: Sequence[Instant], now: Instant
 ) -> dict[Instant, list[Statement]]:
     """Return the false statements by the start of their outage.
 
     `acknowledged` has the times of the client's commits up to `now`.
     """
     outages: dict[Instant, list[Statement]] = {}
-    for statement in said:
+    for statement in statements:
         until = statement.answered + RECONNECTION
         if statement.health == Health.HEALTHY and until <= now:
             last = max((at for at in acknowledged if at <= until), default=now)

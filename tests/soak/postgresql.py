@@ -81,11 +81,11 @@ class Postgresql(Database):
         load = "CREATE TABLE bulk AS SELECT generate_series(1, 1000000); DROP TABLE bulk"
         self.sql(primary, "SET synchronous_commit = local", load)
 
-    def plant_fsync_off(self) -> None:
+    def disable_fsync(self) -> None:
         """Make the running servers skip their flushes, to prove that a test finds lost commits."""
 
-        def plant(node: Node) -> None:
+        def disable(node: Node) -> None:
             self.sql(node, "ALTER SYSTEM SET fsync = off", "SELECT pg_reload_conf()")
             wait_for(lambda: self.sql(node, "SHOW fsync") == ["off"], f"fsync = off on {node}")
 
-        self.site.each(plant)
+        self.site.each(disable)

@@ -127,9 +127,11 @@ class Run:
         """Return the statements that the client contradicts, by the start of their outage."""
         now = time.monotonic_ns()
         return {
-            began: said
+            began: statement
             for successes in self._clients.values()
-            for began, said in health.false_healthy(list(self.statements), successes(), now).items()
+            for began, statement in health.false_healthy(
+                list(self.statements), successes(), now
+            ).items()
         }
 
     def findings(self) -> Counter[str]:
@@ -308,9 +310,13 @@ class Run:
         return list(itertools.chain(*self.database.site.each(health.statements)))
 
     def _missing_healthy(self) -> str:
-        said = self._ask_all()
+        statements = self._ask_all()
         expected = ["healthy"] * 2 * len(self.database.nodes)
-        return "" if [each.health for each in said] == expected else f"the nodes say {said}"
+        return (
+            ""
+            if [each.health for each in statements] == expected
+            else f"the nodes say {statements}"
+        )
 
     def _collect_statements(self) -> None:
         last = min(successes()[-1] for successes in self._clients.values())

@@ -102,13 +102,13 @@ class Redaction:
             or (table in _FOREIGN_TABLES and " " in text)
         ):
             url = _URL_PATH.search(text)
-            self._learn_words(url[2] if url else "")
+            self._add_possible_secrets(url[2] if url else "")
             return _URL_PATH.sub(rf"\1{MASK}", text) if url else value
-        self._learn_words(text)
+        self._add_possible_secrets(text)
         return MASK
 
     def _command(self, argv: list[str]) -> list[str]:
-        self._learn_words(" ".join(argv[1:]))
+        self._add_possible_secrets(" ".join(argv[1:]))
         return [argv[0], MASK][: len(argv)]
 
     def _learn_file(self, path: Path) -> None:
@@ -121,9 +121,9 @@ class Redaction:
                 # The short lines of a longer file are syntax, such as "}".
                 if (len(lines) == 1 or len(line) >= 8) and not line.startswith("-----"):
                     self._secrets.add(line)
-                    self._learn_words(line)
+                    self._add_possible_secrets(line)
 
-    def _learn_words(self, text: str) -> None:
+    def _add_possible_secrets(self, text: str) -> None:
         self._secrets.update(
             each for each in _WORD.findall(text) if not _PLAIN_WORD.fullmatch(each)
         )

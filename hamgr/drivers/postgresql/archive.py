@@ -62,10 +62,10 @@ class Spool:
     def __init__(self, layout: Layout) -> None:
         self._layout, self._wal = layout, layout.data / "pg_wal"
         self._status = self._wal / "archive_status"
-        self._outer = layout.beside("unarchived")
+        self._outer = layout.sibling("unarchived")
         self._inner = self._wal / "hamgr-unarchived"
         """The spool on a separate WAL volume, where hamgr may own no other directory."""
-        self._timeline = layout.beside("hamgr-timeline")
+        self._timeline = layout.sibling("hamgr-timeline")
 
     def files(self) -> list[Path]:
         """Return the spooled files, oldest first."""

@@ -49,7 +49,7 @@ class ArchiveState:
         """The values that describe this member at present."""
         self.keep_from = 0
         """The last value of KEEP_FROM from a primary, or 0."""
-        self._file, self._service = layout.beside("hamgr-archive"), service
+        self._file, self._service = layout.sibling("hamgr-archive"), service
         self._values: dict[str, int] = {}
         self._saved: dict[str, int] = {}
         self._peers: dict[str, tuple[Mapping[str, int], float]] = {}

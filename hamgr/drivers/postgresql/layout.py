@@ -38,19 +38,19 @@ class Layout(NamedTuple):
     @property
     def staging(self) -> Path:
         """The directory in which new data is prepared, on the same file system as `data`."""
-        return self.beside("hamgr-new")
+        return self.sibling("hamgr-new")
 
     @property
     def rewind_marker(self) -> Path:
         """The file that exists from the first change of a rewind until the server's next start."""
-        return self.beside("hamgr-rewind")
+        return self.sibling("hamgr-rewind")
 
     @property
     def opening_marker(self) -> Path:
         """The file that exists while hamgr itself has removed standby.signal."""
         return self.data / "hamgr.opening"
 
-    def beside(self, suffix: str) -> Path:
+    def sibling(self, suffix: str) -> Path:
         """Return a path next to the data directory, which a rewind or copy leaves alone."""
         return self.data.with_name(f"{self.data.name}.{suffix}")
 

@@ -111,7 +111,7 @@ def discard_staging(layout: Layout, locations: Iterable[Path] = ()) -> None:
 def install(layout: Layout, keep: bool) -> None:
     """Replace the data with the staged copy. Blocks, and raises OSError."""
     data, staging = layout.data, layout.staging
-    old = dated(layout, "kept") if keep else layout.beside("hamgr-replaced")
+    old = dated(layout, "kept") if keep else layout.sibling("hamgr-replaced")
     _remove(old)
     version = (staging / "PG_VERSION").read_text().strip()
     # The data directory is replaced last, because a repetition needs its links.
@@ -143,7 +143,7 @@ def install(layout: Layout, keep: bool) -> None:
 
 def dated(layout: Layout, label: str) -> Path:
     """Return an unused name next to the data directory."""
-    path = layout.beside(f"{label}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}")
+    path = layout.sibling(f"{label}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}")
     while path.exists():
         path = path.with_name(f"{path.name}+")
     return path

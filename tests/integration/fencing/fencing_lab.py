@@ -250,7 +250,11 @@ class FencedCluster(NamedTuple):
 
     def wait_event(self, since: Instant, reason: Code, within_s: float = 30.0) -> AgentLog:
         """Wait for an event with this code after `since`, and return the first one."""
-        wait(lambda: self.logged(since, reason), lambda: f"nobody said {reason.name}", within_s)
+        wait(
+            lambda: self.logged(since, reason),
+            lambda: f"no agent has logged {reason.name}",
+            within_s,
+        )
         return self.logged(since, reason)[0]
 
 

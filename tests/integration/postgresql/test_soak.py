@@ -50,7 +50,7 @@ def test_no_node_says_healthy_while_the_data_disk_hangs(run):
 
 def test_soak_finds_the_commits_that_fsync_off_loses(run):
     """This test damages the cluster, so it is the last one."""
-    run.database.plant_fsync_off()
+    run.database.disable_fsync()
     run.recover()
     cold_start(run.database, run.database.nodes[0])()
 

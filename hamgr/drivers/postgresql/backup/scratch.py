@@ -13,7 +13,7 @@ def _path(files: Configuration) -> Path:
     backup = files.settings.backup
     if backup is not None and backup.drill_directory:
         return Path(backup.drill_directory, f"hamgr-drill-{files.service.name}")
-    return files.layout.beside("hamgr-drill")
+    return files.layout.sibling("hamgr-drill")
 
 
 @contextmanager
