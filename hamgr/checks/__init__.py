@@ -1,1 +1,1 @@
-"""Health checks: their settings, their probes, and the scheduling of their samples."""
+"""Health checks and the agent's own probes: their settings, execution and scheduling."""

@@ -1,1 +1,1 @@
-"""The `hamgr` command: argument parsing and output. The operations are in `hamgr.client`."""
+"""The `hamgr` command: only argument parsing and output. Lower layers do the work."""

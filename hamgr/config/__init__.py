@@ -1,1 +1,1 @@
-"""The configuration file: schema, loading, validation and comparison."""
+"""The configuration: its schema, validation, revisions, and conversion for other packages."""

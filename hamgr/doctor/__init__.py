@@ -1,4 +1,4 @@
-"""The checks of `hamgr doctor`, which finds problems in a node's environment.
+"""The checks of a node's environment for `hamgr doctor`, and the diagnostic archive.
 
 `collect` gathers facts about the machine. A check is a pure function that turns facts into
 findings, and its parameters name the fields of `facts.Facts` that it needs. To add a check, write

@@ -1,1 +1,1 @@
-"""Placement: choose the nodes for groups."""
+"""Chooses the nodes of groups from their constraints and scores, and explains the choice."""

@@ -1,4 +1,4 @@
-"""The database-neutral replication protocol (docs/reference/replication.md).
+"""Database-neutral decisions about promotion and membership (docs/reference/replication.md).
 
 The engine decides which node may be the primary. This package makes sure that the node has every
 acknowledged commit before it is promoted, and that no earlier primary can commit afterwards. Like

@@ -79,11 +79,6 @@ class ProblemCode(StrEnum):
     VIP_NOT_PINNED = auto()
     VIP_UNGUARDED = auto()
 
-    @property
-    def manual_entry(self) -> str:
-        """The location of the code's troubleshooting entry."""
-        return f"docs/reference/troubleshooting.md#{self}"
-
 
 OUTAGES = frozenset(
     {

@@ -1,1 +1,1 @@
-"""VIP management: kernel addresses through netlink, and ARP and IPv6 neighbor discovery."""
+"""Access to the kernel's network: VIPs, routes, packet filters, ARP and neighbor discovery."""

@@ -1,1 +1,1 @@
-"""Running commands outside the agent's process, and locating control groups."""
+"""The agent's child processes: the command runner, the workers and their control groups."""
