@@ -8,7 +8,6 @@ import re
 import shutil
 import time
 from collections.abc import Hashable, Iterator, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -51,6 +50,7 @@ from hamgr.drivers.balancer.settings import (
     parse_endpoint,
 )
 from hamgr.drivers.base import ActionResult, DriverContext
+from hamgr.drivers.service_workers import ServiceWorkers
 from hamgr.drivers.settings import (
     BackendUse,
     Diagnosis,
@@ -79,15 +79,6 @@ UPDATE_TIMEOUT_S = 60.0
 
 SettingsT = TypeVar("SettingsT", bound=BalancerSettings)
 ProxyT = TypeVar("ProxyT", bound=ProxySettings)
-
-
-@dataclass
-class _Link:
-    """The connection to the worker of one balancer."""
-
-    worker: Worker
-    task: asyncio.Task[None] = field(init=False)
-    is_started: bool = False
 
 
 class BalancerDriver(UnitDriver[SettingsT]):
@@ -122,29 +113,25 @@ class BalancerDriver(UnitDriver[SettingsT]):
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
-        self._links: dict[ServiceKey, _Link] = {}
+        self._workers = ServiceWorkers(self._create_worker, self._keep_informed)
+        self._is_started: dict[ServiceKey, bool] = {}
         self._settings: dict[ServiceKey, dict[str, Any]] = {}
 
     def configure(self, services: Sequence[ServiceConfig[SettingsT]]) -> None:
         """Replace the services. The workers of removed services end."""
         super().configure(services)
         self._settings = {each.key: to_builtins(each.settings, enc_hook=int) for each in services}
-        for key in self._links.keys() - {each.key for each in self._local_services()}:
-            self._links.pop(key).task.cancel()
+        self._workers.retain([each.key for each in self._local_services()])
 
     async def start(self) -> None:
         """Start the workers, so that a failover does not wait for their imports."""
         await super().start()
         for service in self._local_services():
-            self._link(service.key)
+            self._workers.ensure(service.key)
 
     async def close(self) -> None:
         """End the workers. The proxies keep running with their last backends."""
-        tasks = [link.task for link in self._links.values()]
-        self._links.clear()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._workers.close()
         await super().close()
 
     async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
@@ -162,7 +149,7 @@ class BalancerDriver(UnitDriver[SettingsT]):
 
     async def _stop(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
         """Have the worker drain and stop the balancer. If that fails, the agent stops it."""
-        worker, setup = self._link(service.key).worker, self._update(service).setup
+        worker, setup = self._workers.ensure(service.key), self._update(service).setup
         try:
             async with asyncio.timeout(worker_stop_time_s(effect)):
                 return ActionResult(True, await self._act(service, effect))
@@ -180,9 +167,9 @@ class BalancerDriver(UnitDriver[SettingsT]):
         timeout_s = effect.timeout / SECOND
         while True:
             request = Act(self._update(service), effect.action, timeout_s)
-            link = self._link(service.key)
+            worker = self._workers.ensure(service.key)
             try:
-                return await link.worker.call(
+                return await worker.call(
                     request,
                     ObservedState,
                     timeout_s + 1,
@@ -191,44 +178,37 @@ class BalancerDriver(UnitDriver[SettingsT]):
             except WorkerLostError:
                 if (
                     effect.action == ServiceAction.MONITOR
-                    or self._links.get(service.key) is not link
+                    or self._workers.get(service.key) is not worker
                 ):
                     raise
 
     def _local_services(self) -> list[ServiceConfig[SettingsT]]:
         return [each for each in self.services.values() if self.context.node in each.nodes]
 
-    def _link(self, key: ServiceKey) -> _Link:
-        if key not in self._links:
-            worker = Worker(
-                self.context.runner,
-                "/".join(key),
-                HANDLER,
-                event_type=Report,
-                on_event=lambda report: self._on_report(key, report),
-                on_lost=lambda reason: self.report_details(key, ServiceDetails(problem=reason)),
-            )
-            link = self._links[key] = _Link(worker)
-            link.task = asyncio.create_task(self._keep_informed(key, link))
-        return self._links[key]
+    def _create_worker(self, key: ServiceKey) -> Worker:
+        self._is_started[key] = False
+        return Worker(
+            self.context.runner,
+            "/".join(key),
+            HANDLER,
+            event_type=Report,
+            on_event=lambda report: self._on_report(key, report),
+            on_lost=lambda reason: self.report_details(key, ServiceDetails(problem=reason)),
+        )
 
-    async def _keep_informed(self, key: ServiceKey, link: _Link) -> None:
+    async def _keep_informed(self, key: ServiceKey, worker: Worker) -> None:
         sent, sent_at = None, 0.0
-        try:
-            while True:
-                update = self._update(self.services[key])
-                if update != sent or time.monotonic() - sent_at >= REPEAT_INTERVAL_S:
-                    sent, sent_at = update, time.monotonic()
-                    try:
-                        await link.worker.call(update, type(None), UPDATE_TIMEOUT_S)
-                    except WorkerError as error:
-                        self.report_details(key, ServiceDetails(problem=str(error)))
-                await asyncio.sleep(
-                    OBSERVE_INTERVAL_S if link.is_started else REPEAT_INTERVAL_S / 4
-                )
-        finally:
-            with contextlib.suppress(asyncio.CancelledError):
-                await link.worker.close()
+        while True:
+            update = self._update(self.services[key])
+            if update != sent or time.monotonic() - sent_at >= REPEAT_INTERVAL_S:
+                sent, sent_at = update, time.monotonic()
+                try:
+                    await worker.call(update, type(None), UPDATE_TIMEOUT_S)
+                except WorkerError as error:
+                    self.report_details(key, ServiceDetails(problem=str(error)))
+            await asyncio.sleep(
+                OBSERVE_INTERVAL_S if self._is_started[key] else REPEAT_INTERVAL_S / 4
+            )
 
     def _update(self, service: ServiceConfig[SettingsT]) -> Update:
         topology, group = self.context.topology(), service.backend_group
@@ -257,8 +237,8 @@ class BalancerDriver(UnitDriver[SettingsT]):
         )
 
     def _on_report(self, key: ServiceKey, report: Report) -> None:
-        if key in self._links:
-            self._links[key].is_started = report.in_use is not None
+        if self._workers.get(key) is not None:
+            self._is_started[key] = report.in_use is not None
             self.report_details(key, report.details)
             if self.services[key].backend_group is not None:
                 draining.publish(self.context.attributes, self.context.node, key, report.in_use)
@@ -399,7 +379,7 @@ class ProxyDriver(BalancerDriver[ProxyT]):
 
         await self._hold(service, group).begin(group.vips, service.settings.ports, within_s, stays)
         request = Drain(self._update(service), group.vips, within_s)
-        if count := await self._link(service.key).worker.call(request, int, UPDATE_TIMEOUT_S):
+        if count := await self._workers.ensure(service.key).call(request, int, UPDATE_TIMEOUT_S):
             return f"{count} of its connections outlasted vip_drain_timeout; consider raising it"
         return ""
 

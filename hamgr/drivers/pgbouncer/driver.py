@@ -21,6 +21,7 @@ from hamgr.drivers.pgbouncer.configuration import find_program, rejected_paramet
 from hamgr.drivers.pgbouncer.messages import Request, Setup
 from hamgr.drivers.pgbouncer.settings import PgbouncerSettings, Service
 from hamgr.drivers.quiescing import ANSWER_S
+from hamgr.drivers.service_workers import ServiceWorkers
 from hamgr.drivers.settings import Diagnosis, Monitor, Offer, QuiescedGroup, QuiesceUse, ServiceKey
 from hamgr.drivers.units import processes
 from hamgr.drivers.units.definition import Profile, Unit, missing_systemd
@@ -127,7 +128,7 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings]):
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
-        self._workers: dict[ServiceKey, tuple[Worker, asyncio.Task[None]]] = {}
+        self._workers = ServiceWorkers(self._create_worker, self._keep_informed)
         self._primaries: dict[ServiceKey, NodeName] = {}
         """The node on which each pooler's database was last seen up."""
 
@@ -135,23 +136,18 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings]):
         """Replace the services. The workers of removed services end."""
         super().configure(services)
         local = {each.key for each in services if self.context.node in each.nodes}
-        for key in self._workers.keys() - local:
-            self._workers.pop(key)[1].cancel()
+        self._workers.retain(local)
 
     async def start(self) -> None:
         """Start the workers."""
         await super().start()
         for service in self.services.values():
             if self.context.node in service.nodes:
-                self._worker(service.key)
+                self._workers.ensure(service.key)
 
     async def close(self) -> None:
         """End the workers. The poolers keep running."""
-        tasks = [task for _, task in self._workers.values()]
-        self._workers.clear()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._workers.close()
         await super().close()
 
     async def execute(self, service: Service, effect: RunService) -> ActionResult:
@@ -193,35 +189,28 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings]):
     def _is_running(self, service: Service) -> bool:
         return bool(processes.members(self._unit(service).cgroup))
 
-    def _worker(self, key: ServiceKey) -> Worker:
-        if key not in self._workers:
-            self.report_details(key, ServiceDetails(warning="the pooler has not been examined yet"))
-            worker = Worker(
-                self.context.runner,
-                "/".join(key),
-                HANDLER,
-                event_type=ServiceDetails,
-                on_event=lambda details: self.report_details(key, details),
-                on_lost=lambda reason: self.report_details(key, ServiceDetails(warning=reason)),
-            )
-            self._workers[key] = worker, asyncio.create_task(self._keep_informed(key, worker))
-        return self._workers[key][0]
+    def _create_worker(self, key: ServiceKey) -> Worker:
+        self.report_details(key, ServiceDetails(warning="the pooler has not been examined yet"))
+        return Worker(
+            self.context.runner,
+            "/".join(key),
+            HANDLER,
+            event_type=ServiceDetails,
+            on_event=lambda details: self.report_details(key, details),
+            on_lost=lambda reason: self.report_details(key, ServiceDetails(warning=reason)),
+        )
 
     async def _keep_informed(self, key: ServiceKey, worker: Worker) -> None:
         sent, due = None, 0.0
-        try:
-            while True:
-                service = self.services[key]
-                if (epoch := self._epoch(service)) != sent or time.monotonic() >= due:
-                    sent, due = epoch, time.monotonic() + REPEAT_INTERVAL_S
-                    try:
-                        await self._call(service, "", CALL_TIMEOUT_S)
-                    except WorkerError as error:
-                        self.report_details(key, ServiceDetails(warning=str(error)))
-                await asyncio.sleep(OBSERVE_INTERVAL_S)
-        finally:
-            with suppress(asyncio.CancelledError):
-                await worker.close()
+        while True:
+            service = self.services[key]
+            if (epoch := self._epoch(service)) != sent or time.monotonic() >= due:
+                sent, due = epoch, time.monotonic() + REPEAT_INTERVAL_S
+                try:
+                    await self._call(service, "", CALL_TIMEOUT_S)
+                except WorkerError as error:
+                    self.report_details(key, ServiceDetails(warning=str(error)))
+            await asyncio.sleep(OBSERVE_INTERVAL_S)
 
     def _epoch(self, service: Service) -> Epoch | None:
         """Return `Request.epoch`. Missing heartbeats alone do not show that a primary is down."""
@@ -252,4 +241,4 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings]):
             in_maintenance=service.group in context.topology().maintenance,
         )
         request = Request(setup, self._epoch(service), action, within_s)
-        return await self._worker(service.key).call(request, str, timeout_s, fail_fast=True)
+        return await self._workers.ensure(service.key).call(request, str, timeout_s, fail_fast=True)

@@ -1,7 +1,6 @@
 """The part of a replicated database's driver that runs in the agent."""
 
 import asyncio
-import contextlib
 import hmac
 import logging
 from abc import abstractmethod
@@ -20,6 +19,7 @@ from hamgr.drivers.base import ActionResult, DriverContext
 from hamgr.drivers.replicated.client_hold import ClientHold
 from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, RunTask, Status
 from hamgr.drivers.replicated.unit_worker import UnitWorker
+from hamgr.drivers.service_workers import ServiceWorkers
 from hamgr.drivers.settings import ACTIONS, Diagnosis, Monitor, ServiceConfig, ServiceKey, SettingsT
 from hamgr.drivers.units.definition import Unit
 from hamgr.drivers.units.driver import UnitDriver, worker_stop_time_s
@@ -116,8 +116,7 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
-        self._workers: dict[ServiceKey, UnitWorker] = {}
-        self._supervisors: dict[ServiceKey, asyncio.Task[None]] = {}
+        self._workers = ServiceWorkers(self._create_worker, self._keep_configured)
         self._sent: dict[ServiceKey, Configure] = {}
         self._statuses: dict[ServiceKey, Status] = {}
         self._holds: dict[int, ClientHold] = {}
@@ -126,9 +125,8 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
     def configure(self, services: Sequence[ServiceConfig[SettingsT]]) -> None:
         """Replace the services. The workers of removed services end."""
         super().configure(services)
-        for key in self._supervisors.keys() - self.services.keys():
-            self._supervisors.pop(key).cancel()
-            del self._workers[key]
+        self._workers.retain(self.services)
+        for key in self._statuses.keys() - self.services.keys():
             self._statuses.pop(key, None)
 
     async def start(self) -> None:
@@ -136,14 +134,12 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
         await super().start()
         for key, service in self.services.items():
             if self.context.node in (*service.nodes, *service.voters):
-                self._worker(key)
+                self._workers.ensure(key)
 
     async def close(self) -> None:
         """End the workers. The database servers keep running."""
         await asyncio.gather(*(hold.close() for hold in self._holds.values()))
-        for supervisor in self._supervisors.values():
-            supervisor.cancel()
-        await asyncio.gather(*self._supervisors.values(), return_exceptions=True)
+        await self._workers.close()
         await super().close()
 
     async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
@@ -196,7 +192,7 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
     async def _stop_without_worker(
         self, service: ServiceConfig[SettingsT], effect: RunService, cause: str
     ) -> ActionResult:
-        unit, worker = self._unit(service), self._worker(service.key)
+        unit, worker = self._unit(service), self._workers.ensure(service.key)
         await worker.replace()  # If it resumed, it could start the server in its former role.
         self._statuses.pop(service.key, None)
         self.report_score(service.key, -1, cause)
@@ -210,7 +206,7 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
     async def _act(
         self, service: ServiceConfig[SettingsT], effect: RunService, timeout_s: float
     ) -> ActionResult:
-        worker = self._worker(service.key)
+        worker = self._workers.ensure(service.key)
         configure = self._configuration(service, may_pause=effect.action not in ACTIONS)
         self._sent[service.key] = configure
         is_urgent = effect.action in (ServiceAction.PROBE, ServiceAction.DEMOTE, ServiceAction.STOP)
@@ -243,58 +239,51 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
 
         Raises CommandError if the outcome is unknown.
         """
-        if key not in self._workers:
+        if (worker := self._workers.get(key)) is None:
             return "this node is neither in the group nor a voter; use another node"
         if node not in self.services[key].nodes:
             return f"{node} is not a node of group {key[0]}"
         try:
             if operation.startswith("{"):  # See `DatabaseCommand.operation`.
                 task = RunTask(json.decode(operation, type=Task), node)
-                state = await self._workers[key].call(task, TaskState, TASK_TIMEOUT_S)
+                state = await worker.call(task, TaskState, TASK_TIMEOUT_S)
                 if state.result is not None:  # The unprivileged worker must not choose the user.
                     user = self._unit(self.services[key]).profile.user
                     state = replace(state, result=replace(state.result, user=user))
                 return json.encode(state).decode()
             request = Operate(Operation(operation), node)
-            return await self._workers[key].call(request, str, OPERATE_TIMEOUT_S)
+            return await worker.call(request, str, OPERATE_TIMEOUT_S)
         except (WorkerTimeoutError, WorkerLostError) as error:
             message = f"{node} may have begun the {operation}: {error}; see `hamgr database status`"
             raise CommandError(ErrorCode.OUTCOME_UNKNOWN, message) from None
         except (WorkerError, ValueError) as error:
             return str(error)
 
-    def _worker(self, key: ServiceKey) -> UnitWorker:
-        if key not in self._workers:
-            self._workers[key] = worker = UnitWorker(
-                self.context.runner,
-                "/".join(key),
-                self.handler,
-                lambda: self._unit(self.services[key]),
-                on_status=lambda status: self._on_status(key, status),
-                on_lost=lambda reason: self._on_lost(key, reason),
-            )
-            self._sent.pop(key, None)
-            self._supervisors[key] = asyncio.create_task(self._keep_configured(key, worker))
-        return self._workers[key]
+    def _create_worker(self, key: ServiceKey) -> UnitWorker:
+        self._sent.pop(key, None)
+        return UnitWorker(
+            self.context.runner,
+            "/".join(key),
+            self.handler,
+            lambda: self._unit(self.services[key]),
+            on_status=lambda status: self._on_status(key, status),
+            on_lost=lambda reason: self._on_lost(key, reason),
+        )
 
     async def _keep_configured(self, key: ServiceKey, worker: Worker) -> None:
         last_error = ""
-        try:
-            while True:
-                configure = self._configuration(self.services[key], may_pause=True)
-                if configure != self._sent.get(key):
-                    self._sent[key] = configure
-                    try:
-                        await worker.call(configure, type(None), CONFIGURE_TIMEOUT_S)
-                    except WorkerError as error:
-                        self._sent.pop(key, None)
-                        if str(error) != last_error:
-                            log.error("%s: cannot start replication: %s", configure.name, error)
-                        last_error = str(error)
-                await asyncio.sleep(CONFIGURE_INTERVAL_S)
-        finally:
-            with contextlib.suppress(asyncio.CancelledError):
-                await worker.close()
+        while True:
+            configure = self._configuration(self.services[key], may_pause=True)
+            if configure != self._sent.get(key):
+                self._sent[key] = configure
+                try:
+                    await worker.call(configure, type(None), CONFIGURE_TIMEOUT_S)
+                except WorkerError as error:
+                    self._sent.pop(key, None)
+                    if str(error) != last_error:
+                        log.error("%s: cannot start replication: %s", configure.name, error)
+                    last_error = str(error)
+            await asyncio.sleep(CONFIGURE_INTERVAL_S)
 
     def _configuration(self, service: ServiceConfig[SettingsT], *, may_pause: bool) -> Configure:
         context, name = self.context, ".".join(service.key)
