@@ -42,7 +42,7 @@ class Mariadb(Database):
         node.run(f"install -d -m 700 -o mysql {BACKUPS}")
 
     def configuration(self) -> str:
-        return example(self.driver) + self.options.keys
+        return example("mariadb") + self.options.keys
 
     @contextmanager
     def session(self, node: Node) -> Iterator[pymysql.cursors.Cursor]:

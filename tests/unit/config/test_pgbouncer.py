@@ -8,7 +8,7 @@ from hamgr.config.load import parse
 from hamgr.config.specs import group_specs
 
 EXAMPLES = Path(__file__).parents[3] / "etc/examples"
-TEXT = (EXAMPLES / "pgbouncer.toml").read_text()
+TEXT = (EXAMPLES / "crm.toml").read_text()
 KEY = 'database_group = "crm"'
 
 
@@ -19,7 +19,7 @@ def quiesced(text):
 
 
 def test_pooler_takes_part_in_the_moves_of_its_database():
-    assert quiesced(TEXT) == {"crm"}
+    assert quiesced(TEXT) == {"crm", "web"}
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_pooler_takes_part_in_the_moves_of_its_database():
     ],
 )
 def test_proxy_drains_the_vips_on_which_it_listens(keys, is_drained):
-    text = (EXAMPLES / "crm.toml").read_text().replace('listen = "0.0.0.0:80"', keys)
+    text = TEXT.replace('listen = "0.0.0.0:80"', keys)
     assert ("web" in quiesced(text)) == is_drained
 
 
@@ -65,11 +65,11 @@ def test_error_names_its_key(line):
     [
         (KEY, 'database_group = "none"', "database_group"),
         (KEY, 'database_group = ""', "database_group"),
-        (KEY, 'database_group = "app"', "database_group"),
+        (KEY, 'database_group = "tryton"', "database_group"),
         ("vips =", "# vips =", "database_group"),
         ("secrets =", "# secrets =", "secrets"),
     ],
 )
 def test_pooler_needs_a_database_and_a_role(old, new, key):
-    [error] = parse(TEXT.replace(old, new)).errors
+    [error] = parse(TEXT.replace(old, new, 1)).errors
     assert error.key.endswith(key)

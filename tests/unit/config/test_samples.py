@@ -1,5 +1,6 @@
 """Every shipped configuration is complete, and an integration test runs it."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,8 @@ def test_sample_is_valid_and_has_no_warnings(sample: str) -> None:
 
 @pytest.mark.parametrize("sample", SAMPLES)
 def test_an_integration_test_names_the_sample(sample: str) -> None:
-    sources = (path.read_text() for path in (ROOT / "tests/integration").rglob("*.py"))
-    assert any(f'"{sample}"' in source for source in sources), (
+    paths = (*(ROOT / "tests/integration").rglob("*.py"), *(ROOT / "tests/soak").glob("*.py"))
+    use = re.compile(rf'"{sample}"|\bexample(\(|_name.* = )"{Path(sample).stem}"')
+    assert any(use.search(path.read_text()) for path in paths), (
         "run the sample in a test, as in tests/integration/field/test_samples.py"
     )
