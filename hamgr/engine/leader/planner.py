@@ -484,7 +484,8 @@ def _assign_holder(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan
     # If this transaction declares the best node dead, the next step selects another node.
     if not eligible or draft.declare_dead(eligible[0]):
         return group
-    if eligible[0] not in (*resumable, group.last_holder) and (
+    preferred = (*resumable, group.last_holder)  # mypyc cannot compile this directly after `in`.
+    if eligible[0] not in preferred and (
         _awaits_rejoin(draft, spec, resumable)
         or _awaits_last_holder(draft, spec, group.last_holder)
         or awaits_better_node(draft, spec, eligible[0])
