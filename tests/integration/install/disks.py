@@ -205,6 +205,8 @@ class Disk:
     def remove(self) -> None:
         """Unmount the disk, even if it was only partly created."""
         self._resume()
+        if os.path.ismount(self.path) and self.has_failed:
+            self.cut_power()
         self._files.unmount()
         self._backing.unmount()
 
@@ -225,9 +227,11 @@ class Disk:
         with suppress(FileNotFoundError), self._stalled.open() as marker:
             self._stalled.unlink()
             fcntl.flock(marker, fcntl.LOCK_EX)  # Wait for the stalling process to exit.
-        for file_system in (self._backing, self._files):
-            if os.path.ismount(file_system.path):
-                file_system.thaw()
+        if os.path.ismount(self._backing.path):
+            self._backing.thaw()
+        # On a failed device, ext4 can repeat a truncation until its shutdown, which blocks a thaw.
+        if os.path.ismount(self.path) and not self.has_failed:
+            self._files.thaw()
 
     def _defer_commits(self) -> None:
         """Keep ext4's periodic commit from hiding a missing fsync."""
