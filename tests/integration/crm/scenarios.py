@@ -2,8 +2,10 @@
 
 import os
 import secrets
+import signal
+import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import ClassVar, TypeVar
 
@@ -13,7 +15,8 @@ from hamgr.lab import netns
 from tests.integration.crm.browsers import BrowserUser
 from tests.integration.crm.clients import ERRORS, Client
 from tests.integration.crm.sites import CrmSite
-from tests.integration.install.nodes import wait_for
+from tests.integration.install.cluster import VIP, status
+from tests.integration.install.nodes import TIMEOUT_S, wait_for
 from tests.soak.background import repeating
 from tests.soak.crm import WEB_VIP
 from tests.soak.database import running
@@ -21,6 +24,14 @@ from tests.support.chromium import headless_chromium
 
 T = TypeVar("T")
 FILE_BYTES = 150_000
+WAITING_USERS = 60
+"""More than the threads of all servers."""
+OUTAGE_S = 55
+"""Longer than it takes the check of a server without a free thread to fail."""
+_SILENT_DATABASE = (
+    "add table outage; add chain outage entry { type filter hook input priority 0; }; "
+    f"add rule outage entry ip daddr {VIP} tcp dport 5432 drop"
+)
 
 
 def eventually(request: Callable[[], T], what: str) -> T:
@@ -51,9 +62,9 @@ class Uploads:
         with suppress(*ERRORS):
             self.files.append((self.client.upload(content), content))
 
-    def wait_more(self, count: int = 4) -> None:
+    def wait_more(self, count: int = 4, within_s: float = TIMEOUT_S) -> None:
         wanted = len(self.files) + count
-        wait_for(lambda: len(self.files) >= wanted, "further uploads")
+        wait_for(lambda: len(self.files) >= wanted, "further uploads", within_s)
 
     def damaged(self) -> list[int]:
         """Return the files that have other content. Raises TimeoutError for a missing one."""
@@ -139,3 +150,21 @@ class Scenarios:
             uploads.attempt()
             crm.site.power_off()
             crm.site.heal()
+
+    def test_servers_recover_from_a_long_database_outage(self, crm: CrmSite) -> None:
+        node = crm.nodes[0]
+        with self.uploading() as uploads, ExitStack() as waiting:
+
+            def read() -> None:
+                with suppress(*ERRORS):
+                    uploads.client.download(uploads.files[0][0])
+
+            crm.site.each(lambda each: each.run(f"nft '{_SILENT_DATABASE}'"))
+            try:
+                node.signal(node.processes("gunicorn"), signal.SIGKILL)
+                for _ in range(WAITING_USERS):
+                    waiting.enter_context(repeating(read, 10))
+                time.sleep(OUTAGE_S)
+                assert status(node)["health"] == "failed"
+            finally:
+                crm.site.each(lambda each: each.run("nft delete table outage"))

@@ -6,8 +6,8 @@ import pytest
 
 from tests.integration.crm.browsers import CremeUser
 from tests.integration.crm.clients import CremeClient
-from tests.integration.crm.scenarios import Scenarios
-from tests.integration.crm.sites import CremeSite
+from tests.integration.crm.scenarios import Scenarios, Uploads
+from tests.integration.crm.sites import BRICK, CremeSite
 from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 
@@ -23,6 +23,11 @@ def wait_reported(crm: CremeSite, node: Node) -> None:
     wait_for(lambda: f"creme/files/{node}" in subjects(), f"a problem of the files on {node}")
 
 
+def missing_on(node: Node, uploads: Uploads) -> list[int]:
+    stored = {each.read_bytes() for each in node.file(f"{BRICK}/files/upload").glob("*/*")}
+    return [number for number, content in uploads.files if content not in stored]
+
+
 class TestCreme(Scenarios):
     site_type, user_type, client_type = CremeSite, CremeUser, CremeClient
 
@@ -33,8 +38,22 @@ class TestCreme(Scenarios):
             wait_reported(crm, node)
         node.run("gluster volume start files force")
         crm.wait_healthy()
-        stored = {each.read_bytes() for each in node.file("/srv/brick/files/upload").glob("*/*")}
-        assert [number for number, content in uploads.files if content not in stored] == []
+        assert missing_on(node, uploads) == []
+
+    def test_uploads_continue_while_one_disk_hangs(self, crm: CremeSite) -> None:
+        node = crm.nodes[0]
+        servers = [each.processes(SERVER) for each in crm.nodes]
+        with self.uploading() as uploads:
+            node.disks[BRICK].hang()
+            try:
+                uploads.wait_more(within_s=60)
+                wait_reported(crm, node)
+                assert uploads.damaged() == []
+            finally:
+                node.repair_disks()
+        crm.wait_healthy()
+        assert missing_on(node, uploads) == []
+        assert [each.processes(SERVER) for each in crm.nodes] == servers
 
     def test_hung_mount_is_reported(self, crm: CremeSite) -> None:
         node = crm.nodes[1]
