@@ -26,8 +26,8 @@ from tests.soak.database import Options, running
 DELAY_MAX_S = 3.0
 RECOVERY_S = 2.0
 """How long after the SQL outage a new request may still fail."""
-AFTERMATH_S = 10.0
-"""How long the users keep working after a power cut, so that they use all pooled connections."""
+AFTERMATH_S = 5.0
+"""How long a node stays off after the SQL outage. The requests during its return count too."""
 RUNS = {"switchover": 20, "vip": 10, "reboot": 1, "power-cut": 10, "patroni": 3}
 _OTHERS_END_WITHIN_S = 3600.0
 
@@ -62,18 +62,19 @@ def rolling_reboot(crm: TrytonSite, users: Users) -> Run:
 
 def power_cut(crm: TrytonSite, users: Users) -> Run:
     node, writer = crm.holder(), crm.write(per_second=50)
-    crm.gather(node)
+    node.run(f"hamgr switchover web --to {node} --yes")
+    crm.wait_healthy()
     crm.wait_written(writer)
     with users.observed() as requests:
         cut = time.monotonic_ns()
         node.power_off()
         crm.wait_written(writer)
+        writer.stop()
         time.sleep(AFTERMATH_S)
-    writer.stop()
+        crm.site.heal()
+        crm.wait_healthy()
     commits = writer.commits()
     resumed = next(c.acknowledged for c in commits if c.timeline == commits[-1].timeline)
-    crm.site.heal()
-    crm.wait_healthy()
     return Run(requests, resumed / SECOND + RECOVERY_S, (resumed - cut) / SECOND)
 
 

@@ -13,6 +13,7 @@ import pytest
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.drivers.shared_mount import SharedMountDriver, SharedMountSettings
 from hamgr.lab.netns import run
+from hamgr.lab.node_container import SYSTEMCTL_ENVIRONMENT
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.options.values import Command, TimeSpan
@@ -61,7 +62,9 @@ class Files:
 
 
 @pytest.fixture
-def files(server_units) -> Iterator[Files]:
+def files(server_units, monkeypatch) -> Iterator[Files]:
+    for variable, value in SYSTEMCTL_ENVIRONMENT.items():
+        monkeypatch.setenv(variable, value)
     with tempfile.TemporaryDirectory() as name, asyncio.Runner() as loop:
         os.chmod(name, 0o755)
         files = Files(Path(name), loop)
