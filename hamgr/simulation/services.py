@@ -115,6 +115,10 @@ class Services:
         """Return (group, service) for every service that may be running in any role."""
         return [key for key, role in self._roles.items() if role is not Role.STOPPED]
 
+    def actions(self) -> list[RunService]:
+        """Return the actions in progress."""
+        return [effect for effect, _ in self._runs.values()]
+
     def is_in(self, group: GroupName, service: ServiceName, role: Role) -> bool:
         """Return whether a service is known to be healthy and in the given role."""
         key = group, service

@@ -58,6 +58,9 @@ WIDE = 0.02
 STOPPED = 0.15
 """The probability that an operator stops a group at about the time of another fault."""
 
+QUIESCED = 0.25
+"""The probability of clients to hold back, and of planned moves shortly before other faults."""
+
 QUICK = 0.04
 """The probability of a 20 ms heartbeat interval, which produces five times as many events."""
 
@@ -179,6 +182,11 @@ def scenario_for(
     if orders.random() < STOPPED:
         at = max(base.settle, orders.choice(faults).at + orders.randint(-400, 400) * MILLISECOND)
         faults.append(_fault(base, orders, "stop_group", at, _random_duration(orders)))
+    moves = random.Random(f"{seed}/quiescing")
+    if moves.random() < QUIESCED:
+        faults += [_planned_move(base, moves, each.at) for each in moves.sample(faults, 3)]
+        first = moves.choice(("replicas", base.groups[0]))  # Only this kind has a `prepare` action.
+        base = _with(base, quiesced=True, groups=(first, *base.groups[1:]))
     return _with(base, name=generator, faults=tuple(sorted(faults, key=lambda fault: fault.at)))
 
 
@@ -255,6 +263,16 @@ def _bursts(base: Scenario, rng: random.Random) -> list[Fault]:
             length = int(rng.choice((150, 320, 380, 600, 1500)) * (0.7 + 0.6 * rng.random()))
             faults.append(_fault(base, rng, rng.choice(BURSTS), at, length * MILLISECOND))
     return faults
+
+
+def _planned_move(base: Scenario, rng: random.Random, before: int) -> Fault:
+    """Return a move that may still be in preparation at a time. A short drain is withdrawn."""
+    return Fault(
+        at=max(base.settle, before - rng.randint(0, 150) * MILLISECOND),
+        kind=rng.choice(("switchover", "drain", "drain", "stop_agent")),
+        target="holder",
+        duration=rng.choice((20, 50, 1500)) * MILLISECOND,
+    )
 
 
 def _fault(base: Scenario, rng: random.Random, kind: str, at: int, length: Duration) -> Fault:

@@ -241,6 +241,8 @@ CORRECTNESS = (
         ("address-operations-fail",),
         detected_by=("eligibility", "downtime"),
     ),
+    Mutant(mutants_service.clients_held_too_early, detected_by=("quiescing",)),
+    Mutant(mutants_service.clients_not_released, detected_by=("quiescing",)),
 )
 """Mutants that cause downtime, wrong placement or needless actions."""
 MUTANTS = {mutant.name: mutant for mutant in (*SAFETY, *CORRECTNESS)}

@@ -5,11 +5,12 @@ from typing import Any
 
 from hamgr.engine import controller, dependencies, eligibility, group
 from hamgr.engine.address_failure import AddressFailure
+from hamgr.engine.preparation import Preparation
 from hamgr.engine.service import LocalService, Observation, merge_services
 from hamgr.model.effects import Effect
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.spec import GroupSpec
-from hamgr.model.types import LEASED_STATES, Instant, Role
+from hamgr.model.types import CLIENTS, LEASED_STATES, Instant, Role
 from tests.simulator.mutants_lease import patch_attribute
 
 
@@ -117,3 +118,26 @@ def removed_service_not_stopped(stack: ExitStack) -> None:
 def address_failure_ignored(stack: ExitStack) -> None:
     """A node stays eligible although the kernel refuses its VIPs."""
     patch_attribute(stack, AddressFailure, "record", lambda self, error, now: None)
+
+
+def clients_held_too_early(stack: ExitStack) -> None:
+    """Clients are held back while a service still prepares for the move (rule 33.7)."""
+    original = Preparation.act
+
+    def act(self: Any, *rest: Any) -> list[Effect]:
+        effects: list[Effect] = original(self, *rest)
+        if self.is_preparing_service and self._local.spec.quiesce_timeout:
+            effects += self.quiesce()
+        return effects
+
+    patch_attribute(stack, Preparation, "act", act)
+
+
+def clients_not_released(stack: ExitStack) -> None:
+    """Clients keep waiting although the move has been withdrawn (rule 33.7)."""
+    original = Preparation._end_attempt
+
+    def end_attempt(self: Any) -> list[Effect]:
+        return [each for each in original(self) if getattr(each, "service", "") != CLIENTS]
+
+    patch_attribute(stack, Preparation, "_end_attempt", end_attempt)

@@ -72,6 +72,8 @@ class Scenario(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The number of crashed hosts that stay down, as long as a majority of voters remains."""
     restart_primary: bool = False
     """Whether a failed primary is restarted in place instead of being replaced."""
+    quiesced: bool = False
+    """Whether the clients of each group are held back for a planned move (rule 33.7)."""
     faults: tuple[Fault, ...] = ()
 
     @property
@@ -128,6 +130,7 @@ def _with_policies(scenario: Scenario, groups: tuple[GroupSpec, ...]) -> tuple[G
     first, *others = (
         replace(
             group,
+            quiesce_timeout=SECOND if scenario.quiesced and not group.clone else 0,
             services=tuple(
                 replace(service, restart_primary=scenario.restart_primary)
                 for service in group.services
@@ -152,8 +155,7 @@ def group_of_kind(name: str, kind: str, nodes: tuple[str, ...]) -> GroupSpec:
 
     The kinds are `address` (VIPs only), `service` (one promoted service), `fenced` (the same, with
     fencing required), `units` (three systemd units), `blocking` (the same, with `on_failure =
-    "block"` on one), `replicas` (a promotable service and a unit), `pooled` (the same, with
-    clients to quiesce) and `clone`.
+    "block"` on one), `replicas` (a promotable service and a unit) and `clone`.
     """
     if kind == "address":
         return GroupSpec(name=name, nodes=nodes)
@@ -183,13 +185,12 @@ def group_of_kind(name: str, kind: str, nodes: tuple[str, ...]) -> GroupSpec:
             stop_within=150 * MILLISECOND,
             services=(_unit("db"), _unit("app"), _unit("web")),
         )
-    if kind in ("replicas", "pooled"):
+    if kind == "replicas":
         return GroupSpec(
             name=name,
             nodes=nodes,
             stop_within=150 * MILLISECOND,
             services=(_REPLICATED, _unit("app")),
-            quiesce_timeout=SECOND if kind == "pooled" else 0,
         )
     assert kind in ("service", "fenced"), f"unknown group kind: {kind}"
     service = ServiceSpec(

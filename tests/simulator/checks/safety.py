@@ -26,6 +26,7 @@ from hamgr.simulation.host import Host
 from hamgr.simulation.services import READ_ONLY
 from hamgr.simulation.zookeeper import MISSING, Commit
 from tests.simulator.checks.constraint_safety import ConstraintChecker
+from tests.simulator.checks.quiescing import QuiescingChecker
 from tests.simulator.checks.service_safety import ServiceChecker
 from tests.simulator.cluster import ScenarioCluster
 
@@ -53,6 +54,7 @@ class SafetyChecker:
         self._rebooted: dict[NodeName, None] = {}
         self.services = ServiceChecker(world, violate)
         self._constraints = ConstraintChecker(world, violate)
+        self._quiescing = QuiescingChecker(world, violate)
         self._justified: dict[tuple[NodeName, int], None] = {}
         """The (node, term) of each leader write that was justified when it was sent."""
 
@@ -69,6 +71,7 @@ class SafetyChecker:
                     f"{host.name} cleaned up {group} on restart, although it is in maintenance",
                 )
         self._rebooted.pop(host.name, None)
+        self._quiescing.on_incarnation(host)
         self._suspicions_by[host.name] = {}
         for group in self._world.group_names():
             self._pinned[host.name, group] = group in host.disk.maintenance
@@ -95,6 +98,7 @@ class SafetyChecker:
                         f"{host.name} reports an expired lease but omits active group {group}",
                     )
         self._constraints.on_heartbeat(heartbeat)
+        self._quiescing.on_heartbeat(host, heartbeat)
         suspected = self._suspicions_by.setdefault(host.name, {})
         if heartbeat.suspicions:
             assert host.agent is not None
@@ -138,6 +142,7 @@ class SafetyChecker:
         """Check that an engine's action respects service order, constraints and maintenance."""
         if isinstance(effect, fx.RunService):
             self.services.on_effect(host, effect)
+            self._quiescing.on_effect(host, effect)
         if isinstance(effect, fx.AddAddresses | fx.RunService):
             self._constraints.on_effect(host, effect)
         if isinstance(effect, fx.PinAddresses):

@@ -76,7 +76,11 @@ def test_fault_while_clients_are_quiesced(fault: str, target: str) -> None:
         Fault(at=5 * SECOND, kind="switchover"),
         Fault(at=5 * SECOND + SECOND * 6 // 10, kind=fault, target=target, duration=2 * SECOND),
     )
-    world = World(Scenario(seed=1, groups=("pooled",), fault_period=5 * SECOND, faults=faults))
+    world = World(
+        Scenario(
+            seed=1, groups=("replicas",), quiesced=True, fault_period=5 * SECOND, faults=faults
+        )
+    )
     for host in world.hosts.values():
         host.services.takes["g1", CLIENTS, "prepare"] = SECOND * 9 // 10
     with patch.object(
