@@ -37,10 +37,7 @@ def read_hardware_id(ring_addresses: Iterable[str], root: Path = Path("/")) -> H
     """
     packed = {ipaddress.ip_address(address).packed for address in ring_addresses}
     ring_macs, macs = _read_macs(packed)
-    try:
-        uuid = (root / PRODUCT_UUID).read_text(errors="replace").strip().lower()
-    except OSError:
-        uuid = ""
+    uuid = _read_uuid(root)
 
     def digest(*chosen: str) -> str:
         return hashlib.sha256(" ".join((uuid, *sorted(chosen))).encode()).hexdigest()[:16]
@@ -49,11 +46,22 @@ def read_hardware_id(ring_addresses: Iterable[str], root: Path = Path("/")) -> H
     # Version 0.2 recorded one hash of all ring interfaces that had their address at the time.
     for count in range(2, len(packed) + 1):
         aliases.update(digest(*each) for each in combinations(macs[:_COMBINED_MACS_MAX], count))
-    is_container = any(os.path.exists(root / marker) for marker in _CONTAINER_MARKERS)
-    is_unique = not is_container and uuid not in _PLACEHOLDER_UUIDS
-    if is_unique or (uuid and not ring_macs):  # A tunnel has no MAC address.
+    if has_own_uuid(root) or (uuid and not ring_macs):  # A tunnel has no MAC address.
         return HardwareId((digest(),), frozenset(aliases))
     return HardwareId(tuple(digest(mac) for mac in ring_macs), frozenset(aliases))
+
+
+def has_own_uuid(root: Path = Path("/")) -> bool:
+    """Return whether a DMI product UUID identifies this machine. Only root can read it."""
+    is_container = any(os.path.exists(root / marker) for marker in _CONTAINER_MARKERS)
+    return not is_container and _read_uuid(root) not in _PLACEHOLDER_UUIDS
+
+
+def _read_uuid(root: Path) -> str:
+    try:
+        return (root / PRODUCT_UUID).read_text(errors="replace").strip().lower()
+    except OSError:
+        return ""
 
 
 def _read_macs(addresses: set[bytes]) -> tuple[list[str], list[str]]:

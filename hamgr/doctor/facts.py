@@ -159,6 +159,15 @@ class Managers(Struct, frozen=True, kw_only=True):
     """Interfaces that NetworkManager manages."""
 
 
+class Platform(Struct, frozen=True, kw_only=True):
+    """What this node runs on."""
+
+    hypervisor: str = ""
+    """The output of `systemd-detect-virt --vm`, or "" on a physical machine."""
+    has_own_uuid: bool = True
+    """A DMI product UUID identifies the machine, instead of its MAC addresses."""
+
+
 class Units(Struct, frozen=True, kw_only=True):
     """The output of `systemctl is-enabled` for each of hamgr's own units."""
 
@@ -278,6 +287,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     clock: Clock | Missing
     wall_clocks: WallClocks | Missing
     managers: Managers | Missing
+    platform: Platform | Missing
     units: Units | Missing
     drivers: DriverChecks | Missing
     fence_devices: FenceDevices | Missing

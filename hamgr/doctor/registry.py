@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from msgspec.structs import replace
 
 from hamgr.doctor import (
+    assumptions,
     cluster,
     fencing,
     heartbeats,
@@ -59,6 +60,10 @@ CHECKS: tuple[Check, ...] = (
     fencing.fence_device_wiring,
     machine.state_directory,
     watchdog.watchdog,
+    assumptions.virtual_machine,
+    assumptions.machine_identity,
+    assumptions.failed_stop,
+    assumptions.application_access,
 )
 
 

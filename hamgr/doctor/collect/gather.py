@@ -61,6 +61,7 @@ def collect_facts(path: Path, agent: AgentStatus | Missing) -> Facts:
         clock=_had(machine.clock),
         wall_clocks=_with(here, _wall_clocks, matters=False),
         managers=_had(machine.managers),
+        platform=_had(machine.platform),
         units=_had(machine.units, matters=False),
         drivers=_with(here, lambda there: services.check_services(there.config, there.node)),
         fence_devices=_with(here, lambda there: fencing.fence_devices(there.config, there.node)),

@@ -6,7 +6,8 @@ import re
 import subprocess
 from pathlib import Path
 
-from hamgr.doctor.facts import AgentUnit, Clock, Disk, Managers, Units
+from hamgr.adapters.hardware import has_own_uuid
+from hamgr.doctor.facts import AgentUnit, Clock, Disk, Managers, Platform, Units
 
 ADDRESS_MANAGERS = (
     "NetworkManager",
@@ -73,6 +74,12 @@ def managers() -> Managers:
         networkd=_networkd(),
         networkmanager=_networkmanager(),
     )
+
+
+def platform() -> Platform:
+    """Return the hypervisor, and how the machine is identified."""
+    name = _output("systemd-detect-virt", "--vm").strip()
+    return Platform(hypervisor="" if name == "none" else name, has_own_uuid=has_own_uuid())
 
 
 def units() -> Units:

@@ -14,17 +14,20 @@ from hamgr.drivers.postgresql.layout import (
     LayoutError,
     find_layout,
     is_adopted,
+    parameter_name,
+    parameter_value,
     read_parameter,
     starts_at_boot,
     unlogged_problem,
 )
 from hamgr.drivers.postgresql.pgbackrest.repository import DECOMPRESSORS
 from hamgr.drivers.postgresql.pgbackrest.settings import PROGRAM, BackupSettings
-from hamgr.drivers.postgresql.settings import PostgresqlSettings
+from hamgr.drivers.postgresql.settings import SAFE_COMMIT_LEVELS, PostgresqlSettings
 from hamgr.drivers.replicated.system import permits
 from hamgr.drivers.settings import Diagnosis, ServiceConfig
 from hamgr.drivers.units.definition import missing_systemd
 from hamgr.options.secrets import SecretFileError, read_secret
+from hamgr.replication.model import Mode
 
 Service = ServiceConfig[PostgresqlSettings]
 PROGRAMS = ("initdb", "pg_basebackup", "pg_controldata", "pg_isready", "pg_rewind", "pg_waldump")
@@ -117,6 +120,8 @@ def diagnose(service: Service) -> Iterator[Diagnosis]:
         if (value := _parameter(service, layout, name)) in bad:
             message = f"{name} is {value}, so {consequence}"
             yield Diagnosis(key, "parameters", message, f"restore the default of {name}")
+    if is_adopted(layout) and service.settings.replication != Mode.ASYNCHRONOUS:
+        yield from _diagnose_overrides(service, layout)
     if not is_adopted(layout):
         if problem := unlogged_problem(layout):
             yield Diagnosis(key, "data_directory", *problem)
@@ -124,6 +129,18 @@ def diagnose(service: Service) -> Iterator[Diagnosis]:
             yield Diagnosis(key, "data_directory", *MINIMAL_WAL)
     yield from _diagnose_data(service, layout)
     yield from _diagnose_secrets(service)
+
+
+def _diagnose_overrides(service: Service, layout: Layout) -> Iterator[Diagnosis]:
+    """The worker removes these settings at once, except in maintenance."""
+    with suppress(OSError):
+        for line in (layout.data / "postgresql.auto.conf").read_text(errors="replace").split("\n"):
+            name = parameter_name(line)
+            is_safe = parameter_value(line).lower() in SAFE_COMMIT_LEVELS
+            if name in ("synchronous_commit", "synchronous_standby_names") and not is_safe:
+                message = f"ALTER SYSTEM has set {name}, so a failover can lose commits"
+                remedy = f"run ALTER SYSTEM RESET {name}, and reload the server"
+                yield Diagnosis(service.key, "parameters", message, remedy, is_error=False)
 
 
 def _diagnose_secrets(service: Service) -> Iterator[Diagnosis]:

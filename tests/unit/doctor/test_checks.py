@@ -19,6 +19,7 @@ from hamgr.doctor.facts import (
     Managers,
     Missing,
     Network,
+    Platform,
     Server,
     SettingMismatch,
     Units,
@@ -93,9 +94,33 @@ def links(*changed: Any) -> Network:
 
 OWN_SUBNET = {f"10.{ring}.0.{host}": f"10.{ring}.0.12" for ring in (0, 1) for host in (11, 13)}
 ASTRAY = {**OWN_SUBNET, "10.1.0.11": "10.0.0.12"}
+VIRTUAL = Platform(hypervisor="kvm", has_own_uuid=False)
+EXCLUSIVE = ('stop_within = "0s"', 'stop_within = "60s"')
+FENCED = (
+    ('stop_within = "0s"', 'fencing = "required"'),
+    ("[group.crm]", '[fence.pdu]\ncommand = "/bin/true"\nnodes = ["n1", "n2"]\n[group.crm]'),
+)
+DATABASE = (
+    "[group.crm]",
+    """[group.db]
+nodes = ["n1", "n2"]
+service = [{ name = "db", driver = "postgresql", promotable = true }]
+[group.crm]""",
+)
+CHECKED = (
+    "[group.db]",
+    """[check.login]
+command = "/bin/true"
+[group.db]
+end_to_end_check = 'login'""",
+)
 
 CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
     # check, changed facts, severity, location, part of the description
+    ("virtual machine", {"here": here(EXCLUSIVE), "platform": VIRTUAL}, WARNING, "crm", "kvm"),
+    ("machine identity", {"here": here(*FENCED), "platform": VIRTUAL}, WARNING, "n2", "UUID"),
+    ("failed stop", {"here": here(EXCLUSIVE)}, WARNING, "crm", "n2"),
+    ("application access", {"here": here(DATABASE)}, WARNING, "db/db", "application"),
     ("access control", {"here": here(ca_file=None)}, FAULT, "ensemble", "TLS"),
     ("access control", {"here": here(set_acls=False)}, FAULT, "ensemble", "ACLs"),
     (
@@ -754,6 +779,8 @@ def test_every_check_has_a_docstring_and_a_good_and_a_bad_case(
     "changes",
     [
         {"home": AgentUnit(unit="")},
+        {"here": here(*FENCED), "platform": Platform(hypervisor="kvm")},
+        {"here": here(DATABASE, CHECKED), "platform": VIRTUAL},
         device(asked=False, own=True, powers={}),
         {"managers": Managers(networkd={NET: "static", "eth7": ""}, networkmanager=("eth7",))},
         {"network": shared(arp_ignore=1, arp_announce=2)},
@@ -779,6 +806,8 @@ def test_every_check_has_a_docstring_and_a_good_and_a_bad_case(
     ],
     ids=[
         "a switch without systemd",
+        "fenced virtual machine",
+        "database with an end-to-end check",
         "a board of its own",
         "networkd elsewhere",
         "arp is set",
