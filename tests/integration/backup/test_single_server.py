@@ -326,12 +326,19 @@ async def test_backups_and_wal_expire_after_the_retention(
         assert machine.rows() == [1]
 
 
+@pytest.mark.parametrize(
+    "damage",
+    [shutil.rmtree, lambda full: os.truncate(full / "bundle/1", 1)],
+    ids=["deleted", "truncated"],
+)
 @in_event_loop
-async def test_deleted_full_backup_is_reported_and_replaced(machine: BackedUp) -> None:
+async def test_damaged_full_backup_is_reported_and_replaced(
+    machine: BackedUp, damage: Callable[[Path], None]
+) -> None:
     async with machine.backed_up():
         assert await machine.job("backup")
         [full] = machine.repository.glob("backup/*/*F")
-        shutil.rmtree(full)
+        damage(full)
         assert not (await machine.result(TaskKind.LIST)).periods
         machine.crash()  # A new primary lists the whole repository at once.
         await machine.promote(2)

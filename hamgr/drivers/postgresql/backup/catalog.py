@@ -118,7 +118,7 @@ class Catalog:
         self._segment_bytes = 0
         self._damaged: set[str] = set()
         self._deleted: set[str] = set()
-        """The labels that pgBackRest still lists, although someone has removed their files."""
+        """The labels that pgBackRest still lists, although some of their files are missing."""
 
     @classmethod
     async def read(cls, repository: Repository, programs: Path) -> "Catalog":
@@ -152,7 +152,7 @@ class Catalog:
         """List the repository: all of it, or only the WAL files from the one named `since`."""
         repository, stanza = self.repository, self.stanza
         if stanza.backup and not since:
-            self._deleted = {each.label for each in stanza.backup} - await repository.list_backups()
+            self._deleted = await repository.incomplete_backups(stanza.backup)
         text = await repository.list_archive(stanza, recurse=not since)
         self.timelines = {1, *(int(name, 16) for name in _HISTORY.findall(text))}
         self._lineages = {1: self._lineages[1]}  # A history file can be overwritten.

@@ -79,7 +79,9 @@ async def back_up(files: Configuration, state: ArchiveState, full: bool, progres
 
 
 async def _is_outdated(files: Configuration, full: BackupInfo) -> bool:
-    """Return whether a full backup is too old, or was taken before the last restore."""
+    """Return whether a full backup is incomplete, too old, or older than the last restore."""
+    if await files.repository().incomplete_backups([full]):
+        return True
     with closing(Session(files.local_conninfo)) as session:
         [(name,)] = await session.query("SELECT pg_walfile_name(pg_current_wal_lsn())")
     restored = Lineage.read(files.layout.data / WAL, timeline_of(name)).last_restore

@@ -39,6 +39,8 @@ WAL_BYTES = 256 * MB
 """The space that a recovery is expected to need for WAL."""
 FREE_BYTES_MIN = 2 * volumes.RESERVE
 """A recovery ends if a disk has less space, because the database may be using the same disk."""
+COPY_RESERVE_MAX = 4096 * MB
+"""A copy beside the working database leaves a tenth of the disk free, up to this size."""
 AUTO_FILE, SAVED_AUTO_FILE = "postgresql.auto.conf", "postgresql.auto.conf.restored"
 ISOLATED = {
     "listen_addresses": "",
@@ -101,9 +103,11 @@ class Recovery:
     ) -> Path:
         """Restore with all tablespaces below one directory. Return the data directory."""
         links = {link: directory / link.replace("/", "-") for link in await self.tablespaces()}
-        needs = [(directory, self.needed_bytes)]
+        disk = await run_blocking(lambda: shutil.disk_usage(directory))
+        reserve = max(FREE_BYTES_MIN, min(disk.total // 10, COPY_RESERVE_MAX))
+        needs = [(directory, self.needed_bytes + reserve - FREE_BYTES_MIN)]
         await run_blocking(lambda: volumes.require_space("the restore", needs))
-        await self.run(directory / "data", links, progress, examine=examine)
+        await self.run(directory / "data", links, progress, examine=examine, reserve=reserve)
         return directory / "data"
 
     async def run(
@@ -113,12 +117,14 @@ class Recovery:
         progress: Progress,
         *,
         used_timeline: int = 0,
+        reserve: int = FREE_BYTES_MIN,
         examine: Callable[[Session], Awaitable[None]] | None = None,
     ) -> None:
         """Leave a cleanly stopped database in `data`, on a timeline above `used_timeline`.
 
         `links` has a new directory for each tablespace, and may have one for WAL. `examine` gets
         a session on the recovered server. The settings of ALTER SYSTEM are in SAVED_AUTO_FILE.
+        The recovery ends if a disk has fewer than `reserve` free bytes.
         """
 
         async def work() -> None:
@@ -143,7 +149,7 @@ class Recovery:
         try:
             while not (await asyncio.wait([task], timeout=2 * _POLL_S))[0]:
                 for path in filter(Path.exists, (data, *links.values())):
-                    if shutil.disk_usage(path).free < FREE_BYTES_MIN:
+                    if shutil.disk_usage(path).free < reserve:
                         raise ServerError(f"the disk of {path} is almost full; free some space")
             task.result()
         finally:

@@ -4,12 +4,14 @@ import asyncio
 import os
 import re
 import signal
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from msgspec import DecodeError, Struct, field, json
 
+from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.postgresql.pgbackrest import settings
 from hamgr.drivers.postgresql.pgbackrest.settings import BackupSettings
 from hamgr.drivers.replicated.system import ServerError, last_lines
@@ -168,6 +170,27 @@ class Stanza(Struct):
     repo: list[_Repository] = []
 
 
+class _File(Struct):
+    size: int = 0
+
+
+def _backup_sizes(listing: str) -> dict[str, int]:
+    """Return the bytes of data in each directory that has a manifest. Raises ServerError."""
+    try:
+        files = json.decode(listing, type=dict[str, _File])
+    except DecodeError as error:
+        raise ServerError(f"pgBackRest lists the backups wrongly: {error}") from None
+    sizes: Counter[str] = Counter()
+    labels = set()
+    for path, file in files.items():
+        label, _, name = path.partition("/")
+        if "/" in name:
+            sizes[label] += file.size
+        elif name == "backup.manifest" and file.size:
+            labels.add(label)
+    return {label: sizes[label] for label in labels}
+
+
 class Repository:
     """One stanza, as the generated configuration in `directory` describes it."""
 
@@ -205,9 +228,11 @@ class Repository:
         path = self.archive_path(stanza, directory)
         return await self._query("repo-ls", *(["--recurse"] if recurse else []), path)
 
-    async def list_backups(self) -> set[str]:
-        """Return the names in the directory of the backups, which include their labels."""
-        return {*(await self._query("repo-ls", f"backup/{self.stanza}")).split()}
+    async def incomplete_backups(self, backups: Iterable[BackupInfo]) -> set[str]:
+        """Return the labels of the backups that have lost their manifest or any stored byte."""
+        text = await self._query("repo-ls", "--recurse", "--output=json", f"backup/{self.stanza}")
+        sizes = await run_blocking(lambda: _backup_sizes(text))
+        return {b.label for b in backups if sizes.get(b.label, -1) < b.info.repository.delta}
 
     async def read_history(self, stanza: Stanza, name: str) -> str:
         """Return the text of an archived history file."""
