@@ -36,6 +36,8 @@ class FlushMonitor:
         self._successor_since = self._serving_since = 0
         self._move_until: Duration = 0
         self._is_move_unproven = False
+        self._is_check_overdue = False
+        """Another volume than that of the log may have failed, so the log proves nothing."""
 
     def checked(self, error: str) -> None:
         """Record the end of a disk check. `error` is empty if it passed."""
@@ -47,7 +49,8 @@ class FlushMonitor:
 
     def observed(self, offset: int | None, is_waiting: bool) -> None:
         """Record a primary's flushed offset, or None, and whether a process waits for a flush."""
-        if offset is not None and self._offset is not None and offset > self._offset:
+        has_grown = offset is not None and self._offset is not None and offset > self._offset
+        if has_grown and not self._is_check_overdue:
             self._flushed_at = self._clock
         self._offset = offset
         # The observation expires, because none is made during a long action.
@@ -80,7 +83,7 @@ class FlushMonitor:
     def problem(self) -> str:
         """The fault that an operator should know of, or ""."""
         is_late = self._clock - self._checked_at >= REPORT_AFTER
-        cause = self._error or "a write to the data disk does not complete"
+        cause = self._error or "a write or a read on the data disk does not complete"
         if not self.is_stalled:
             return f"{cause}; check the storage" if is_late else ""
         if self._clock - self._checked_at < SUSPECT_AFTER:
@@ -93,6 +96,7 @@ class FlushMonitor:
         """Update `should_move`. With `has_successor`, a member whose checks pass can take over."""
         self._clock += 0 if self._now is None else min(now - self._now, _STEP_MAX)
         self._now, clock = now, self._clock
+        self._is_check_overdue = clock - self._checked_at >= BUSY_FACTOR * timeout
         if is_primary and not has_successor:
             self._successor_since = clock
         if not is_primary or self.is_stalled:

@@ -1,4 +1,4 @@
-"""Tests that the file systems of a database complete writes (rule R12)."""
+"""Tests that the file systems of a database complete writes and reads (rule R12)."""
 
 import asyncio
 import errno
@@ -20,7 +20,7 @@ _REPORTED_ELSEWHERE = (errno.ENOENT, errno.ENOTDIR, errno.ENOSPC, errno.EDQUOT)
 
 
 class DiskCheck:
-    """Overwrites and flushes one block in place, as a database does with its log."""
+    """Overwrites and flushes one block in place, as a database does with its log, and reads it."""
 
     def __init__(self, files: Callable[[], Iterable[Path]]) -> None:
         """Each run calls `files`, and uses only the first file on each file system."""
@@ -56,10 +56,10 @@ class DiskCheck:
                 self._device = device = file.parent.stat().st_dev
                 if device not in devices:
                     devices.add(device)
-                    _write_block(file)
+                    _test_block(file)
             except OSError as error:
                 if error.errno not in _REPORTED_ELSEWHERE:
-                    return f"cannot write to {file.parent}: {error.strerror}"
+                    return f"cannot write to or read from {file.parent}: {error.strerror}"
             finally:
                 self._device = None
         return ""
@@ -76,10 +76,12 @@ class DiskCheck:
         return None
 
 
-def _write_block(file: Path) -> None:
-    descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+def _test_block(file: Path) -> None:
+    descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     try:
         os.pwrite(descriptor, os.urandom(_BLOCK_BYTES), 0)  # Storage may skip unchanged data.
         os.fdatasync(descriptor)
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # The device must answer.
+        os.pread(descriptor, _BLOCK_BYTES, 0)
     finally:
         os.close(descriptor)

@@ -1,7 +1,9 @@
 """The disk test covers every volume of a PostgreSQL database (rule R12)."""
 
+import errno
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 from hamgr.drivers.postgresql.volumes import CHECK_FILE, check_files
 from hamgr.drivers.replicated.disk_check import DiskCheck
@@ -19,3 +21,8 @@ def test_new_tablespace_on_a_failing_volume_is_reported(tmp_path: Path) -> None:
         file.unlink()
         file.mkdir()  # Even root cannot write to it.
         assert "16384" in check.run()
+
+
+def test_failing_read_is_reported(tmp_path: Path) -> None:
+    with patch("os.pread", side_effect=OSError(errno.EIO, "Input/output error")):
+        assert str(tmp_path) in DiskCheck(lambda: [tmp_path / CHECK_FILE]).run()

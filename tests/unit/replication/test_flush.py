@@ -72,6 +72,12 @@ def test_wait_for_replicas_is_no_disk_fault() -> None:
     assert not member(run, "n1").flush.problem
 
 
+def slow_disk(monitor: FlushMonitor, second: int) -> None:
+    monitor.observed(second // 6, is_waiting=True)
+    if second % 60 == 0:
+        monitor.checked("")
+
+
 def blocked_log(monitor: FlushMonitor, second: int) -> None:
     monitor.observed(1, is_waiting=True)
     monitor.checked("")
@@ -84,7 +90,9 @@ def blocked_log(monitor: FlushMonitor, second: int) -> None:
         (lambda monitor, second: monitor.checked("I/O error"), 8),
         (blocked_log, 8),
         (lambda monitor, second: monitor.device_progressed(), 64),
-        (lambda monitor, second: monitor.observed(second // 6, is_waiting=True), None),
+        (slow_disk, None),
+        # The log has its own volume, and the volume of the data hangs.
+        (lambda monitor, second: monitor.observed(second, is_waiting=False), 71),
         (lambda monitor, second: monitor.checked(""), None),
     ],
 )
