@@ -25,14 +25,19 @@ def describe_udp_owner(address: str, port: int) -> str:
 
 def tcp_listeners(port: int, uid: int) -> Iterator[IPv4Address | IPv6Address]:
     """Yield the addresses on which a user listens on a TCP port. Raises OSError."""
+    return (address for address, owner in all_tcp_listeners(port) if owner == uid)
+
+
+def all_tcp_listeners(port: int) -> Iterator[tuple[IPv4Address | IPv6Address, int]]:
+    """Yield the address and the user ID of each listener on a TCP port. Raises OSError."""
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(FileNotFoundError), open(_PROC / "net" / table) as file:
             # The kernel lists the listeners before the connections, of which there may be many.
             rows = map(str.split, islice(file, 1, None))
             for row in takewhile(lambda row: row[3] == _LISTEN, rows):
                 host, _, number = row[1].partition(":")
-                if (int(number, 16), int(row[7])) == (port, uid):
-                    yield _address(host)
+                if int(number, 16) == port:
+                    yield _address(host), int(row[7])
 
 
 def tcp_connections(ports: Container[int]) -> Iterator[str]:

@@ -291,6 +291,8 @@ class Configuration:
             "unix_socket_directories": layout.sockets,
             "hot_standby": "on",
             "wal_log_hints": "on",
+            # The title is the only sign of the position of a replica that cannot open.
+            "update_process_title": "on",
             # After a crash, another node is up sooner than this one has recovered.
             "restart_after_crash": "off",
             # WAL from an archive would bypass the detach, and a slow command delays a promotion.
@@ -336,7 +338,7 @@ class Configuration:
         name = parameter_name(line)
         if name == "synchronous_commit" and self.service.policy.mode is not Mode.ASYNCHRONOUS:
             return parameter_value(line).lower() not in SAFE_COMMIT_LEVELS
-        if name == "ssl":
+        if name in ("ssl", "update_process_title"):
             return not default_tls.is_true(parameter_value(line))
         if name in backup_keys.ARCHIVE_PARAMETERS:
             return self.settings.backup is not None

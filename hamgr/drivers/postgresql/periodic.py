@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import shutil
 import time
 from contextlib import suppress
@@ -75,6 +76,8 @@ class PeriodicWork:
         self._silent_addresses: frozenset[str] = frozenset()
         self._checkpoint: asyncio.Task[None] | None = None
         self._checkpoint_rounds = 0
+        self._slot_bytes_max = math.inf
+        """The WAL that an unused slot may retain, if the server's own limit exceeds the disk."""
 
     def reset(self) -> None:
         """Forget what was known about a server that has stopped."""
@@ -117,15 +120,18 @@ class PeriodicWork:
     async def fit_retention(self) -> None:
         """Derive the WAL retention from the free space. Raises ServerError or OSError."""
         configuration = self._configuration
-        [(used, max_wal_size)] = await self._session.query(
-            "SELECT sum(size)::bigint, pg_size_bytes(current_setting('max_wal_size')) "
-            "FROM pg_ls_waldir()"
+        [(used, max_wal_size, limit)] = await self._session.query(
+            "SELECT sum(size)::bigint, pg_size_bytes(current_setting('max_wal_size')), "
+            "pg_size_bytes(current_setting('max_slot_wal_keep_size')) FROM pg_ls_waldir()"
         )
         disk = await run_blocking(lambda: shutil.disk_usage(configuration.layout.data / "pg_wal"))
         spooled = await run_blocking(self.archiver.spool.unshared_bytes)
         self.archiver.fitting_bytes = volumes.archive_budget(
             disk.free + used + spooled, max_wal_size
         )
+        fitting = volumes.archive_budget(disk.free + used, max_wal_size)
+        fits = 0 <= limit <= max(fitting, configuration.wal_retention)
+        self._slot_bytes_max = math.inf if fits else fitting
         retention = volumes.wal_retention(disk.free + used, max_wal_size)
         # Each change reloads the server.
         if abs(retention - configuration.wal_retention) > retention // 10:
@@ -245,7 +251,8 @@ class PeriodicWork:
             r"WHERE slot_type = 'physical' AND slot_name LIKE 'hamgr\_%'"
         )
         for name, active, is_lost, has_xmin, restart, redo, checkpoint in slots:
-            if not active and (name not in wanted or is_lost or (is_replica and has_xmin)):
+            is_useless = name not in wanted or is_lost or (is_replica and has_xmin)
+            if not active and (is_useless or int(redo - restart) > self._slot_bytes_max):
                 await query("SELECT pg_drop_replication_slot(%s)", [name])
                 continue
             node = wanted.pop(name, "")

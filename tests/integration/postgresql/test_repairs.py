@@ -194,6 +194,20 @@ def test_replica_that_has_missed_removed_wal_is_cloned(cluster: Cluster) -> None
     assert count(cluster, replica, "copying") > clones
 
 
+def test_absent_member_does_not_fill_the_disk_despite_unlimited_retention(cluster: Cluster) -> None:
+    make_primary(cluster, "n3")
+    cluster.sql("n3", "ALTER SYSTEM SET max_slot_wal_keep_size = -1", "SELECT pg_reload_conf()")
+    cluster.lab.crash("n1")
+    first = complete_files(cluster, "n3", DISK_MB // 2)[0]
+
+    def is_removed() -> bool:
+        return first not in cluster.sql("n3", "CHECKPOINT", "SELECT name FROM pg_ls_waldir()")
+
+    cluster.wait(is_removed, "the removal of the WAL")
+    cluster.sql("n3", "ALTER SYSTEM RESET max_slot_wal_keep_size", "SELECT pg_reload_conf()")
+    cluster.boot()
+
+
 def test_replica_whose_replay_waits_for_a_query_is_not_cloned(cluster: Cluster) -> None:
     primary, replica = cluster.primary(), cluster.replicas()[0]
     clones = count(cluster, replica, "copying")

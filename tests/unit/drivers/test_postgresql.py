@@ -1,13 +1,15 @@
 """Tests the parts of the PostgreSQL driver that need no server."""
 
 import getpass
+import os
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from hamgr.config.load import ParseResult, parse
-from hamgr.drivers.postgresql import checks, layout
+from hamgr.drivers.postgresql import checks, layout, listeners
 from hamgr.drivers.postgresql.configuration import Configuration, Role, sync_replica_names
 from hamgr.drivers.postgresql.driver import PostgresqlDriver
 from hamgr.drivers.postgresql.layout import LayoutError, find_layout, read_parameter
@@ -43,6 +45,19 @@ def test_successor_waits_only_if_a_lone_primary_can_commit(mode: str, wait: int)
 
 def test_parameters_may_have_any_scalar_type() -> None:
     assert not reading('parameters = { a = "1MB", b = 1, c = 1.1, d = true }').errors
+
+
+def test_process_titles_cannot_be_turned_off() -> None:
+    assert reading("parameters.update_process_title = false").refusals
+
+
+@pytest.mark.parametrize(("wanted", "is_missing"), [("localhost", True), ("127.0.0.2", False)])
+def test_other_user_must_not_listen_where_clients_expect_the_server(
+    monkeypatch: pytest.MonkeyPatch, wanted: str, is_missing: bool
+) -> None:
+    found = [(ip_address("127.0.0.2"), os.geteuid()), (ip_address("127.0.0.1"), os.geteuid() + 1)]
+    monkeypatch.setattr(listeners, "all_tcp_listeners", lambda port: found)
+    assert bool(listeners.missing(wanted, 5432, ["10.0.0.11"])) == is_missing
 
 
 def test_other_services_of_the_group_are_still_waited_for() -> None:
