@@ -53,6 +53,10 @@ class Reachability:
         self._answered: set[Target] = set()
         self._since: tuple[Epoch, float] | None = None
         """The epoch and the beginning of the failure during which other observers answer."""
+        self._alone_since: float | None = None
+        """The beginning of an ARP/ND failure of which no other observer complains."""
+        self._cut_off_from = ""
+        """The VIP for which that has lasted for `move_after`."""
         self._failed_on: set[NodeName] = set()
         """The holders on which the current failure was sustained."""
         self._complaints: dict[NodeName, tuple[Complaint, float]] = {}
@@ -72,6 +76,7 @@ class Reachability:
         """Record that these targets have answered this node, and that no VIP was silent."""
         self._answered.update(targets)
         self._since, self._exclusion = None, ""
+        self._alone_since, self._cut_off_from = None, ""
         self._failed_on.clear()
 
     def failed(
@@ -84,6 +89,12 @@ class Reachability:
         now: float,
     ) -> Complaint:
         """Record that a VIP did not answer this node. Return the complaint for the others."""
+        if target.kind is not ProbeKind.ARP or any(self.complaints(placement.epoch, now)):
+            self._alone_since = None
+        elif self._alone_since is None:
+            self._alone_since = now
+        elif now - self._alone_since >= move_after_s:
+            self._cut_off_from = target.host
         if not reaches:
             self._since = None
             self._excluded_until = now + EXCLUSION_TTL_S  # This node may still be cut off.
@@ -106,11 +117,17 @@ class Reachability:
         self, placement: Placement | None, members: Collection[NodeName], now: float
     ) -> str:
         """Return why this node must not run the group, or "". `members` are the group's nodes."""
+        host, self._cut_off_from = self._cut_off_from, ""
+        # Only a node of the group is certain to be on the network, and to complain as well.
+        others = {*placement.observers} & {*members} - {self._node} if placement else ()
         if placement is not None and placement.holder == self._node:
+            self._alone_since = None
             self._exclusion = self._verdict(placement, members, now)
             self._excluded_until = now + EXCLUSION_TTL_S
             if self._exclusion:
                 self._failed_on.add(self._node)
+        elif host and others and self._node in members:
+            self._exclusion = f"{host} answers {min(others)}, but not this node"
         elif now >= self._excluded_until:
             self._exclusion = ""
         return self._exclusion

@@ -77,6 +77,17 @@ def test_group_leaves_a_holder_that_is_cut_off(lab):
         wait_until(lambda: codes(lab, new) == {"path_failing", "node_ineligible"}, "the report")
 
 
+def test_group_does_not_move_to_a_node_that_is_cut_off(lab):
+    [holder] = active_nodes(lab, "app")
+    other = next(node for node in lab.nodes if node != holder)
+    with dropped(lab, [other]):
+        wait_until(lambda: "node_ineligible" in codes(lab, holder), "the report")
+        assert lab.hamgr(holder, "switchover", "app", "--to", other, "--yes").returncode
+        assert active_nodes(lab, "app") == [holder]
+    wait_until(lambda: not codes(lab, holder), "a healthy cluster")
+    assert not lab.hamgr(holder, "switchover", "app", "--to", other, "--yes").returncode
+
+
 def test_group_stays_if_one_move_does_not_help(lab):
     old = active_nodes(lab, "app")
     with dropped(lab, lab.nodes, f"ip daddr {VIP}"):

@@ -45,3 +45,23 @@ def test_inconclusive_failures_move_nothing():
     assert not moves(lambda *_: False, linked=lambda a, b: a < b), "a link works one way"
     assert not moves(lambda *_: False, probing=["n2"]), "a result is unknown"
     assert not moves(lambda *_: False, kind=ProbeKind.PING), "a firewall forbids pings"
+
+
+@pytest.mark.parametrize(
+    ("kind", "members", "peer_complains", "excluded"),
+    [
+        (ProbeKind.ARP, NODES, False, range(10, 29)),
+        (ProbeKind.ARP, NODES, True, ()),
+        (ProbeKind.ARP, ("n1", "n2"), False, ()),
+        (ProbeKind.PING, NODES, False, ()),
+    ],
+)
+def test_observer_that_alone_is_cut_off_cannot_take_over(kind, members, peer_complains, excluded):
+    own, target = Reachability("n2"), Target(kind=kind, group="app", host="10.0.0.100")
+    placement = Placement("n1", 1, ("n2", "n3"))
+    for now in range(60):
+        if now < 20:
+            complaint = own.failed(target, placement, "10.0.0.2", (), 10, now)
+            if peer_complains:
+                own.receive("n3", complaint, now)
+        assert bool(own.exclusion(placement, members, now)) == (now in excluded), now
