@@ -1,6 +1,7 @@
 """The [web] table, which configures `hamgr web`, and its validation."""
 
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -9,6 +10,7 @@ from hamgr.options.constraints import (
     Range,
 )
 from hamgr.options.issues import Issues
+from hamgr.options.secrets import WEB_DIRECTORY
 from hamgr.options.values import Address
 
 RETENTION_DAYS_MAX = 3660
@@ -80,6 +82,12 @@ def check_web(web: WebSettings, issues: Issues) -> None:
                 f"the {secret} would cross the network unencrypted; set cert_file and key_file, or "
                 "listen on 127.0.0.1 behind a TLS proxy",
             )
+    if Path(web.token_file).is_relative_to(WEB_DIRECTORY):
+        issues.refuse(
+            ("web", "token_file"),
+            f"the unprivileged web process can read the token in {WEB_DIRECTORY}; move the file "
+            "to /etc/hamgr/web.token",
+        )
     if web.password_file and web.anonymous:
         issues.error(("web", "anonymous"), "contradicts password_file; remove one of them")
     if is_exposed and not (web.password_file or web.anonymous):

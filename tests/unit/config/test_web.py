@@ -56,3 +56,9 @@ def test_rejected_keys_of_integrations(tables: str, rejected: list[str]) -> None
 def test_new_dashboard_on_the_network_needs_a_password(keys: str, rejected: list[str]) -> None:
     proposal = parse(f'{GOOD}[web]\nlisten = "[::]:443"\n{keys}\n').as_proposal()
     assert [error.key for error in proposal.errors] == rejected
+
+
+@pytest.mark.parametrize(("name", "is_refused"), [("web/token", True), ("web.token", False)])
+def test_token_that_the_web_process_can_read_is_refused(name: str, is_refused: bool) -> None:
+    result = parse(f'{GOOD}[web]\ntoken_file = "/etc/hamgr/{name}"\n')
+    assert bool(result.refusals) == is_refused
