@@ -239,6 +239,8 @@ class DeliveryRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The Unix time of the last reported restart of each group."""
     complete_until: float = 0.0
     """The Unix time before which no problem has ended without a notice; 0 if it is not known."""
+    receiver: str = ""
+    """The fingerprint of the receiver that got the last notice, or "" if it is not known."""
 
 
 class ReceiverState(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -305,6 +307,8 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     """The same for the certificates of services, with "" for a file that cannot be read."""
     has_filter_failed: bool = False
     """The last run of hamgr-zookeeper-filter.service has failed."""
+    is_journal_stalled: bool = False
+    """journald has read no message for 10 seconds."""
     expected: Expectations | None = None
     """None in the status of a peer, and from an agent of version 0.2."""
     probes: tuple[ProbeStatus, ...] = ()

@@ -713,6 +713,7 @@ class AdapterStatus(Struct, frozen=True, kw_only=True):
     service_certificates: dict[str, str] = {}
     macs: tuple[str, ...] = ()
     has_filter_failed: bool = False
+    is_journal_stalled: bool = False
 
 
 class Diagnostics(Protocol):

@@ -6,22 +6,26 @@ here, not even from a thread: its calls block while the receiver does not read, 
 interpreter lock meanwhile. A stalled journald would then freeze the agent and expire its lease.
 """
 
+import fcntl
 import logging
 import os
 import select
 import socket
 import struct
 import sys
+import termios
 from collections.abc import Mapping
 from typing import Any, TextIO
 
-from hamgr.model.types import MICROSECOND, Duration
+from hamgr.model.types import MICROSECOND, SECOND, Duration, Instant
 
 JOURNAL = "/run/systemd/journal/socket"
 LONGEST = 32 * 1024
 """The maximum size of a journal field in bytes. Longer values are truncated."""
 PIPE_BUF = 4096
 """The number of bytes that a writable pipe accepts without blocking (pipe(7))."""
+JOURNAL_PROBE_INTERVAL: Duration = SECOND
+JOURNAL_PROBES_MAX = 10
 
 _SYSLOG = ((logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
 
@@ -129,6 +133,45 @@ class JournalHandler(logging.Handler):
             "CODE_FUNC": record.funcName or "",
         }
         return fields | hamgr_fields(record.__dict__)
+
+
+class JournalProbe:
+    """Finds out whether journald reads. While it does not, a service that logs has to wait.
+
+    journald ignores an empty datagram, which counts against its sender until it is read (SIOCOUTQ).
+    """
+
+    def __init__(self, path: str = JOURNAL) -> None:
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        self._path = path
+        self._due: Instant = 0
+        self._failures = 0
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether JOURNAL_PROBES_MAX probes in a row have failed."""
+        return self._failures >= JOURNAL_PROBES_MAX
+
+    def awake(self, now: Instant) -> None:
+        """Probe if that is due. This never blocks."""
+        if now >= self._due:
+            self._due = now + JOURNAL_PROBE_INTERVAL
+            self._failures = 0 if self._probe() else self._failures + 1
+
+    def close(self) -> None:
+        """Close the socket."""
+        self._socket.close()
+
+    def _probe(self) -> bool:
+        try:
+            if any(fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4))):
+                return False
+            self._socket.sendto(b"", self._path)
+        except BlockingIOError:
+            return False
+        except (OSError, ValueError):
+            pass  # Without journald, nothing waits for it.
+        return True
 
 
 class StreamHandler(logging.Handler):

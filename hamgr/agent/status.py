@@ -91,6 +91,7 @@ class StatusReporter:
             probes=ports.probes.statuses(),
             macs=adapters.macs,
             has_filter_failed=adapters.has_filter_failed,
+            is_journal_stalled=adapters.is_journal_stalled,
             counters={**adapters.counters, "recorder": {"lost": self._recorder.lost}},
             fence_tests=dict(ports.fence_tests.last()),
             fence_test_interval_s=config.fence_test_interval / SECOND,

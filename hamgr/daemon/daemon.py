@@ -122,7 +122,8 @@ async def _run_agent(startup: StartupConfig, lock: RunLock, realtime: RealTime) 
         )
         agent = Agent(info, config, adapters.ports(alarm, realtime), adapters.drivers.attributes)
         adapters.connect_engine(agent.current_engine)
-        return await agent.run()
+        with closing(adapters.journal):
+            return await agent.run()
 
 
 async def _run_cleanup(startup: StartupConfig, store: DirectoryStore, watchdog: Leftover) -> None:

@@ -29,7 +29,7 @@ from hamgr.adapters.store import (
     current_boot_id,
     write_copy,
 )
-from hamgr.adapters.systemd import Notifier
+from hamgr.adapters.systemd import JournalProbe, Notifier
 from hamgr.adapters.watchdog import KernelWatchdog
 from hamgr.adapters.watchdog.feeder import Settings
 from hamgr.adapters.zookeeper import RecordCodec, ZooKeeper, deadline_for
@@ -110,6 +110,7 @@ class Adapters:
         )
         self.service_certificates = CertificateExpiry(service_certificates(config, startup.node))
         self.notifier = Notifier()
+        self.journal = JournalProbe()
         self.garbage = ManualCollector()
         attributes = self._attributes = create_attributes(startup)
         self.boot = attributes.boot
@@ -454,6 +455,7 @@ class _Runtime:
         adapters.deadman.checking.awake(now)
         adapters.watchdog.progress(now)
         adapters.protections.awake(now)
+        adapters.journal.awake(now)
 
 
 class _Diagnostics:
@@ -495,6 +497,7 @@ class _Diagnostics:
             service_certificates=adapters.service_certificates.times(),
             macs=adapters.addresses.macs(),
             has_filter_failed=FILTER_FAILED.exists(),
+            is_journal_stalled=adapters.journal.is_stalled,
             counters={
                 "heartbeats": dict(transport.counters()),
                 "dropped_last_minute": dict(transport.recent_drops()),

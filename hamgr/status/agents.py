@@ -88,6 +88,9 @@ def _process_problems(agent: AgentStatus) -> Iterator[Problem]:
         yield degraded(ProblemCode.CONFIG_REJECTED, node, f"{text}: {process.config_refused}")
     if agent.disk_error:
         yield _disk_problem(node, agent.disk_error)
+    if agent.is_journal_stalled:
+        text = f"journald on {node} reads no messages, so services there can hang when they log"
+        yield degraded(ProblemCode.JOURNAL_STALLED, node, text)
     if agent.has_filter_failed:
         text = f"{node} could not restrict ZooKeeper's quorum ports to the nodes"
         yield degraded(ProblemCode.ZOOKEEPER_FILTER_FAILED, node, text)

@@ -36,6 +36,7 @@ class ProblemCode(StrEnum):
     CERTIFICATE_EXPIRING = auto()
     FENCE_TEST_DUE = auto()
     STATE_DISK_FAILED = auto()
+    JOURNAL_STALLED = auto()
     WEB_UNAVAILABLE = auto()
     ALERTS_FAILING = auto()
     CONFIG_MISMATCH = auto()
@@ -220,6 +221,11 @@ DESCRIPTIONS = {
     ProblemCode.FENCE_TEST_DUE: Description(
         "Required fencing was tested within `test_interval`.",
         "run `hamgr fence NODE --test` on another node",
+    ),
+    ProblemCode.JOURNAL_STALLED: Description(
+        "journald has read a message on each node within 10 seconds.",
+        "check the disk of /var/log on that node, and run "
+        "`systemctl kill --signal=KILL systemd-journald`, which restarts it",
     ),
     ProblemCode.STATE_DISK_FAILED: Description(
         "Each node can write to its state directory.",

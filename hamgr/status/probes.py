@@ -140,6 +140,8 @@ def _judge(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Iter
             yield degraded(ProblemCode.PATH_FAILING, f"{target.group}/{node}", text)
     elif failing and not _is_observer_cut_off(inputs, target, failing):
         remedy = "" if target.kind is ProbeKind.CHECK else f"{DESCRIPTIONS[code].remedy}; {opt_out}"
+        if target.kind is ProbeKind.ZOOKEEPER and (node := _unreachable_host(inputs, target)):
+            remedy = f"bring {node} back first, because this server runs there"
         yield replace(
             (failed if group else degraded)(code, subject, _describe(target, failing), remedy),
             age_s=min(each.age_s for each in failing.values()),
@@ -152,6 +154,15 @@ def _judge(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Iter
         text = f'no {"other " if holders else ""}node has recently passed the probe "{target.name}"'
         remedy = f"check that the other nodes run and are not overloaded; {opt_out}"
         yield unverified(code, subject, text + causes, remedy)
+
+
+def _unreachable_host(inputs: StatusInputs, target: Target) -> NodeName:
+    """Return the node that has the target's address if its heartbeats are missing, or ""."""
+    if (agent := inputs.agent) is None:
+        return ""
+    reachable = {agent.node, *(each.node for each in peers.reachable_peers(agent))}
+    hosts = (node for node, addresses in agent.rings.items() if target.host in (node, *addresses))
+    return next((node for node in hosts if node not in reachable), "")
 
 
 def _describe(target: Target, failing: Results) -> str:

@@ -18,10 +18,11 @@ class Alerter:
 
     def __init__(self, settings: AlertSettings, cluster: str, collector: Collector) -> None:
         """Raises IntegrationError if the receivers cannot be read."""
-        self._outboxes = [Outbox(receiver) for receiver in receivers(settings)]
+        found = receivers(settings)
+        self._outboxes = [Outbox(receiver) for receiver in found]
         self._policies = [
-            AlertPolicy(cluster, settings.delay / SECOND, index)
-            for index in range(len(self._outboxes))
+            AlertPolicy(cluster, settings.delay / SECOND, index, receiver.fingerprint)
+            for index, receiver in enumerate(found)
         ]
         self._is_restored = False
         self._collector = collector

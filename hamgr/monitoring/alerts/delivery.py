@@ -6,9 +6,11 @@ out of the web process's memory.
 
 import asyncio
 import contextlib
+import hashlib
 import logging
 import math
 import os
+import re
 import signal
 import sys
 import time
@@ -51,13 +53,22 @@ class Receiver(NamedTuple):
     """Makes one attempt, and returns the error or ""."""
     takes_digests: bool = False
     """People read the messages, so notices that wait together are sent as one."""
+    fingerprint: str = ""
+    """Changes with the destination. Other nodes and local users can read it."""
+
+
+def _fingerprint(destination: str) -> str:
+    """Passwords are left out, because guesses could be tested against the result."""
+    public = re.sub(r"(?i)(?<=://)[^/?]*@|[?&]pass\w*=[^&]*", "", destination)
+    return hashlib.sha256(public.encode()).hexdigest()[:6]
 
 
 def receivers(settings: AlertSettings) -> list[Receiver]:
     """Return the configured receivers. Raises IntegrationError."""
     found = []
     if settings.command is not None:
-        found.append(Receiver(settings.command[0], partial(_run_command, settings.command)))
+        program, send = settings.command[0], partial(_run_command, settings.command)
+        found.append(Receiver(program, send, fingerprint=_fingerprint(" ".join(settings.command))))
     if settings.urls_file:
         if find_spec("apprise") is None:
             raise IntegrationError(
@@ -67,7 +78,10 @@ def receivers(settings: AlertSettings) -> list[Receiver]:
         for number, url in enumerate(map(str.strip, lines), 1):
             if url and not url.startswith("#"):
                 name = f"line {number} of {settings.urls_file}"
-                found.append(Receiver(name, partial(_run_apprise, url), takes_digests=True))
+                send = partial(_run_apprise, url)
+                found.append(
+                    Receiver(name, send, takes_digests=True, fingerprint=_fingerprint(url))
+                )
         if not found:
             raise IntegrationError(
                 f"{settings.urls_file} has no URL; add one, and run `systemctl restart hamgr-web`"

@@ -54,8 +54,10 @@ def _rank(record: DeliveryRecord) -> tuple[int, NodeName, int]:
 class AlertPolicy:
     """The alerting state of one node for one receiver."""
 
-    def __init__(self, cluster: str, delay_s: float, receiver: int = 0) -> None:
-        self._receiver = receiver
+    def __init__(
+        self, cluster: str, delay_s: float, receiver: int = 0, fingerprint: str = ""
+    ) -> None:
+        self._receiver, self._fingerprint = receiver, fingerprint
         self._cluster, self._delay_s = cluster, delay_s
         self.published = DeliveryRecord()
         """The record for the other nodes. It omits notices that no receiver has accepted yet."""
@@ -118,10 +120,22 @@ class AlertPolicy:
             if key not in current
         }
         if self._record.sender == self._node and now_s >= self._send_from:
+            self._repeat_for_new_receiver(current)
             due += self._event_notices(observation)
             due += self._late_notices(observation, current)
             due += self._condition_notices(observation, current, now_s)
         return due
+
+    def _repeat_for_new_receiver(self, current: dict[str, Condition]) -> None:
+        """A receiver that has taken another's place in the list has not had the firing alerts."""
+        record = self._record
+        unsent = current if record.receiver not in ("", self._fingerprint) else ()
+        self._record = replace(
+            record,
+            receiver=self._fingerprint,
+            firing=tuple(key for key in record.firing if key not in unsent),
+            critical=tuple(key for key in record.critical if key not in unsent),
+        )
 
     def _state_of(self, web: WebState) -> ReceiverState | None:
         if not web.receivers:  # Version 0.2 has one state for all receivers.

@@ -3,18 +3,23 @@
 tests/integration/systemd uses the real ones.
 """
 
+import itertools
 import logging
 import os
 import socket
 import subprocess
 import sys
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
 from hamgr.adapters.systemd import (
+    JOURNAL_PROBE_INTERVAL,
+    JOURNAL_PROBES_MAX,
     EscapingFormatter,
     JournalHandler,
+    JournalProbe,
     Notifier,
     StreamHandler,
     hamgr_fields,
@@ -207,3 +212,27 @@ def test_control_characters_in_log_messages_are_escaped() -> None:
     assert "FORGED" in first and first.isprintable()
     assert traceback and all(line.isprintable() and line.startswith(" ") for line in traceback)
     assert hamgr_fields({"facts": {"operator": hostile}})["HAMGR_OPERATOR"].isprintable()
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_probe_notices_a_journal_that_does_not_read(tmp_path: Path, is_full: bool) -> None:
+    path, clock = str(tmp_path / "socket"), itertools.count(0, JOURNAL_PROBE_INTERVAL)
+    kind = socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
+    with closing(JournalProbe(path)) as probe, socket.socket(*kind) as journal:
+
+        def is_stalled(*, reads: bool) -> bool:
+            for _ in range(JOURNAL_PROBES_MAX + 1):
+                with suppress(BlockingIOError):
+                    while reads:
+                        journal.recv(1)
+                probe.awake(next(clock))
+            return probe.is_stalled
+
+        assert not is_stalled(reads=False), "a machine need not have journald"
+        journal.bind(path)
+        with suppress(BlockingIOError):
+            while is_full:
+                with socket.socket(*kind) as sender:
+                    sender.sendto(b"x", path)
+        assert is_stalled(reads=False)
+        assert not is_stalled(reads=True)

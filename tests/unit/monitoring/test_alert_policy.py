@@ -265,3 +265,12 @@ def test_problems_beyond_the_limit_share_one_alert_that_escalates() -> None:
         cluster.run(25)
         assert cluster.sent["firing", "too_many_alerts"] == times
     assert len(cluster.states["n1"].record.firing) <= FIRING_MAX
+
+
+def test_receiver_that_replaces_another_gets_the_firing_alerts() -> None:
+    cluster = Cluster()
+    cluster.problems = [degraded(ProblemCode.JOURNAL_STALLED, "n1", "stalled")]
+    for receiver, total in (("old", 1), ("old", 1), ("new", 2)):
+        cluster.policies = {node: AlertPolicy("crm", 10, 0, receiver) for node in NODES}
+        cluster.run(40)
+        assert cluster.sent["firing", "journal_stalled/n1"] == total

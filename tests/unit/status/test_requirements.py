@@ -244,6 +244,7 @@ def test_any_loss_of_evidence_ends_healthy_on_all_nodes_alike(data, age_s):
             "service_problem/crm/db/n3",
             False,
         ),
+        (fields("n3", is_journal_stalled=True), "journal_stalled/n3", False),
         (fields("n3", has_filter_failed=True), "zookeeper_filter_failed/n3", False),
         (fields("n3", web=WebState(is_running=True, is_failing=True)), "alerts_failing/n3", False),
     ],
