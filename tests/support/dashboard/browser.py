@@ -1,42 +1,22 @@
 """Headless Chromium, and the checks of a page's layout and accessibility."""
 
-import os
-import shutil
 from importlib.metadata import distribution
 from pathlib import Path
 
-from selenium.webdriver import Chrome, ChromeOptions, ChromeService
+from selenium.webdriver import Chrome
 from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
 from selenium.webdriver.support.wait import WebDriverWait
 
+from tests.support.chromium import headless_chromium
+
 DESKTOP, PHONE = (1440, 900), (390, 844)
 SCREENSHOTS = Path(__file__).parents[3] / "build/screenshots"
-_OFFLINE_FLAGS = (
-    "--headless",
-    "--hide-scrollbars",
-    "--disable-gpu",
-    "--disable-quic",
-    "--no-first-run",
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-    "--disable-extensions",
-    "--no-proxy-server",
-    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-)
 
 
 def chromium() -> Chrome:
     """Start a browser that reaches only 127.0.0.1."""
-    options = ChromeOptions()
-    options.binary_location = shutil.which("chromium") or ""
-    for flag in (*_OFFLINE_FLAGS, *(["--no-sandbox"] if os.geteuid() == 0 else [])):
-        options.add_argument(flag)
-    # Both default limits are too short for a busy machine.
-    options.add_argument("--ipc-connection-timeout=300")
-    options.add_experimental_option("browserStartupTimeout", 300_000)
-    browser = Chrome(options, ChromeService(shutil.which("chromedriver")))
+    browser = headless_chromium("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
     browser.set_script_timeout(120)
     emulate(browser, DESKTOP)
     return browser

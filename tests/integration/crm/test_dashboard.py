@@ -1,0 +1,98 @@
+"""The first screen of the dashboard during real faults of the CRM example.
+
+Screenshots are saved in build/screenshots. docs/images/dashboard.png is crm-recovered.png.
+"""
+
+from collections.abc import Iterator
+from functools import partial
+
+import pytest
+from selenium.webdriver import Chrome
+
+from hamgr.lab import netns
+from tests.integration.install.nodes import Node, wait_for
+from tests.soak.crm import Crm
+from tests.soak.database import running
+from tests.soak.faults import KINDS, Undo
+from tests.support.dashboard import browser as page
+
+pytestmark = pytest.mark.timeout(1500)
+
+URL = "http://127.0.0.1:7411/"
+
+
+@pytest.fixture(scope="module")
+def crm() -> Iterator[Crm]:
+    with running(Crm) as crm:
+        crm.nodes[2].run("systemctl start hamgr-web")
+        crm.create_opportunities(1)
+        yield crm
+
+
+@pytest.fixture(scope="module")
+def browser(crm: Crm) -> Iterator[Chrome]:
+    with netns.entered(crm.nodes[2].namespace), page.chromium() as browser:
+        crm.wait_healthy()
+        page.visit(browser, URL)
+        yield browser
+
+
+def capture(browser: Chrome, name: str, selector: str, text: str = "") -> None:
+    script = "return [...document.querySelectorAll(arguments[0])].map(each => each.innerText)"
+    try:
+        wait_for(
+            lambda: any(text in each for each in browser.execute_script(script, selector)), name
+        )
+    finally:
+        page.screenshot(browser, f"crm-{name}")
+    assert page.page_size(browser) == page.DESKTOP
+
+
+def by_commands(inject: str, undo: str, _crm: Crm, node: Node) -> Undo:
+    def repair() -> None:
+        node.run(undo)
+
+    node.run(inject)
+    return repair
+
+
+FAULTS = {
+    **{name: kind.inject for name, kind in KINDS.items()},
+    "hung-journal": partial(
+        by_commands,
+        "systemctl kill --signal=STOP systemd-journald",
+        "systemctl kill --signal=KILL systemd-journald",
+    ),
+    "stopped-zookeeper": partial(
+        by_commands, "systemctl stop hamgr-zookeeper", "systemctl start hamgr-zookeeper"
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    ("fault", "number", "code", "subject"),
+    [
+        ("hung-journal", 1, "journal_stalled", "n2"),
+        ("stopped-zookeeper", 1, "zookeeper_server_stopped", "10.0.0.12"),
+        ("full-data-disk", 1, "service_problem", "/var/lib/postgresql"),
+        ("users-network-down", 0, "vip_unreachable", "10.0.0.101"),
+        ("frozen-applications", 0, "no_backend", "tryton"),
+        ("power-cut", 0, "node_offline", "n1"),
+    ],
+)
+def test_first_screen_names_the_fault(crm, browser, fault, number, code, subject):
+    undo = FAULTS[fault](crm, crm.nodes[number])
+    try:
+        capture(browser, fault, f'#problems [data-problem^="{code}"]', subject)
+    finally:
+        undo()
+    capture(browser, "recovered", "#verdict.healthy")
+
+
+@pytest.mark.parametrize(
+    "path", ["health", "groups/crm", "groups/lb", "nodes/n1", "incidents", "report"]
+)
+def test_page_is_accessible(browser, path):
+    page.visit(browser, URL + path)
+    page.screenshot(browser, f"crm-{path.replace('/', '-')}")
+    assert not page.accessibility_findings(browser)
