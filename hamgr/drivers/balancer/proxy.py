@@ -26,7 +26,8 @@ from hamgr.files import write_file
 
 COMMAND_TIMEOUT_S = 20.0
 RETRY_S = 30.0
-"""The time after which a rejected configuration is tried again. Its port may have become free."""
+"""The time after which a rejected configuration is tried again. Its port may have become free, but
+each attempt delays the updates of the backends."""
 LAST_REQUEST_S = 0.3
 """How long a drain leaves idle connections open, so that busy clients are told to close theirs."""
 
@@ -207,6 +208,8 @@ class Proxy(Provider[SettingsT]):
         try:
             activate()
         except (ProviderError, OSError):
+            # NGINX reads this file again to follow a failover, which cannot wait for a rollback.
+            # A renewed certificate has no revision that could be rolled back.
             write_file(self.config_file, former.encode(), durable=False)
             raise
         self._loaded.write_text(fingerprint)

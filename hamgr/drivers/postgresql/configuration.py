@@ -164,14 +164,15 @@ class Configuration:
     async def check_parameters(self) -> None:
         """Accept the valid values of `parameters`. Raises ServerError or OSError.
 
-        A first or untested revision can have an invalid one, which is left out. In the file, it
-        would make the server ignore every reload, and so every change of role.
+        The node test does not cover the first revision, `--no-test`, or a revision of version 0.2.
+        An invalid value is left out, because the server would ignore every reload, including the
+        one that detaches a replica (rule R2), and a rollback comes too late for that.
         """
         wanted = self.settings.parameters
         if wanted == self._checked:
             return
         accepted: dict[str, object] = dict(wanted)
-        error = ""
+        errors = []
         try:
             await self._try(wanted)
         except ServerError:
@@ -180,9 +181,11 @@ class Configuration:
                 try:
                     await self._try({name: value})
                 except ServerError as refusal:
-                    error = f"parameters.{name} is not applied; correct it: {refusal}"
+                    errors.append(str(refusal))
                     del accepted[name]
-        self._parameters, self._checked, self.parameter_error = accepted, wanted, error
+        names = ", ".join(f"parameters.{name}" for name in wanted if name not in accepted)
+        self._parameters, self._checked = accepted, wanted
+        self.parameter_error = names and f"correct {names}, which hamgr has left out: {errors[0]}"
 
     async def _try(self, parameters: Mapping[str, object]) -> None:
         options = [f"--{name}={value}" for name, value in parameters.items()]
@@ -358,6 +361,7 @@ class Configuration:
         block = "".join(_BLOCK.findall(text))
         current = block.partition(_LAST_RULE)[2].splitlines()[1:-1]
         wanted, self.hba_error = list(settings.pg_hba), ""
+        # An upgrade has no trial, and no member could start with the rejected lines.
         if self._rejection() in current:
             wanted = current
             self.hba_error = f"pg_hba is not applied; correct it (see {self.log})"
