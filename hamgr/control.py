@@ -413,6 +413,8 @@ class ActionCommand(_Command, frozen=True, kw_only=True, omit_defaults=True, tag
     timeout_s: Timeout = 300.0
     cancels: _Key = ""
     """For the kind `cancel`, the ID of the operation."""
+    force: bool = False
+    """For the kind `standby`: a database may stop committing."""
 
 
 class CheckpointCommand(_Command, frozen=True, tag="checkpoint"):

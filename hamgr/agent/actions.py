@@ -77,16 +77,23 @@ class ActionSubmitter:
                 return replace(request, state=RequestState.REFUSED, reason=reason)
             self._authorize(target.operation.name)
             request = replace(request, parent=target.id)
+        elif command.kind is RequestKind.STANDBY and command.force:
+            self._authorize_outage()
+            request = replace(request, confirmed=True)
         elif command.kind not in PERMITTED:
             raise CommandError(ErrorCode.NOT_ALLOWED, f"the token does not permit {command.kind}")
         return await self._submit(request, progress, within_s)
 
-    def _authorize(self, procedure: str) -> None:
-        """Raise CommandError unless the token may begin and cancel a procedure."""
+    def _authorize_outage(self) -> None:
         if not self._config().web_allows_operations:
             raise CommandError(
-                ErrorCode.NOT_ALLOWED, "operations are off; set allow_operations = true in [web]"
+                ErrorCode.NOT_ALLOWED,
+                "the token may not stop services; set allow_operations = true in [web]",
             )
+
+    def _authorize(self, procedure: str) -> None:
+        """Raise CommandError unless the token may begin and cancel a procedure."""
+        self._authorize_outage()
         if procedure not in PERMITTED_PROCEDURES:
             raise CommandError(
                 ErrorCode.NOT_ALLOWED, "the token does not permit this operation; use the command"

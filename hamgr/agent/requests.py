@@ -1,6 +1,7 @@
 """Submits operator requests to the leader through ZooKeeper and waits for the results."""
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
@@ -77,6 +78,9 @@ class RequestSubmitter:
             return replace(request, state=RequestState.REFUSED, reason=refusal)
         if self._check and (request := await self._check(request)).state == RequestState.REFUSED:
             return request
+        if request.operation is not None:
+            operation = replace(request.operation, submitted_at=time.time())
+            request = replace(request, operation=operation)
         result: asyncio.Future[Request] = asyncio.get_running_loop().create_future()
 
         def watcher(event: RecordRead) -> None:

@@ -51,10 +51,11 @@ class Switchover(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 class Standby(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Puts a node in standby, or takes it out."""
+    """Puts a node in standby, or takes it out. With `force`, a database may stop committing."""
 
     node: Name
     on: bool
+    force: bool = False
 
 
 class Maintenance(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -106,7 +107,7 @@ def action_router(source: AgentSource) -> Router:
     @post("/standby", summary="Put a node in standby, or resume it", **_ENDPOINT)
     async def standby(request: HttpRequest, data: JSONBody[Standby]) -> Response[OperationResult]:
         kind = RequestKind.STANDBY if data.on else RequestKind.RESUME
-        return await submit(request, kind, node=data.node)
+        return _response(await forward(request, kind=kind, node=data.node, force=data.force))
 
     @post("/maintenance", summary="Turn maintenance mode on or off", **_ENDPOINT)
     async def maintenance(

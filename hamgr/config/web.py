@@ -41,7 +41,8 @@ class WebSettings(Struct, frozen=True, kw_only=True):
     """File or systemd credential with the token that permits actions, such as a switchover. Only
     the agent reads it. Without a token, the API is read-only."""
     allow_operations: bool = False
-    """Also lets the token stop, start and restart groups, databases and the whole cluster."""
+    """Also lets the token stop, start and restart groups, databases and the whole cluster, and
+    force a standby."""
     retention_days: Annotated[int, Range(1, RETENTION_DAYS_MAX)] = 90
     """Number of days for which outages and measurements are kept."""
 

@@ -1,6 +1,7 @@
 """The program that runs an operation. Its arguments are the run directory and the ID."""
 
 import sys
+import time
 from pathlib import Path
 
 import msgspec
@@ -18,6 +19,8 @@ from hamgr.operations.procedure import Procedure
 from hamgr.operations.registry import PROCEDURES
 from hamgr.status.inputs import StatusInputs
 
+BEGIN_WITHIN_S = 120.0
+"""The operator no longer expects an operation that has waited longer (rule 35.7)."""
 CHECK_S = 2.0
 """How long a check is repeated, because a busy node can miss one request for its status."""
 
@@ -34,6 +37,8 @@ def execute(run_dir: Path, name: str) -> None:
 def _outcome(run: Execution, operation: Operation) -> tuple[OperationState, str]:
     try:
         procedure = _procedure(operation)
+        if not run.checkpoint.log:
+            _check_age(operation)
         run.remember("check", lambda: _check(run, procedure))
     except OperationCancelledError as error:
         return OperationState.CANCELLED, str(error)
@@ -60,6 +65,14 @@ def _procedure(operation: Operation) -> Procedure:
             except msgspec.ValidationError as error:
                 raise OperationError(f"the leader rejects the arguments: {error}") from None
     raise OperationError("the leader does not know this operation; upgrade hamgr on all nodes")
+
+
+def _check_age(operation: Operation) -> None:
+    if operation.submitted_at and (age_s := time.time() - operation.submitted_at) > BEGIN_WITHIN_S:
+        raise OperationError(
+            f"the request has expired after {age_s:.0f} s; repeat it if you still need it, and do "
+            "so on the leader if the nodes' clocks differ"
+        )
 
 
 def _check(run: Execution, procedure: Procedure) -> None:

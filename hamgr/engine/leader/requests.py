@@ -479,6 +479,7 @@ def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChange
         cancel_voter_change(draft)
     cancel_incomplete_maintenance(draft, changes)
     stop_orders.end_temporary_stops(draft)
+    stop_orders.detach_from_removed_groups(draft)
     for name, (_, target) in _groups_to_drain(draft).items():
         if target:
             changes.moves.setdefault(name, target)

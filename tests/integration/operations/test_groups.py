@@ -6,6 +6,7 @@ import subprocess
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from http.client import HTTPConnection
 from typing import Any
 
@@ -188,6 +189,22 @@ def test_api_runs_and_cancels_the_same_operations(cluster: OperatedCluster) -> N
     code, report = api(cluster, "n2", "actions/group", action="start", group="app")
     assert (code, report["state"]) == (200, "done") and starts(cluster) - before == {"n1": 1}
     assert api(cluster, "n2", "groups/crm/placement?to=n2")[1]["warnings"] == []
+
+
+def test_api_forces_a_standby(cluster: OperatedCluster) -> None:
+    primary = cluster.holder()
+    first, last = cluster.others(primary)
+    edit = "EDITOR='sed -i /^replication/s/{}/{}/' hamgr config edit --yes --no-rollback --no-test"
+    standby = partial(api, cluster, primary.name, "actions/standby", on=True)
+    primary.run(edit.format("synchronous", "strict"))
+    try:
+        wait_for(lambda: cluster.summary(primary).get("is_strict"), "strict mode")
+        assert standby(node=first.name)[0] == 200
+        assert standby(node=last.name)[0] == 409
+        assert standby(node=last.name, force=True)[0] == 200
+    finally:
+        primary.run(f"hamgr resume {first}; hamgr resume {last}")
+        primary.run(edit.format("strict", "synchronous"))
 
 
 def test_drill_is_cleaned_up_although_its_command_is_killed(cluster: OperatedCluster) -> None:

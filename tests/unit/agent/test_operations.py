@@ -114,3 +114,22 @@ def test_request_is_refused_at_once_if_zookeeper_has_lost_its_data(cluster, monk
     cluster.connect("n1")
     submitter = RequestSubmitter(None, None, engine=lambda: cluster.engines["n1"])
     assert asyncio.run(submitter.submit(REQUEST, print, 60)).operation_state == "refused"
+
+
+@pytest.mark.parametrize("is_enabled", [False, True])
+def test_token_forces_only_a_standby_and_only_with_operations(is_enabled):
+    actions = ActionSubmitter(
+        "n1",
+        lambda: SimpleNamespace(web_token_file="file", web_allows_operations=is_enabled),
+        lambda: None,
+        SimpleNamespace(call=lambda *_: asyncio.sleep(0, "t" * 32)),
+        lambda request, *_: asyncio.sleep(0, request),
+    )
+
+    def is_forced(kind):
+        command = ActionCommand(token="t" * 32, id="w", kind=kind, force=True)
+        return asyncio.run(actions.submit(command, print, 1)).confirmed
+
+    assert not is_forced(RequestKind.MAINTENANCE_OFF)
+    with nullcontext() if is_enabled else pytest.raises(CommandError):
+        assert is_forced(RequestKind.STANDBY)

@@ -2,11 +2,14 @@
 
 import asyncio
 import re
+import time
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from hamgr.adapters.zookeeper_commands import Membership
+from hamgr.agent.requests import RequestSubmitter
 from hamgr.agent.standby import checked_standby
 from hamgr.client.configuration import AppliedConfig
 from hamgr.client.database import Database, DatabaseError
@@ -16,9 +19,9 @@ from hamgr.control import ChangeStatus
 from hamgr.engine.inspect import config_state
 from hamgr.model.probes import Expectations, ProbeKind, ProbeStatus, Target
 from hamgr.model.records import ConfigRecord, Request
-from hamgr.model.types import SECOND, RequestKind
+from hamgr.model.types import SECOND, Outcome, RequestKind
 from hamgr.nodes import ensemble, risks
-from hamgr.operations import groups
+from hamgr.operations import groups, worker
 from hamgr.operations.groups import RestartGroup, StartGroup, StopCluster, StopGroup
 from hamgr.replication.model import State
 from hamgr.replication.summary import MemberSummary, Summary
@@ -184,3 +187,30 @@ def test_restart_pauses_the_poolers_first_and_survives_their_refusal(start, monk
     cluster.amend_status = lambda status: replace(status, expected=expected)
     done(cluster, RestartGroup("crm"))
     assert stops_at_pause == [[]] and cluster.nodes_logging("RUN stop sql")
+
+
+@pytest.mark.parametrize(("delay_s", "state"), [(0, "done"), (3600, "refused")])
+def test_operation_does_not_begin_long_after_its_request(start, monkeypatch, delay_s, state):
+    cluster = start(services="s:unit")
+
+    async def write(coordinator, op):
+        cluster.submit(op.record)
+        return Outcome.DONE
+
+    request = Request(id="r", kind="operation", operation=StopCluster().as_operation(20))
+    asyncio.run(RequestSubmitter(SimpleNamespace(write=write), None).submit(request, print, 0))
+    cluster.advance(SECOND)
+    monkeypatch.setattr(worker, "time", SimpleNamespace(time=lambda: time.time() + delay_s))
+    worker.execute(None, "r")
+    assert cluster.request("r").operation_state == state
+    assert bool(cluster.running()) == (state == "refused")
+
+
+def test_remedy_does_not_name_a_removed_group(start):
+    cluster = start(groups="db,app", services="s:unit", colocate_with="app:db")
+    cluster.operate(StopGroup("db"))
+    alone = replace(cluster.spec.group("app"), colocate_with=())
+    cluster.configure(replace(cluster.spec, groups=(alone,)), cluster.engines)
+    cluster.advance(2 * SECOND)
+    assert cluster.tree["plan"][0].groups["app"].stop.start_command == "hamgr group start app"
+    assert not cluster.running()
