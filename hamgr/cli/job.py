@@ -41,7 +41,7 @@ def _echo(key: tuple[str, str], run: Run, as_json: bool) -> None:
     if as_json:
         screen.echo_json(**to_builtins(run))
     else:
-        parts = (f"job {'/'.join(key)}", f"{run.state} on {run.node}", run.message)
+        parts = (f"job {'/'.join(key)}", f"{run.state} on {run.node}", run.text)
         screen.echo(": ".join(filter(None, parts)))
 
 

@@ -46,7 +46,7 @@ def follow(run_dir: Path, group: GroupName, name: str, current: Run, progress: P
     query = JobRequest(action="query", group=group, name=name, run=current.id)
     shown, last_contact = "", time.monotonic()
     while not current.is_finished:
-        if (text := current.message or f"{current.state} on {current.node}") != shown:
+        if (text := current.text or f"{current.state} on {current.node}") != shown:
             progress(shown := text)
         time.sleep(POLL_S)
         try:

@@ -143,6 +143,11 @@ class ServiceConfig(Generic[SettingsT]):
         """The group and service names, which identify the service in the cluster."""
         return self.group, self.name
 
+    @property
+    def last_starting_action(self) -> str:
+        """The action that completes a start, and that waits for `ready_checks`."""
+        return "promote" if "promote" in self.timeouts else "start"
+
 
 @dataclass(frozen=True, kw_only=True)
 class DriversConfig:
@@ -172,6 +177,8 @@ class JobConfig(Struct, frozen=True, kw_only=True):
     stdin: str = ""
     environment: Mapping[str, str] = {}
     secrets: Mapping[str, str] = {}
+    is_from_driver: bool = False
+    """The command prints messages for the status, and does its work with any arguments."""
 
 
 class Diagnosis(NamedTuple):

@@ -14,20 +14,19 @@ def trigger(job: JobConfig, history: JobHistory, able_since: float, now: float) 
     """Return why a run is due on a node that could have run the job from `able_since` on."""
     if not job.schedule:
         return None
-    times = (history.since, *(run.started_at or run.queued_at for run in history.runs))
+    known = filter(None, (history.last_success, history.failure, *history.runs))
+    runs = sorted((run for run in known if not run.is_variant), key=lambda run: run.id)
+    times = (history.since, *(run.started_at or run.queued_at for run in runs))
     served = max((each for each in times if 0 < each <= now + CLOCK_ERROR_S), default=able_since)
-    if _next(job, max(served, able_since)) <= now or (job.runs_at_once and not history.runs):
+    if _next(job, max(served, able_since)) <= now or (job.runs_at_once and not runs):
         return Trigger.SCHEDULE
     if job.catch_up and _next(job, served) <= now:
         return Trigger.CATCH_UP
-    for run in reversed(history.runs):
-        if run.has_arguments and run.state is not RunState.SUCCEEDED:
-            continue
+    for run in runs[-1:]:
         if run.state is RunState.INTERRUPTED and job.catch_up:
             return Trigger.CATCH_UP
         if run.state is RunState.FAILED and 0 < job.retry_after / SECOND <= now - run.ended_at:
             return Trigger.RETRY
-        break
     return None
 
 

@@ -82,6 +82,7 @@ class Execution:
     def __init__(self, job: JobConfig, run: Run, unit: Unit) -> None:
         self._run, self._unit, self._directory = run, unit, Path(unit.run_dir)
         self._stopped: tuple[RunState, str] | None = None
+        self._is_output_public = job.is_from_driver
         self._kill_at = float("inf")
         with suppress(OSError):  # `_start` then fails.
             self._directory.mkdir(mode=0o700, parents=True)
@@ -128,14 +129,17 @@ class Execution:
     def _reported(self) -> Run:
         if (report := supervisor.read(self._directory / REPORT)) is None:
             return self._run
-        return replace(self._run, **report | {"state": RunState(report["state"])})
+        run = replace(self._run, **report | {"state": RunState(report["state"])})
+        if self._is_output_public:
+            return replace(run, message=supervisor.shortened(run.text), output="")
+        return run
 
     def _result(self) -> Run:
         run = self._reported()
         if run.state in (RunState.SUCCEEDED, RunState.FAILED):
             return run
         state, reason = self._stopped or (RunState.FAILED, "its unit was stopped or killed")
-        return replace(run, state=state, message=supervisor.shortened(reason))
+        return replace(run, state=state, message=supervisor.shortened(reason), output="")
 
     async def _start(self, job: JobConfig) -> str:
         """Start the unit. Return the error, or ""."""

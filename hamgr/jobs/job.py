@@ -1,6 +1,7 @@
 """The state of one job on this node, and the rules that exclude two runs (J1 to J3)."""
 
 import logging
+from collections import deque
 from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
@@ -47,6 +48,8 @@ class LocalJob:
         self._queue: dict[tuple[str, ...], Run] = {}
         """The waiting runs by their arguments, oldest first."""
         self._current: tuple[Run, Execution] | None = None
+        self._results: deque[Run] = deque(maxlen=RUNS_MAX)
+        """The latest runs that have ended here, with their output."""
 
     @property
     def is_idle(self) -> bool:
@@ -97,11 +100,17 @@ class LocalJob:
             execution.stop(state, reason)
         return run
 
+    def find(self, run_id: int) -> Run | None:
+        """Return a recent run, with its output if it ran on this node."""
+        current = self._current[:1] if self._current else ()
+        known = (*current, *self._results, *self._records.history(self.config).runs)
+        return next((run for run in known if run.id == run_id), None)
+
     def status(self, now: Now) -> JobStatus:
         """Return the job's history, with the progress of the current run."""
         job, history = self.config, self._records.history(self.config)
         if self._current is not None:
-            history = history.merge(JobHistory(runs=(self._current[0],)))
+            history = history.merge(JobHistory(runs=(self._current[0].without_output(),)))
         next_at = None
         if job.schedule:
             # Rounding lets the cache of `next_time` answer most calls.
@@ -124,7 +133,7 @@ class LocalJob:
                 id=max([int(now.wall * 1000), *(each.id + 1 for each in known)]),
                 node=self._node,
                 trigger=trigger,
-                has_arguments=bool(arguments),
+                is_variant=bool(arguments) and not self.config.is_from_driver,
                 queued_at=now.wall,
             )
             self._queue[arguments] = self._record(run)
@@ -147,7 +156,7 @@ class LocalJob:
         run = execution.poll()
         self._current = None if run.is_finished else (run, execution)
         if run.is_finished:
-            self._record(replace(run, ended_at=now.wall))
+            self._results.append(self._record(replace(run, ended_at=now.wall)))
 
     def _complete_history(self) -> None:
         """Record the end of the runs whose permits have expired without a report."""
@@ -161,7 +170,7 @@ class LocalJob:
                 self._record(replace(run, state=RunState.INTERRUPTED, message=message))
 
     def _record(self, run: Run) -> Run:
-        self._records.add(self.config, JobHistory(runs=(run,)))
+        self._records.add(self.config, JobHistory(runs=(run.without_output(),)))
         if run.is_finished:
             level = logging.INFO if run.state is RunState.SUCCEEDED else logging.WARNING
             result = ": ".join(filter(None, (run.state, run.message)))

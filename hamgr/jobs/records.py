@@ -1,12 +1,15 @@
 """The histories of the jobs, which the agents share through ZooKeeper."""
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Iterable
 
 import msgspec
 
 from hamgr.drivers.settings import JobConfig
 from hamgr.model.jobs import JobHistory
 
+KEPT_S = 3600.0
+"""How long the record of a removed job stays, so that a rollback does not hide its failure."""
 _EMPTY = JobHistory()
 
 
@@ -18,8 +21,22 @@ class JobRecords:
 
     def __init__(self) -> None:
         self._histories: dict[str, JobHistory] = {}
+        self._configured: set[str] = set()
+        self._expired: set[str] = set()
         self.publish: Callable[[str], None] = lambda name: None
         """Callback that requests a record to be written."""
+
+    def configure(self, jobs: Iterable[JobConfig]) -> None:
+        """Set the jobs, and schedule the deletion of the records of those that are removed."""
+        former, self._configured = self._configured, {*map(_name, jobs)}
+        self._expired -= self._configured
+        for name in former - self._configured:
+            asyncio.get_running_loop().call_later(KEPT_S, self._expire, name)
+
+    def _expire(self, name: str) -> None:
+        if name not in self._configured:
+            self._expired.add(name)
+            self.publish(name)
 
     def history(self, job: JobConfig) -> JobHistory:
         """Return what this node knows about a job's runs."""
@@ -40,6 +57,14 @@ class JobRecords:
 
     def merged(self, name: str, data: bytes | None) -> bytes | None:
         """Return the new contents of a record, given its current data, or None for no change."""
+        if name in self._expired:
+            # Only once, because a node that still has the job restores its record.
+            self._expired.remove(name)
+            self._histories.pop(name, None)
+            return None if data is None else b""
+        if data is None and name not in self._configured:
+            self._histories.pop(name, None)
+            return None
         stored = _decoded(data)
         wanted = self._histories.get(name, _EMPTY).merge(stored)
         return None if wanted == stored.merge(stored) else msgspec.json.encode(wanted)

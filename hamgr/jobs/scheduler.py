@@ -46,6 +46,7 @@ class JobScheduler:
         for job in former.values():
             job.stop(RunState.CANCELLED, "the job was removed from the configuration", _now())
             self._removed.append(job)
+        self._records.configure(job.config for job in self._jobs.values())
         self._configured.set()
 
     async def start(self) -> None:
@@ -113,7 +114,7 @@ class JobScheduler:
         if request.action == "cancel":
             run = job.stop(RunState.CANCELLED, "an operator cancelled the run", _now())
             return JobReply(run=run, refusal="" if run else "the job is not running")
-        run = next((each for each in job.status(_now()).runs if each.id == request.run), None)
+        run = job.find(request.run)
         if run is not None and (run.is_finished or (run.node == self._node and not job.is_idle)):
             return JobReply(run=run)
         return JobReply(refusal="the node that had the run has not reported a result")

@@ -65,7 +65,7 @@ class Supervisor:
         self._secrets = tuple(line for each in self._spec["secrets"] for line in each.splitlines())
         self._deadline = 0.0
         self._is_terminated = False
-        self._message, self._values = "", dict[str, str]()
+        self._last_line, self._values = "", dict[str, str]()
         self._error: str | None = None
         """None while the command runs, and empty if it has succeeded."""
         self._reported: object = None
@@ -79,14 +79,14 @@ class Supervisor:
         """Return when the command and its descendants have ended or have been killed."""
         threading.Thread(target=self._execute, daemon=True).start()
         while self._is_permitted() and self._error is None:
-            self._report("running", self._message)
+            self._report("running", "")
             time.sleep(_POLL_S)
         error = self._error  # An exit status of 0 after SIGTERM does not prove that work was done.
         self._is_terminated = True
         _end_descendants(min(time.monotonic(), self._deadline) + STOP_S)
         self._output_ended.wait(_EXIT_S)
         state = "interrupted" if error is None else "failed" if error else "succeeded"
-        self._report(state, ": ".join(filter(None, (error, self._message))))
+        self._report(state, error or "")
 
     def _is_permitted(self) -> bool:
         deadline = read(self._directory / PERMIT) or 0.0
@@ -94,7 +94,12 @@ class Supervisor:
         return time.monotonic() < deadline and not self._is_terminated
 
     def _report(self, state: str, message: str) -> None:
-        report = {"state": state, "message": shortened(message), "values": self._values}
+        report = {
+            "state": state,
+            "message": shortened(message),
+            "output": shortened(self._last_line),
+            "values": self._values,
+        }
         if report != self._reported:
             with suppress(OSError):
                 write(self._directory / REPORT, report)
@@ -157,7 +162,7 @@ class Supervisor:
                 if len(json.dumps(values)) <= VALUE_BYTES_MAX:
                     self._values = values
             elif line.strip():
-                self._message = line
+                self._last_line = line
             with suppress(OSError):
                 os.write(1, f"{line}\n".encode())
         self._output_ended.set()

@@ -7,6 +7,7 @@ from enum import StrEnum, auto
 from typing import Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamgr.model.types import GroupName, NodeName
 
@@ -43,13 +44,16 @@ class Run(Struct, frozen=True, kw_only=True):
     """The Unix time of its creation in milliseconds, or more, so that it exceeds all known IDs."""
     node: NodeName
     trigger: Trigger
-    has_arguments: bool = False
+    is_variant: bool = False
+    """An operator has added arguments, so the run says nothing about the scheduled command."""
     state: RunState = RunState.QUEUED
     queued_at: float = 0.0
     started_at: float = 0.0
     ended_at: float = 0.0
     message: str = ""
-    """The last line of output. After a failure, the cause precedes it."""
+    """The cause of a failure. For a driver's job, the last line of output follows it."""
+    output: str = ""
+    """The last line of output of other jobs. Only a `JobReply` has this field and `values`."""
     values: dict[str, str] = {}
     """What the command has printed as `hamgr-value NAME=VALUE`."""
 
@@ -57,6 +61,15 @@ class Run(Struct, frozen=True, kw_only=True):
     def is_finished(self) -> bool:
         """Whether the state is a result."""
         return self.state not in (RunState.QUEUED, RunState.RUNNING)
+
+    @property
+    def text(self) -> str:
+        """The message, followed by the output."""
+        return ": ".join(filter(None, (self.message, self.output)))
+
+    def without_output(self) -> "Run":
+        """Return what the status, the log and ZooKeeper may have. Output can be users' data."""
+        return replace(self, output="", values={})
 
 
 class JobHistory(Struct, frozen=True, kw_only=True):
@@ -81,7 +94,7 @@ class JobHistory(Struct, frozen=True, kw_only=True):
         known.sort(key=lambda run: (run.id, run.ended_at, run.is_finished, run.started_at))
         runs = list({run.id: run for run in known}.values())
         success = failure = None
-        for run in runs:
+        for run in (each for each in runs if not each.is_variant):
             if run.state is RunState.SUCCEEDED:
                 success, failure = run, None
             elif run.state is RunState.FAILED:

@@ -41,7 +41,10 @@ class Owner(Protocol):
         """Process the current contents of a record. None means that it does not exist."""
 
     def merged(self, name: str, data: bytes | None) -> bytes | None:
-        """Return the new contents of a record, given its current data, or None for no change."""
+        """Return the new contents of a record, given its current data, or None for no change.
+
+        Empty contents request one attempt to delete the record.
+        """
 
 
 class SharedRecords:
@@ -184,12 +187,15 @@ class SharedRecords:
         data = self._owner.merged(name, before)
         if data is None:
             return
+        path = self._tree.at(f"{self._folder}/{name}")
+        if not data:  # The watch reports the result.
+            self._call(lambda zk: zk.delete_async(path, version), lambda answered: None)
+            return
         try:
             signed = self._tree.sign(f"{self._folder}/{name}", data, version)
         except UnwritableRecordError as error:
             self._failed(error, f"cannot write {self._folder}/{name}")
             return
-        path = self._tree.at(f"{self._folder}/{name}")
         self._busy.add(name)
         self._call(
             lambda zk: (

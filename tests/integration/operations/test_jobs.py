@@ -31,7 +31,7 @@ catch_up = true
 
 [[group.crm.job]]
 name = "sql"
-command = ["/bin/sh", "-c", 'echo "$HAMGR_SECRET_KEY"; psql -XAtc "$0"']
+command = ["/bin/sh", "-c", 'echo "$HAMGR_SECRET_KEY"; psql -XAtc "${{1:-TABLE v}}"', "sh"]
 user = "postgres"
 schedule = "0 0 1 1 *"
 secrets.key = "/etc/hamgr/job.key"
@@ -89,11 +89,19 @@ def assert_no_overlap(cluster, log):
 def test_any_node_runs_a_job_on_the_primary_and_sees_its_failure(cluster):
     primary = cluster.holder()
     first, second = cluster.others(primary)
-    failed = first.attempt("hamgr job run crm/sql -- 'SELECT 1/0'")
-    assert failed.returncode == 1 and "division by zero" in failed.stdout, failed
-    assert "job_failed" in problem_codes(second)
-    run = json.loads(first.run("hamgr job run --json crm/sql -- 'SELECT pg_is_in_recovery()'"))
-    assert (run["node"], run["message"]) == (primary.name, "f")
+    schema = "CREATE TABLE divisor (n int); CREATE VIEW v AS SELECT 1 / count(*) FROM divisor"
+    first.run(f"hamgr job run crm/sql -- '{schema}'")
+    failed = first.attempt("hamgr job run crm/sql")
+    try:
+        assert failed.returncode == 1 and "division by zero" in failed.stdout, failed
+        run = json.loads(first.run("hamgr job run --json crm/sql -- 'SELECT pg_is_in_recovery()'"))
+        assert (run["node"], run["output"]) == (primary.name, "f")
+        assert "job_failed" in problem_codes(second)
+        public = primary.attempt("hamgr status --json").stdout + primary.journal("-u", "hamgr")
+        assert "crm/sql" in public and "division" not in public
+    finally:
+        first.run("hamgr job run crm/sql -- 'INSERT INTO divisor VALUES (1)'")
+        first.run("hamgr job run crm/sql")
     journal = primary.journal("-u", "hamgr-job-crm:sql.service")
     assert "***" in journal and "hunter2" not in journal
     assert "crm/sql" in second.attempt("hamgr status").stdout

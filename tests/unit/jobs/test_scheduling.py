@@ -52,12 +52,14 @@ class World:
         config = JobConfig(group="crm", name="j", command=(), **{"schedule": "every 1m"} | keys)
         self.records = {node: JobRecords() for node in ("n1", "n2")}
         self.jobs = {n: LocalJob(config, n, records, self) for n, records in self.records.items()}
+        for records in self.records.values():
+            records.configure([config])
         self.duration_s, self.result = duration_s, RunState.SUCCEEDED
         self.now, self.offset, self.epoch, self.holder = 1.0, MIDNIGHT, 0, ""
         self.processes, self.znode = [], None
 
     def launch(self, config, run, arguments, epoch):
-        self.processes.append(Process(self, run))
+        self.processes.append(Process(self, replace(run, output="canary", values={"a": "canary"})))
         return self.processes[-1]
 
     @property
@@ -180,3 +182,35 @@ def test_requests_wait_and_are_limited_and_a_cancelled_run_is_not_repeated():
 def test_a_daily_job_runs_once_when_daylight_saving_time_changes(after, expected):
     after, expected = (datetime.fromisoformat(each).timestamp() for each in (after, expected))
     assert next_time("30 2 * * *", "Europe/Berlin", after) == expected
+
+
+def test_runs_with_arguments_end_neither_a_failure_nor_its_retries():
+    world = World(schedule="@daily", runs_at_once=True, retry_after=60 * SECOND)
+    world.result = RunState.FAILED
+    world.hold("n1", 15)
+    world.result = RunState.SUCCEEDED
+    for _ in range(7):
+        world.jobs["n1"].request(("--dry-run",), world.clock)
+        world.hold("n1", 3)
+    assert world.problems() == [ProblemCode.JOB_FAILED]
+    world.hold("n1", 60)
+    assert world.runs[8:] == [("n1", "retry")] and not world.problems()
+
+
+def test_a_full_backup_on_request_counts_as_a_success():
+    world = World(is_from_driver=True)
+    world.hold("n1", 1)
+    world.jobs["n1"].request(("full",), world.clock)
+    world.hold("n1", 15)
+    assert world.jobs["n2"].status(world.clock).last_success
+
+
+def test_only_the_requester_sees_the_output(caplog):
+    world = World(10)
+    world.result, job = RunState.FAILED, world.jobs["n1"]
+    world.hold("n1", 15)
+    run = job.request((), world.clock).run
+    for state in (RunState.RUNNING, RunState.FAILED):
+        world.hold("n1", 7)
+        assert (job.find(run.id).state, job.find(run.id).output) == (state, "canary")
+        assert "canary" not in f"{job.status(world.clock)} {world.znode} {caplog.text}"

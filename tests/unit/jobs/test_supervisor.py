@@ -30,7 +30,7 @@ def test_the_report_has_the_status_and_the_output_without_secrets(tmp_path):
     output, _ = start(tmp_path, script).communicate()
     report = read(tmp_path / REPORT)
     assert (report["state"], report["values"]) == ("failed", {"got": "input"})
-    assert report["message"].endswith("3: bad ***")
+    assert report["message"].endswith("3") and report["output"] == "bad ***"
     assert b"hun" not in output and not (tmp_path / SPEC).exists()
 
 

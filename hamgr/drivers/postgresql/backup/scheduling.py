@@ -37,6 +37,7 @@ def jobs(service: ServiceConfig[PostgresqlSettings]) -> Iterator[JobConfig]:
             time_zone=str(backup.time_zone),
             timeout=int(backup.timeout),
             catch_up=True,
+            is_from_driver=True,
             retry_after=retry_s * SECOND,
         )
 
