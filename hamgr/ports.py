@@ -323,6 +323,10 @@ class BackendStatus(Struct, frozen=True, kw_only=True):
     """The mean of recent requests. For TCP, the time to connect."""
 
 
+SERVER_START = "server"
+"""In `ServiceDetails.untried`, the start of a database server, which needs no service action."""
+
+
 class ServiceDetails(Struct, frozen=True, kw_only=True):
     """What a driver adds to the row of a service in `hamgr status`."""
 
@@ -344,6 +348,8 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     """Why a database's log is not archived."""
     installation_error: str = ""
     """Why the service can no longer be started here. It is also shown for a stopped service."""
+    untried: tuple[str, ...] = ()
+    """What has not run since its settings changed (rule 36.7). hamgr sets this, not the driver."""
 
 
 class CheckStatus(Struct, frozen=True, kw_only=True):

@@ -7,6 +7,7 @@ argument is a private directory with the file REQUEST, in which it creates the f
 import errno
 import os
 import pwd
+import shutil
 import socket
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -23,13 +24,14 @@ from hamgr.adapters.net.desired import resolve
 from hamgr.adapters.net.interfaces import NetworkState
 from hamgr.adapters.net.rtnetlink import Rtnetlink
 from hamgr.adapters.net.vip import GroupNetwork
+from hamgr.config.jobs import job_configs
 from hamgr.config.load import parse
 from hamgr.config.network import group_networks
 from hamgr.config.schema import Config
 from hamgr.config.specs import service_configs
 from hamgr.drivers import registry
 from hamgr.drivers.replicated.system import change_user
-from hamgr.drivers.settings import Diagnosis, ServiceConfig
+from hamgr.drivers.settings import Diagnosis, JobConfig, ServiceConfig
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, read_secret
 
@@ -73,7 +75,28 @@ def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findin
         name = "/".join(service.key)
         all_errors += (f"{name}: {error}" for error in errors)
         notes += (f"{name}: {note}" for note in found.notes)
+    all_errors += sorted(_all_job_errors(new, node) - _all_job_errors(old, node))
     return Findings(all_errors, notes)
+
+
+def _all_job_errors(config: Config, node: NodeName) -> set[str]:
+    jobs = (job for job in job_configs(config) if node in config.group[job.group].nodes)
+    return {
+        f"job {job.group}/{job.name}: {error}"
+        for job in jobs
+        if not job.is_from_driver
+        for error in _job_errors(job)
+    }
+
+
+def _job_errors(job: JobConfig) -> Iterator[str]:
+    def test() -> Findings:
+        error = f"{job.user} cannot execute {job.command[0]}; install it, or correct the command"
+        return Findings([] if shutil.which(job.command[0]) else [error])
+
+    yield from _run_as("" if job.user == "root" else job.user, test).errors
+    for key, file in job.secrets.items():
+        yield from _secret_error(f"secrets.{key}", file)
 
 
 def _secrets(service: Service) -> dict[str, str]:
@@ -113,12 +136,16 @@ def _secret_files(service: Service) -> dict[str, str]:
 
 def _secret_errors(service: Service, former: Service | None) -> Iterator[str]:
     for key, file in _secret_files(service).items():
-        # Only the agent itself can see its systemd credentials.
-        if file.startswith("/") and (former is None or _secret_files(former).get(key) != file):
-            try:
-                read_secret(file)
-            except SecretFileError as error:
-                yield f"{key}: {error}"
+        if former is None or _secret_files(former).get(key) != file:
+            yield from _secret_error(key, file)
+
+
+def _secret_error(key: str, file: str) -> Iterator[str]:
+    if file.startswith("/"):  # Only the agent itself can see its systemd credentials.
+        try:
+            read_secret(file)
+        except SecretFileError as error:
+            yield f"{key}: {error}"
 
 
 def _listener_errors(service: Service, config: Config, own_ports: set[int]) -> Iterator[str]:
@@ -164,7 +191,7 @@ def _run_as(user: str, test: Callable[[], Findings]) -> Findings:
     try:
         account = pwd.getpwnam(user) if user else None
     except KeyError:
-        return Findings([f"user {user} does not exist; install the server, or set `user`"])
+        return Findings([f"user {user} does not exist; install its package, or set `user`"])
     reader, writer = os.pipe()
     if (child := os.fork()) == 0:
         try:

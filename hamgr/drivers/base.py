@@ -112,6 +112,8 @@ class DriverContext:
     summary: Callable[[ServiceKey], Summary | None] = lambda service: None
     """Returns the state of a replicated database of any driver, or None if it is unknown."""
     scheduler: Callable[[], LocalJobs | None] = lambda: None
+    server_started: Callable[[ServiceKey], None] = lambda service: None
+    """Reports that a server was started with the current `deferred_settings` of SERVER_START."""
 
     def start_job(self, group: GroupName, name: str, arguments: Sequence[str] = ()) -> str:
         """Queue a run of a job, whose group must be up on this node. Return the refusal, or ""."""
@@ -304,6 +306,14 @@ class Driver(ABC, Generic[SettingsT]):
         other results appear in its preview. `secrets` has the values that could be read.
         """
         return ()
+
+    @classmethod
+    def deferred_settings(cls, settings: SettingsT) -> Mapping[str, object]:
+        """Return the settings that only a later action can verify, by action or SERVER_START.
+
+        Status reports a changed value until it has been used (rule 36.7). None needs no proof.
+        """
+        return {}
 
     @classmethod
     def test_user(cls, settings: SettingsT) -> str:

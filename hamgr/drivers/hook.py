@@ -70,6 +70,11 @@ class HookDriver(Driver[HookSettings]):
                 _validate_commands(service, issues)
 
     @classmethod
+    def deferred_settings(cls, settings: HookSettings) -> dict[str, object]:
+        """Return the command of each action."""
+        return {action: getattr(settings, action) for action in ACTIONS}
+
+    @classmethod
     def identity(cls, settings: HookSettings) -> Hashable | None:
         """Identify a service by the command that starts or promotes it."""
         return settings.start or settings.promote

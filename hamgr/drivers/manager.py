@@ -33,6 +33,7 @@ from hamgr.drivers.quiescing import Quiescing
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import ACTIONS, DriversConfig, ServiceConfig, ServiceKey
 from hamgr.drivers.steps import ActionSteps, check_uses
+from hamgr.drivers.untried import UntriedChanges
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeChanged, Event, ServiceAnswered
 from hamgr.model.topology import ClusterTopology, single_node_topology
@@ -99,6 +100,7 @@ class DriverManager:
         self._started_at: dict[int, float] = {}
         """The monotonic start time in seconds of each state-changing action in progress."""
         self._secrets = ServiceSecrets()
+        self._untried = UntriedChanges(node, attributes)
         self.checks = CheckManager(config.cluster, node, post)
         self._draining = Draining(node, attributes, self._current_topology)
         self.quiescing = Quiescing(
@@ -165,6 +167,7 @@ class DriverManager:
             return
         if effect.action in ACTIONS:
             self._started_at[effect.run] = time.monotonic()
+            self._untried.begin(effect)
         # Other actions run without a missing secret, because a stop must always be attempted.
         if effect.action in STARTING_ACTIONS and (
             missing := self._secrets.error(self._services[effect.group, effect.service])
@@ -213,6 +216,9 @@ class DriverManager:
                 for (group, service), error in driver.installation_errors().items():
                     known = result.setdefault(group, {}).get(service, ServiceDetails())
                     result[group][service] = replace(known, installation_error=str(error))
+        for (group, service), untried in self._untried.by_service().items():
+            known = result.setdefault(group, {}).get(service, ServiceDetails())
+            result[group][service] = replace(known, untried=untried)
         return result
 
     def check_statuses(self) -> tuple[CheckStatus, ...]:
@@ -340,6 +346,7 @@ class DriverManager:
         self._config = config
         self._services = {service.key: service for service in config.services}
         self._driver_of = {service.key: service.driver for service in config.services}
+        self._untried.configure(config)
         self._draining.configure(config.services)
         self.quiescing.configure(config.services)
         local = self._local_services()
@@ -419,6 +426,7 @@ class DriverManager:
             cluster_keys=lambda: self.keys,
             summary=self._summary,
             scheduler=lambda: self.jobs,
+            server_started=self._untried.server_started,
             state_dir=self._state_dir / driver,
             run_dir=self._run_dir / driver,
         )
@@ -431,6 +439,7 @@ class DriverManager:
             if self._steps.take_answer(event):
                 return
             self._running.pop(event.run, None)
+            self._untried.end(event.run, ok=event.ok)
             event = replace(event, reason=self._secrets.mask(event.reason))
             if (started_at := self._started_at.pop(event.run, None)) is not None:
                 log.info(

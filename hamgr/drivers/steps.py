@@ -131,6 +131,6 @@ def check_uses(service: ServiceConfig[Any], names: Iterable[str]) -> list[Use]:
 
 def _awaited_checks(service: ServiceConfig[Any], effect: RunService) -> list[Use]:
     """Return the checks to wait for, if this is the last action that brings the service up."""
-    if effect.action != ("promote" if "promote" in service.timeouts else "start"):
+    if effect.action != service.last_starting_action:
         return []
     return check_uses(service, (*service.ready_checks, *service.monitor_checks))

@@ -8,6 +8,7 @@ from hamgr.client.database import SETTLE_S, Database, DatabaseError, describe
 from hamgr.model.types import GroupName, NodeName
 from hamgr.operations.execution import Execution, OperationError
 from hamgr.operations.procedure import Procedure, require_no_trial, started_group
+from hamgr.ports import SERVER_START
 from hamgr.replication.model import State
 from hamgr.replication.summary import OPERATION, PENDING_RESTART, MemberSummary
 from hamgr.status.inputs import StatusInputs
@@ -63,11 +64,17 @@ class RestartDatabase(Procedure, frozen=True):
 
     def _next(self, run: Execution, done: list[NodeName], pending: bool) -> NodeName:
         run.require(self._obstacle)
-        members = self._members(run.inputs()).values()
+        inputs = run.inputs()
+        members = self._members(inputs).values()
         for member in sorted(members, key=lambda each: each.state is State.PRIMARY):
-            if member.node not in done and (PENDING_RESTART in member.details or not pending):
+            if member.node not in done and (not pending or self._is_pending(inputs, member)):
                 return member.node
         return ""
+
+    def _is_pending(self, inputs: StatusInputs, member: MemberSummary) -> bool:
+        (group, service), agent = self._find(inputs), inputs.agents.get(member.node)
+        own = agent.service_details.get(group, {}).get(service) if agent else None
+        return PENDING_RESTART in member.details or bool(own and SERVER_START in own.untried)
 
     def _restart(self, run: Execution, node: NodeName, text: str) -> None:
         def order() -> str:

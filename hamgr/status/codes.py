@@ -60,6 +60,7 @@ class ProblemCode(StrEnum):
     SERVICE_PROBLEM = auto()
     SERVICE_CRASHING = auto()
     SERVICE_NOT_INSTALLED = auto()
+    CHANGE_UNTRIED = auto()
     NO_BACKEND = auto()
     CHECK_FAILING = auto()
     JOB_FAILED = auto()
@@ -323,6 +324,11 @@ DESCRIPTIONS = {
     ProblemCode.SERVICE_NOT_INSTALLED: Description(
         "Each unit and hook is still installed on all nodes of its group.",
         "install it again on that node",
+    ),
+    ProblemCode.CHANGE_UNTRIED: Description(
+        "Each changed command and server option has been used, so that a failover can rely on it.",
+        "switch the group over, or run `hamgr group restart` or `hamgr database restart`; or undo "
+        "the change with `hamgr config rollback`",
     ),
     ProblemCode.NO_BACKEND: Description(
         "Each running load balancer has a working backend.",

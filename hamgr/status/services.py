@@ -12,7 +12,7 @@ from hamgr.model.types import (
     NodeName,
     Phase,
 )
-from hamgr.ports import BackendState, ServiceDetails
+from hamgr.ports import SERVER_START, BackendState, ServiceDetails
 from hamgr.status.formatting import plural
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import (
@@ -116,6 +116,7 @@ def service_findings(
                 yield degraded(ProblemCode.SERVICE_PROBLEM, subject, f"{name} is {service.state}")
             if node in spec.nodes:
                 yield from _driver_problems(subject, name, service, details)
+                yield from _untried_changes(spec, node, service, details.untried)
     for name, balancer in inputs.expected.balancers:
         if name == group.name:
             yield from _pool_findings(group, balancer)
@@ -154,6 +155,26 @@ def _driver_problems(
             ProblemCode.NOT_REPLICATING if details.not_replicating else ProblemCode.SERVICE_PROBLEM
         )
         yield degraded(code, subject, f"{name}: {details.problem}")
+
+
+def _untried_changes(
+    group: GroupSpec, node: NodeName, service: ServiceView, untried: tuple[str, ...]
+) -> Iterator[Problem]:
+    subject = f"{group.name}/{service.name}"
+    if SERVER_START in untried and service.state != InstanceState.STOPPED:
+        text = f"{subject} has not started with its changed settings on {node}"
+        remedy = f"run `hamgr database restart {subject} --pending`"
+        yield degraded(ProblemCode.CHANGE_UNTRIED, subject, text, remedy)
+    if names := [name for name in untried if name != SERVER_START]:
+        has_replicas = any(each.promotable for each in group.services if each.name == service.name)
+        stays_started = has_replicas and not {"start", "stop"}.isdisjoint(names)
+        can_move = len(group.nodes) > 1 and not (group.clone or stays_started)
+        yield degraded(
+            ProblemCode.CHANGE_UNTRIED,
+            subject,
+            f"{subject} has not run its changed {' and '.join(names)}, so a failover could fail",
+            f"run `hamgr {'switchover' if can_move else 'group restart'} {group.name}`",
+        )
 
 
 def _pool_findings(group: GroupRow, balancer: str) -> Iterator[Requirement]:

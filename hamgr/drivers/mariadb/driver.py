@@ -16,6 +16,7 @@ from hamgr.drivers.settings import Diagnosis, Offer, ServiceConfig
 from hamgr.drivers.units.definition import Profile
 from hamgr.model.types import NodeName
 from hamgr.options.issues import Issues
+from hamgr.ports import SERVER_START
 
 _NODE_NAME_MAX = 31
 """Galera truncates longer names."""
@@ -32,6 +33,12 @@ class MariadbDriver(SelfElectingDriver[MariadbSettings]):
     handler = "hamgr.drivers.mariadb.worker:MariadbHandler"
     library = "pymysql"
     vendor_unit = "mariadb.service"
+
+    @classmethod
+    def deferred_settings(cls, settings: MariadbSettings) -> dict[str, object]:
+        """Add Galera's options, whose cache may not fit on the disk."""
+        common = super().deferred_settings(settings)[SERVER_START]
+        return {SERVER_START: (common, settings.provider_options)}
 
     @classmethod
     def offer(cls, settings: MariadbSettings) -> Offer:

@@ -5,6 +5,7 @@ Source: MySQL 8.4 Reference Manual, "Server Configuration Validation".
 
 import os
 import re
+import socket
 import tempfile
 from collections.abc import Iterator
 
@@ -54,6 +55,11 @@ def _start_error(name: str, value: str) -> tuple[str, str] | None:
             f"the server does not start unless its time zone tables contain {value}",
             'write an offset such as "+01:00", or load the tables and use --no-test',
         )
+    if name == "bind_address" and not all(map(_can_bind, value.split(","))):
+        return f"this node cannot listen on {value}", 'write "*", because all nodes use the value'
+    is_file = name in ("init_file", "ssl_ca", "ssl_cert", "ssl_key") and value.startswith("/")
+    if is_file and not os.access(value, os.R_OK):
+        return f"the server's user cannot read {value}", "install the file for that user"
     if name == "default_storage_engine" and value.lower() != "innodb":
         return "the replication needs InnoDB", "remove the option"
     if name == "innodb_buffer_pool_size":
@@ -62,3 +68,12 @@ def _start_error(name: str, value: str) -> tuple[str, str] | None:
         if size is None or int(size[1]) << 10 * _SUFFIXES.index(size[2]) > memory:
             return f"{value} is no size within this node's {memory >> 20} MB", "correct the value"
     return None
+
+
+def _can_bind(host: str) -> bool:
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+            probe.bind((host.strip(" *"), 0))
+    except OSError:
+        return False
+    return True

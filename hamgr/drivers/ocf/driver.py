@@ -106,6 +106,11 @@ class OcfDriver(Driver[OcfSettings]):
         return (settings.agent, *sorted(settings.parameters.items()))
 
     @classmethod
+    def deferred_settings(cls, settings: OcfSettings) -> dict[str, object]:
+        """Return the parameters, of which a monitor uses only some."""
+        return {"start": settings.parameters}
+
+    @classmethod
     def describe_change(cls, old: OcfSettings, new: OcfSettings) -> Iterator[str]:
         """Explain when changed parameters take effect."""
         if old.parameters != new.parameters:

@@ -22,6 +22,7 @@ from hamgr.drivers.settings import Diagnosis, JobConfig, Offer, ServiceKey
 from hamgr.drivers.units.definition import Profile
 from hamgr.model.types import SECOND, Duration
 from hamgr.options.issues import Issues
+from hamgr.ports import SERVER_START
 from hamgr.replication.model import Mode, Policy
 
 ASYNCHRONOUS_STOP_TIME: Duration = 3 * SECOND // 4
@@ -109,6 +110,12 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
     def stop_time(cls, settings: PostgresqlSettings) -> Duration:
         """Return 0 unless a former primary can still commit after its replicas are detached."""
         return ASYNCHRONOUS_STOP_TIME if settings.replication == Mode.ASYNCHRONOUS else 0
+
+    @classmethod
+    def deferred_settings(cls, settings: PostgresqlSettings) -> dict[str, object]:
+        """Return the parameters that can fail a start, and that the temporary server overrides."""
+        names = ("listen_addresses", "logging_collector")
+        return {SERVER_START: [settings.parameters.get(name) for name in names]}
 
     @classmethod
     def describe_change(cls, old: PostgresqlSettings, new: PostgresqlSettings) -> Iterable[str]:

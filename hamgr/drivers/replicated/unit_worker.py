@@ -28,6 +28,7 @@ class UnitWorker(Worker):
         *,
         on_status: Callable[[Status], None],
         on_lost: Callable[[str], None] = lambda reason: None,
+        on_start: Callable[[], None] = lambda: None,
     ) -> None:
         """`unit` returns the unit for the current configuration. See `Worker` for the rest."""
 
@@ -39,7 +40,7 @@ class UnitWorker(Worker):
         super().__init__(
             runner, name, handler, event_type=events, on_event=self._dispatch, on_lost=lost
         )
-        self._unit, self._on_status = unit, on_status
+        self._unit, self._on_status, self._on_start = unit, on_status, on_start
         self._requests: set[asyncio.Task[None]] = set()
 
     async def replace(self) -> None:
@@ -74,6 +75,7 @@ class UnitWorker(Worker):
         text = ""
         try:
             if isinstance(request, StartUnit):
+                self._on_start()
                 await jobs.start(unit, request.argv)
             else:
                 await asyncio.sleep(jobs.JOURNAL_DELAY_S)

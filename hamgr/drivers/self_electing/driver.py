@@ -15,7 +15,7 @@ from hamgr.drivers.settings import Diagnosis, ServiceConfig, ServiceKey, Setting
 from hamgr.drivers.units.definition import missing_systemd
 from hamgr.model.effects import RunService
 from hamgr.model.types import Duration, GroupName, ServiceAction
-from hamgr.ports import ServiceDetails
+from hamgr.ports import SERVER_START, ServiceDetails
 from hamgr.replication.model import Policy
 
 
@@ -37,6 +37,11 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
     def identity(cls, settings: Any) -> Hashable:
         """Return a value that identifies the data directory."""
         return cls.library, settings.data_directory
+
+    @classmethod
+    def deferred_settings(cls, settings: Any) -> dict[str, object]:
+        """Return the options and files that the server reads only when it starts."""
+        return {SERVER_START: (settings.program, settings.parameters, settings.files)}
 
     @classmethod
     def stop_time(cls, settings: SettingsT) -> Duration:

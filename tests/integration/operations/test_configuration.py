@@ -218,3 +218,19 @@ def test_node_that_was_down_is_ineligible_until_it_passes_the_test(
     finally:
         down.run(install)
     wait_for(lambda: len(texts(cluster)) == 1, "the returning node's file")
+    wait_for(lambda: not node.attempt("hamgr switchover web --yes").returncode, "a run of `stop`")
+
+
+def test_changes_are_reported_until_they_have_been_tried(cluster: OperatedCluster) -> None:
+    def untried() -> dict[str, str]:
+        problems = status(node)["problems"]
+        return {p["subject"]: p["remedy"] for p in problems if p["code"] == "change_untried"}
+
+    node = cluster.nodes[0]
+    text = edited(node, 'start = "/bin/true"', 'start = "/bin/true again"')
+    text = text.replace(BUFFERS, f'{BUFFERS}\nparameters.listen_addresses = "0.0.0.0"')
+    assert apply(node, text).returncode == 0
+    wait_for(lambda: untried().keys() == {"web/app", "crm/db"}, "the reports")
+    for _, remedy in sorted(untried().items(), reverse=True):
+        node.run(f"{remedy.split('`')[1]} --yes")
+    wait_for(lambda: not untried(), "the end of the reports")

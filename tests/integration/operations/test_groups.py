@@ -115,7 +115,7 @@ def killed_afterwards(node: Node, command: str) -> Iterator[None]:
             node.run("kill -KILL $(cat /run/command.pid)")
 
 
-def api(cluster: OperatedCluster, node: str, path: str, token: str = TOKEN, **body: Any) -> Any:
+def api(cluster: OperatedCluster, node: str, path: str, token: str = TOKEN, /, **body: Any) -> Any:
     """Return the status code and the decoded response."""
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
     with cluster.on(cluster.site[node]), closing(HTTPConnection("127.0.0.1", 7411, 90)) as web:

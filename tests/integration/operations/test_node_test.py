@@ -82,9 +82,11 @@ def test_postgresql(directory: Path, keys: str, cause: str) -> None:
             Mysql,
             'innodb_buffer_pool_size = "256M", group_replication_consistency = "BEFORE", '
             'default_time_zone = "+01:00", clone_max_concurrency = 2, log_bin = "{0}/bin", '
-            'log_error = "{0}/log", innodb_use_native_aio = false',
+            'log_error = "{0}/log", innodb_use_native_aio = false, bind_address = "*"',
             "",
         ),
+        (Mysql, 'bind_address = "127.0.0.1,192.0.2.1"', "192.0.2.1"),
+        (Mysql, 'init_file = "/etc/shadow"', "/etc/shadow"),
         (Mysql, "max_conections = 5", "max_conections"),
         (Mysql, 'group_replication_consistency = "SOON"', "SOON"),
         (Mysql, 'innodb-buffer-pool-size = "7T"', "7T"),
@@ -142,3 +144,17 @@ def test_only_new_problems_count(directory: Path) -> None:
     [error], _ = asyncio.run(run_test(directory, "n1", old, old.replace("/bin/true", "/opt/typo")))
     assert "/opt/typo" in error
     assert not any(directory.iterdir())
+
+
+def test_jobs(directory: Path) -> None:
+    shutil.chown(directory, "root")
+    old = new = f'{BASE}start = "/bin/true"\nstop = "/bin/true"\n'
+    for name, keys in {
+        "good": 'command = "/bin/true"\nuser = "postgres"',
+        "program": 'command = "/opt/typo"',
+        "user": 'command = "/bin/true"\nuser = "typo"',
+        "secret": 'command = "/bin/true"\nsecrets.key = "/etc/typo"',
+    }.items():
+        new += f'[[group.crm.job]]\nname = "{name}"\n{keys}\n'
+    found, _ = asyncio.run(run_test(directory, "n1", old, new))
+    assert len(found) == 3 and all("typo" in each for each in found), found

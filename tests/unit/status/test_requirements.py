@@ -350,3 +350,9 @@ def test_database_with_backups_needs_a_recoverable_period(values, keys):
     primary = details(["n1"], "crm", "db", ServiceDetails(values=flushed(0).values | values))
     for node in NODES:
         assert [each.key for each in status(with_backups, primary, on=node).problems] == keys
+
+
+@pytest.mark.parametrize("name", ["server", "promote"])
+def test_untried_change_is_a_problem(name):
+    [problem] = status(details(["n3"], "crm", "db", ServiceDetails(untried=(name,)))).problems
+    assert (problem.code, problem.is_outage) == ("change_untried", False)

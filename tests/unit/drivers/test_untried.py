@@ -1,0 +1,93 @@
+"""Changed settings that no action has used yet."""
+
+import pytest
+
+from hamgr.config.load import parse
+from hamgr.config.specs import drivers_config
+from hamgr.drivers.untried import UntriedChanges
+from hamgr.model.effects import RunService
+
+BASE = """
+cluster = { name = "crm", zookeeper = ["10.0.0.1"], key_file = "/key" }
+node.n1.addresses = ["10.0.0.1"]
+node.n2.addresses = ["10.0.0.2"]
+node.w = { addresses = ["10.0.0.3"], witness = true }
+check.up.command = "/bin/check"
+[group.crm]
+nodes = ["n1", "n2"]
+[[group.crm.service]]
+name = "app"
+"""
+HOOK = BASE + 'start = "/bin/old"\nstop = "/bin/halt"\nready_checks = ["up"]'
+OCF = BASE + 'driver = "ocf"\nagent = "ocf:heartbeat:Dummy"\nparameters.state = "/old"'
+KEY = "crm", "app"
+START = RunService(run=1, group="crm", service="app", action="start", epoch=1, timeout=1)
+
+
+class Nodes:
+    """Two agents, and their replicated attributes."""
+
+    def __init__(self, text):
+        self.values = {"n1": {}, "n2": {}}
+        self.restart(text)
+
+    def restart(self, text):
+        self.first, self.second = (UntriedChanges(node, self) for node in self.values)
+        self.apply(text)
+
+    def apply(self, text):
+        parsed = parse(text)
+        assert parsed.config, parsed.errors
+        for each in (self.first, self.second):
+            each.configure(drivers_config(parsed.config))
+
+    def untried(self):
+        return [each.by_service().get(KEY) for each in (self.first, self.second)]
+
+    def of(self, node):
+        return {name: value for name, value in self.values[node].items() if value}
+
+    def get(self, node, name, lifetime):
+        return self.values[node].get(name)
+
+    def set(self, node, name, value, lifetime):
+        self.values[node][name] = value
+
+
+@pytest.mark.parametrize(
+    ("text", "old", "name"),
+    [(HOOK, "/old", "start"), (OCF, "/old", "start"), (HOOK, "/check", "ready_checks")],
+    ids=["hook", "ocf", "check"],
+)
+def test_change_is_untried_until_it_succeeds_on_one_node(text, old, name):
+    nodes = Nodes(text)
+    nodes.first.begin(START)
+    nodes.apply(text.replace(old, "/new"))
+    nodes.first.end(1, ok=True)  # This action began before the change.
+    nodes.restart(text.replace(old, "/new"))
+    for ok in (False, True):
+        assert nodes.untried() == [(name,)] * 2
+        nodes.second.begin(START)
+        nodes.second.end(1, ok=ok)
+    assert not any(nodes.untried())
+
+
+def test_only_a_return_to_tried_settings_ends_the_report():
+    nodes = Nodes(HOOK)
+    for program in ("/a", "/b", "/a", "/old"):
+        nodes.apply(HOOK.replace("/old", program))
+        assert any(nodes.untried()) == (program != "/old")
+    nodes.apply(HOOK.replace('"app"', '"other"'))
+    assert not nodes.of("n1")
+
+
+@pytest.mark.parametrize("driver", ["mariadb", "mysql", "mongodb", "postgresql"])
+def test_server_options_must_be_tried_on_each_node(driver):
+    text = f'{BASE}driver = "{driver}"\npromotable = true\n'
+    text += 'secrets.password = "/password"\n' * (driver in ("mysql", "mongodb"))
+    nodes = Nodes(text)
+    nodes.apply(f'{text}parameters.listen_addresses = "10.0.0.1"')
+    nodes.first.server_started(KEY)
+    nodes.second.begin(START)  # The action may find a running server.
+    nodes.second.end(1, ok=True)
+    assert nodes.untried() == [None, ("server",)]
