@@ -224,7 +224,13 @@ def test_drill_is_cleaned_up_although_its_command_is_killed(cluster: OperatedClu
 
 def test_drill_waits_for_its_cleanup(cluster: OperatedCluster) -> None:
     observer = cluster.others(cluster.holder())[0]
-    observer.run("hamgr drill kill-service crm --port 5432 --yes")
+
+    def has_run() -> bool:
+        result = observer.attempt("hamgr drill kill-service crm --port 5432 --yes 2>&1")
+        assert not result.returncode or "another drill" in result.stdout, result.stdout
+        return not result.returncode
+
+    wait_for(has_run, "the end of a killed drill's reservation", 300)
     last = json.loads(observer.run("hamgr operation list --json"))["operations"][-1]
     assert last["title"].startswith("drill cleanup") and last["state"] == "done"
 
