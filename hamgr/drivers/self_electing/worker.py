@@ -254,12 +254,14 @@ class Runtime(BaseRuntime[Report, Server]):
             await asyncio.sleep(POLL_S)
 
     async def _supervise(self, server: Server) -> None:
-        """Kill a hung server. This waits for no observation, action or disk."""
+        """Kill a hung server. This waits for no observation, action or disk.
+
+        A commit does not prove the local disk, because the replicas alone can be its majority.
+        """
         stall = self._member.stall
         check = DiskCheck(lambda: [path / DISK_CHECK_FILE for path in server.volumes()])
         self._spawn(check.repeat(stall.flush, lambda: stall.is_in_group))
         while True:
-            stall.flush.observed(self._evidence.last_flush or None, is_waiting=False)
             if reason := self._member.supervise(time.monotonic_ns()):
                 log.warning("%s: killing the server, because %s", self._config.name, reason)
                 server.kill()
