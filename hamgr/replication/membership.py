@@ -32,9 +32,9 @@ FORCE_TTL: Duration = 120 * SECOND
 RETRY = RetryPolicy(SECOND, 30 * SECOND)
 """Bounds of the pause before an action is repeated. It doubles until the member works (M8)."""
 TURN_AFTER: Duration = 5 * SECOND
-"""How long it must be a member's turn before it restarts (M14). This exceeds REPORT_TTL."""
-ADMIT_AFTER: Duration = 30 * SECOND
-"""How long an isolated member leaves it to others to give an intact member its majority (M15)."""
+"""How long it must be a member's turn before it restarts (M14, M15). This exceeds REPORT_TTL."""
+ABSTAIN_AFTER: Duration = SECOND
+"""How long a replica may lag behind the record before it is kept out of elections (M11)."""
 JOIN_STAGGER: Duration = SECOND // 2
 """How much longer each member waits for its turn to join than the one before it (M21)."""
 _SHOWN_MAX = 300
@@ -297,7 +297,8 @@ class Member:
         """The data of that server has worked in hamgr's unit before."""
         self.joins_in_turn = False
         """The database can lose its majority if two members connect at the same moment."""
-        self._turn_since = self._needed_since = self._joinable_since = now
+        self._turn_since = self._joinable_since = now
+        self._verified_at = now - ABSTAIN_AFTER
         self.wanted: bool | None = None
         """Whether the server should run. None until the agent has said so."""
         self.paused = False
@@ -329,7 +330,9 @@ class Member:
     def must_abstain(self, now: Instant) -> bool:
         """Return whether the database must be kept from having this member as its primary (M11)."""
         has_primary = self.report.server.phase is Phase.PRIMARY or self._has_primary(now)
-        return self._is_behind(now) or (self.keeper.is_unverified and not has_primary)
+        # An election can be over before the reports of a failed primary have expired.
+        lags = self.keeper.lacks_data and now - self._verified_at >= ABSTAIN_AFTER
+        return lags or self._is_behind(now) or (self.keeper.is_unverified and not has_primary)
 
     def is_waiting_for_data(self, now: Instant) -> bool:
         """Return whether the servers run, but none that is reachable has the recorded position."""
@@ -407,10 +410,10 @@ class Member:
             is_disk_suspect=self.stall.flush.is_suspect,
             may_restart=self.is_adoptable or not self.report.server.is_outside_unit,
         )
-        if not self._is_next_to_restart(peers):
+        if not (self._is_next_to_restart(peers) or self._is_vote_needed(peers)):
             self._turn_since = now
-        if own.server.phase is not Phase.ISOLATED or not _intact(peers):
-            self._needed_since = now
+        if keeper.is_verified:
+            self._verified_at = now
         if own.action is Action.JOIN and _awaits_bootstrap(peers) and not self.paused:
             self.operation = self.operation or Action.STOP
         is_seeking = self.wanted and not (self.paused or self.operation) and own.is_idle_outside
@@ -543,17 +546,16 @@ class Member:
 
     def _process_step(self, peers: Mapping[NodeName, Report], now: Instant) -> Step | None:
         """Return the step that starts or stops a server which should run."""
-        own = self.report
+        own, has_turn = self.report, now - self._turn_since >= TURN_AFTER
         if own.is_disk_suspect or not own.may_restart:
             return None
         if own.server.phase is Phase.STOPPED:
             return Step(Action.START, is_isolated=not self._may_have_network(peers, now))
         if own.server.phase is Phase.ISOLATED:
-            is_due = self._may_have_network(peers, now) or self._is_vote_needed(peers, now)
-            return Step(Action.ADMIT) if is_due else None
+            return Step(Action.ADMIT) if has_turn or self._may_have_network(peers, now) else None
         if own.server.phase is Phase.FAILED:
             return None if self.choice.problem else Step(Action.LEAVE)
-        return Step(Action.STOP) if now - self._turn_since >= TURN_AFTER else None
+        return Step(Action.STOP) if has_turn else None
 
     def _may_have_network(self, peers: Mapping[NodeName, Report], now: Instant) -> bool:
         """Return whether the server cannot be elected without the recorded position (M15)."""
@@ -561,7 +563,7 @@ class Member:
             return True
         return self.keeper.is_current and (self.report.forced or self._knows_record(now))
 
-    def _is_vote_needed(self, peers: Mapping[NodeName, Report], now: Instant) -> bool:
+    def _is_vote_needed(self, peers: Mapping[NodeName, Report]) -> bool:
         """Return whether the member is among the minority that may vote while behind (M15)."""
         earlier = list(takewhile(lambda node: node != self.report.node, self.members))
         ahead = sum(
@@ -570,7 +572,7 @@ class Member:
             for node, peer in peers.items()
         )
         has_place = self.report.is_behind and ahead + 1 < majority(self.members)
-        return bool(_intact(peers)) and (has_place or now - self._needed_since >= ADMIT_AFTER)
+        return self.report.server.phase is Phase.ISOLATED and bool(_intact(peers)) and has_place
 
     def _is_next_to_restart(self, peers: Mapping[NodeName, Report]) -> bool:
         """Return whether all members work, and this one is the next to enter its unit (M14)."""

@@ -120,6 +120,30 @@ def only_the_intact_member_is_elected(seed):
     return group.run(25).elected == {intact} and not group.restored
 
 
+def one_of_two_restored_members_gets_its_network(seed):
+    """The servers start at any time, reports take up to 2 seconds, and no election succeeds."""
+    rng, sent = random.Random(seed), []
+    members = [Group().members[node] for node in NODES[1:]]
+    delay, starts = rng.randint(1, 4), [rng.randrange(16) for _ in members]
+    for tick in range(90):
+        now = tick * SECOND // 2
+        for member, start in zip(members, starts, strict=True):
+            if tick == start:
+                member.observe(Observation(phase=Phase.ISOLATED), Comparison(RECORD, False))
+            member.receive(replace(report("n1", Phase.REPLICA), is_verified=True), now)
+            member.decide(now)
+        sent.append([member.report for member in reversed(members)])
+        for member, peer in zip(members, sent[max(tick - delay, 0)], strict=True):
+            member.receive(peer, now)
+    return sum(member.report.action is Action.ADMIT for member in members) == 1
+
+
+def test_restored_members_wait_for_each_others_reports():
+    assert all(map(one_of_two_restored_members_gets_its_network, range(30)))
+    with patch("hamgr.replication.membership.TURN_AFTER", 1):
+        assert not all(map(one_of_two_restored_members_gets_its_network, range(30)))
+
+
 @pytest.mark.parametrize(
     ("scenario", "rule"),
     [

@@ -265,11 +265,14 @@ def test_elected_member_without_the_recorded_data_is_no_primary_until_the_loss_i
     assert elected.score(0)[0] > 0 and not elected.must_abstain(0)
 
 
-def test_lagging_replica_abstains_only_without_a_primary():
+@pytest.mark.parametrize("was_current", [True, False])
+def test_lagging_replica_abstains_before_the_primary_is_missed(was_current):
     replica = member(report("n1"), report("n2", Phase.PRIMARY))
-    replica.observe(Observation(phase=Phase.REPLICA), Comparison(RECORD, False))
-    assert not replica.must_abstain(0) and replica.accept_loss(0)
-    assert replica.must_abstain(membership.REPORT_TTL)
+    for is_contained in (was_current, False):
+        replica.observe(Observation(phase=Phase.REPLICA), Comparison(RECORD, is_contained))
+        replica.decide(0)
+    assert replica.must_abstain(0) != was_current and replica.accept_loss(0)
+    assert replica.must_abstain(membership.REPORT_TTL // 2)
 
 
 @pytest.mark.parametrize("before", [Phase.STOPPED, Phase.PRIMARY])
