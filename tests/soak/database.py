@@ -119,6 +119,10 @@ class Database(Cluster, ABC):
         lines = node.journal("-t", "hamgr").splitlines()
         return {line for line in lines if "the database is copying" in line}
 
+    def unavoidable_clones(self, node: Node) -> set[str]:
+        """Return those `clones` of intact data that the database's design requires."""
+        return set()
+
     def install(self) -> None:
         """Install and start hamgr, and wait for a primary with the writers' table."""
         self.site.each(install_package)

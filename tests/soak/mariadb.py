@@ -1,5 +1,6 @@
 """MariaDB from Debian's packages on installed nodes."""
 
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ from tests.support.databases.product import CLIENT_PASSWORD, CLIENT_USER, DATABA
 
 BACKUPS = "/var/backups/mariadb"
 _BULK_ROWS, _ROW_BYTES = 1000, 20_000
+_START = re.compile(r"Setting GCS initial position to ([0-9a-f-]{36}):(-?\d+)")
 
 
 class Mariadb(Database):
@@ -78,6 +80,20 @@ class Mariadb(Database):
             f"GRANT SELECT ON hamgr.* TO {CLIENT_USER}",
         )
 
+    def unavoidable_clones(self, node: Node) -> set[str]:
+        """Return the copies to a member that was behind a founder without a cache.
+
+        Galera does not flush its cache, and `gcache.recover` discards one that lacks its end.
+        """
+        founders = [start for other in self.others(node) for start in _cold_bootstraps(other)]
+        lines, is_behind = set(), False
+        for line in node.journal("-t", "hamgr", "-t", "mariadbd").splitlines():
+            if own := _START.search(line):
+                is_behind = any(own[1] == uuid and 0 < int(own[2]) < n for uuid, n in founders)
+            elif is_behind:
+                lines.add(line)
+        return lines & self.clones(node)
+
     def writer_command(self, address: str, record: Path, per_second: float) -> list[str]:
         arguments = (self.reads_term, address, record, per_second)
         return [sys.executable, "-m", mariadb.__name__, *map(str, arguments)]
@@ -101,3 +117,11 @@ class Mariadb(Database):
             "TRUNCATE loaded",
             f"INSERT INTO loaded SELECT seq, REPEAT('x', {_ROW_BYTES}) FROM seq_1_to_{_BULK_ROWS}",
         )
+
+
+def _cold_bootstraps(node: Node) -> Iterator[tuple[str, int]]:
+    """Yield the position of each bootstrap by a member that had not worked since its boot."""
+    for boot in node.journal("-t", "systemd-journald", "-t", "mariadbd").split("Journal started"):
+        cold = boot.partition("Synchronized with group")[0]
+        if start := _START.search(cold.partition("Connecting with bootstrap option: 1")[2]):
+            yield start[1], int(start[2])

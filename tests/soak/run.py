@@ -303,7 +303,9 @@ class Run:
         for node in self.database.nodes:
             new = self.database.clones(node) - self._clones
             self._clones |= new
-            if new and node not in self._damaged:
+            if node in self._damaged or not new:
+                continue
+            if new := new - self.database.unavoidable_clones(node):
                 self.needless_clones.append(f"{node}: {min(new)}")
 
     def _ask_all(self) -> list[health.Statement]:
