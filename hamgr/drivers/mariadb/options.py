@@ -47,7 +47,7 @@ MANAGED = frozenset(
         *("wsrep_cluster_address", "wsrep_cluster_name", "wsrep_new_cluster", "wsrep_on"),
         *("wsrep_node_address", "wsrep_node_name", "wsrep_provider", "wsrep_provider_options"),
         *("wsrep_recover", "wsrep_sst_auth", "wsrep_sst_donor", "wsrep_sst_method"),
-        *("wsrep_sst_receive_address", "wsrep_start_position"),
+        *("wsrep_notify_cmd", "wsrep_sst_receive_address", "wsrep_start_position"),
     }
 )
 """The server options that `parameters` may not override."""

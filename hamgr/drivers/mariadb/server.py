@@ -20,6 +20,7 @@ from pymysql.constants import CR
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.mariadb import adoption, checks, options, state
 from hamgr.drivers.mariadb.directory import DataDirectory, Position, Usage
+from hamgr.drivers.mariadb.rejoin_guard import RejoinGuard
 from hamgr.drivers.mariadb.session import Session, StatementError
 from hamgr.drivers.mariadb.settings import ARBITRATOR_NAME, MariadbSettings, parse
 from hamgr.drivers.mariadb.state import State
@@ -77,13 +78,16 @@ class MariadbServer(Server):
 
     def __init__(self, configure: Configure, unit: UnitClient) -> None:
         super().__init__(configure, unit)
-        self.role = WriterRole(self.settings, configure.node)
+        self.guard = RejoinGuard(self.settings.run_directory)
+        self.role = WriterRole(self.settings, configure.node, self.guard)
         self.state = State()
         """The last observation of a member."""
         self.is_stalled = False
         """The replica has stopped applying, and has not caught up since."""
         self._directory = DataDirectory(self.data)
         self._identity = Identity(self.settings.run_directory / "tls")
+        self._cache_marker = self.settings.run_directory / "cache-intact"
+        """Exists if the last member has worked, and the machine has not been restarted since."""
         self._observer, self._maintainer = Session(self.settings), Session(self.settings)
         self._committer = Session(self.settings, None, is_local=False)
         self._seen = Observation()
@@ -179,6 +183,7 @@ class MariadbServer(Server):
             return self._observe_transfer(member.committed, *self._observer.query(_APPLYING))
         if self._seen.phase not in WORKING:
             self._directory.finish()
+            self._cache_marker.touch()
         self._position = Position(member.history, member.committed)
         idle_s = self._unchanged_s(member.committed, member.queued > 0)
         has_stopped = member.queued > 0 and idle_s > APPLY_STALL_S
@@ -290,7 +295,8 @@ class MariadbServer(Server):
         saved = await run_blocking(self._directory.saved_position)
         if saved.history == position.history and saved.number >= max(position.number, 0):
             return saved
-        await run_blocking(self._directory.discard_cache)
+        if not self._cache_marker.exists():  # The kernel keeps the cache of a crashed process.
+            await run_blocking(self._directory.discard_cache)
         return position
 
     async def enter(self, step: Step) -> None:
@@ -363,6 +369,7 @@ class MariadbServer(Server):
         self._certificate = self._identity.renew(self.config, authority_secrets(self.config))
         file = settings.run_directory / "member.cnf"
         write_file(file, options.option_file(settings, *files).encode(), durable=False)
+        self._cache_marker.unlink(missing_ok=True)
         await self.launch(
             [
                 f"--defaults-file={file}",
@@ -371,6 +378,7 @@ class MariadbServer(Server):
                 f"--wsrep_cluster_name={cluster}",
                 f"--wsrep_cluster_address={options.cluster_address(settings, self.config)}",
                 f"--wsrep_start_position={position}",
+                self.guard.install(),
                 *extra,
             ]
         )

@@ -15,8 +15,8 @@ from hamgr.options.constraints import (
 )
 from hamgr.options.values import Scalar, TimeSpan
 
-ARBITRATOR_NAME = "(arbitrator)"
-"""The arbitrator's name in Galera. No node can have it."""
+ARBITRATOR_NAME = "_arbitrator"
+"""The arbitrator's name in Galera. No node can have it, and the server passes it to a shell."""
 
 
 class MariadbSettings(Struct, frozen=True, kw_only=True):

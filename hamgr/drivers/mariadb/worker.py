@@ -50,6 +50,12 @@ class GaleraRuntime(Runtime):
         self._arbitrator = Arbitrator(lambda: self._config, self._member)
         self._spawn(self._arbitrator.supervise())
 
+    def configure(self, configure: Configure) -> None:
+        """Apply a configuration, and tell the server's guard about maintenance."""
+        super().configure(configure)
+        if server := cast("MariadbServer | None", self._server):
+            server.guard.set_paused(configure.paused)
+
     def _open_server(self) -> Server | None:
         if (server := cast("MariadbServer | None", super()._open_server())) is None:
             return None

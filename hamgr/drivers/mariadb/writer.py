@@ -13,6 +13,7 @@ from contextlib import suppress
 from pymysql.constants import CR, ER
 
 from hamgr.drivers.mariadb import state
+from hamgr.drivers.mariadb.rejoin_guard import RejoinGuard
 from hamgr.drivers.mariadb.session import Session, StatementError
 from hamgr.drivers.mariadb.settings import MariadbSettings
 from hamgr.drivers.mariadb.state import State
@@ -28,16 +29,17 @@ _EVICT_AFTER_S = 3.0
 _CLIENTS = "SELECT id, host FROM information_schema.processlist WHERE user NOT IN %s"
 _APPLIERS_WAITING = """
 SELECT 1 FROM information_schema.processlist
-WHERE user = 'system user' AND state LIKE 'Waiting for%lock'
+WHERE user = 'system user' AND state RLIKE '^Waiting (for .*lock|to execute in isolation)'
 """
+"""An applier that waits for LOCK TABLES has the second state."""
 _SERVER_THREADS = ("system user", "event_scheduler")
 
 
 class WriterRole:
-    """One member's part in the agreement. Its actions block, and raise ServerError."""
+    """One member's part in the agreement. Its actions block, and raise ServerError or OSError."""
 
-    def __init__(self, settings: MariadbSettings, node: NodeName) -> None:
-        self._node, self._user = node, settings.user
+    def __init__(self, settings: MariadbSettings, node: NodeName, guard: RejoinGuard) -> None:
+        self._node, self._user, self._guard = node, settings.user, guard
         self._local = Session(settings)
         self._replicated = Session(settings, SWITCHOVER_S, is_local=False)
         self.is_reporting: Callable[[NodeName], bool] = lambda node: True
@@ -120,6 +122,7 @@ class WriterRole:
             return False
         if not self._claim(seen):
             return False
+        self._guard.set_writable(True)
         self._local.query("SET GLOBAL read_only = OFF")
         return True
 
@@ -152,6 +155,7 @@ class WriterRole:
         except StatementError:  # It waits a second for running statements and table locks.
             self._disconnect(only_remote=False)
             self._local.query("SET GLOBAL read_only = ON")
+        self._guard.set_writable(False)
 
     def _disconnect(self, *, only_remote: bool) -> None:
         for number, host in self._local.query(_CLIENTS, (*_SERVER_THREADS, self._user)):

@@ -1,6 +1,9 @@
 """An installed Galera cluster with a writing client on the VIP and on each node's address."""
 
+import signal
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql.writer import by_former_primaries
@@ -20,8 +23,6 @@ class Galera(SharedCluster, Mariadb):
         super().install()
         self.start_writers()
         self.assert_recovered()
-        founder = self.members[0].journal("-t", "mariadbd")
-        assert "view_id(NON_PRIM" not in founder, "the joining members have split the cluster"
 
     def start_writers(self) -> None:
         self.writers = [self.write(), *(self.write(node.address, 2) for node in self.members)]
@@ -63,6 +64,20 @@ class Galera(SharedCluster, Mariadb):
         self.assert_nothing_lost(*self.members)
         for node in self.members:
             wait_for(lambda: self.galera(node, "cluster_weight") == "3", "all votes")  # noqa: B023
+
+    @contextmanager
+    def without_hamgr(self, node: Node) -> Iterator[None]:
+        """Kill a node's agent and worker, so that nothing supervises its server."""
+        file = "/run/systemd/system/hamgr.service.d/broken.conf"
+        node.run(
+            rf"printf '[Service]\nRestart=no\nExecStopPost=\n' | install -Dm644 /dev/stdin {file}; "
+            "systemctl daemon-reload"
+        )
+        try:
+            node.signal(node.processes("hamgr agent --config |MariadbHandler"), signal.SIGKILL)
+            yield
+        finally:
+            node.run(f"rm {file}; systemctl daemon-reload; systemctl start hamgr")
 
     def change(self, old: str, new: str) -> str:
         """Apply a replacement in the configuration. Raises LabError if it is refused."""

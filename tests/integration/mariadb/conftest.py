@@ -11,6 +11,8 @@ from tests.soak.database import running
 @pytest.fixture(scope="module")
 def installed() -> Iterator[Galera]:
     with running(Galera) as cluster:
+        founder = cluster.members[0].journal("-t", "mariadbd")
+        assert "view_id(NON_PRIM" not in founder, "the joining members have split the cluster"
         yield cluster
 
 

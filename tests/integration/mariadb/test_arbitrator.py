@@ -1,6 +1,7 @@
 """Two members, and an arbitrator on the witness."""
 
 import re
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,14 +10,15 @@ import pytest
 from tests.integration.install.cluster import problem_codes
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mariadb.cluster import Arbitrated
-from tests.soak.database import running
+from tests.soak.database import Options, running
 
 pytestmark = pytest.mark.timeout(1200)
 
 
 @pytest.fixture(scope="module")
 def installed() -> Iterator[Arbitrated]:
-    with running(Arbitrated) as cluster:
+    # The sample runs on machines that can delay a member for longer than the default.
+    with running(Arbitrated, Options(keys='suspect_timeout = "3s"\n')) as cluster:
         yield cluster
 
 
@@ -24,6 +26,46 @@ def installed() -> Iterator[Arbitrated]:
 def test_writer_loses_power(cluster: Arbitrated):
     cluster.holder().power_off()
     cluster.assert_nothing_lost()
+
+
+def test_unsupervised_former_writer_does_not_rejoin_writable(cluster: Arbitrated):
+    cluster.wait_healthy()
+    former = cluster.holder()
+    with cluster.without_hamgr(former):
+        cluster.site.partition(former.name)
+        cluster.holder(other_than=former)
+        cluster.wait_written()
+        assert former.processes(cluster.server_pattern)
+        cluster.site.heal()
+        wait_for(lambda: not former.processes(cluster.server_pattern), "the server to end", 60)
+        cluster.assert_nothing_lost()
+
+
+def test_writer_in_maintenance_continues_after_a_partition(cluster: Arbitrated):
+    cluster.wait_healthy()
+    writer, [replica] = cluster.holder(), cluster.replicas()
+    writer.run("hamgr maintenance on --yes")
+    try:
+        cluster.site.partition(writer.name)
+        wait_for(lambda: cluster.galera(replica, "cluster_size") == "2", "the writer to leave")
+        cluster.site.heal()
+        cluster.wait_written()
+    finally:
+        wait_for(lambda: not replica.attempt("hamgr maintenance off --yes").returncode, "hamgr")
+
+
+def test_founder_keeps_its_cache_when_only_its_server_crashes(cluster: Arbitrated):
+    writer, [replica] = cluster.holder(), cluster.replicas()
+    clones = cluster.clones(replica)
+    writer.run(f"hamgr standby {replica} --yes")
+    try:
+        cluster.wait_written()
+        writer.signal(writer.processes(cluster.server_pattern), signal.SIGKILL)
+        cluster.wait_written()
+    finally:
+        writer.run(f"hamgr resume {replica} --yes")
+    cluster.wait_replicating()
+    assert cluster.clones(replica) == clones
 
 
 def test_standby_counts_the_vote_of_the_arbitrator(cluster: Arbitrated):

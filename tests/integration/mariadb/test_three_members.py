@@ -77,17 +77,10 @@ def test_separated_writer_is_replaced_and_returns_read_only(cluster: Galera):
 
 
 def test_writer_that_hamgr_has_left_running_is_evicted(cluster: Galera):
-    former, drop_in = cluster.holder(), "/run/systemd/system/hamgr.service.d/broken.conf"
-    former.run(
-        rf"printf '[Service]\nRestart=no\nExecStopPost=\n' | install -Dm644 /dev/stdin {drop_in}; "
-        "systemctl daemon-reload"
-    )
-    try:
-        former.signal(former.processes("hamgr agent --config |MariadbHandler"), signal.SIGKILL)
+    former = cluster.holder()
+    with cluster.without_hamgr(former):
         cluster.holder(other_than=former)
         cluster.assert_nothing_lost()
-    finally:
-        former.run(f"rm {drop_in}; systemctl daemon-reload; systemctl start hamgr")
 
 
 def test_member_gets_the_vip_only_with_all_commits(cluster: Galera):

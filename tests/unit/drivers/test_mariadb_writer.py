@@ -3,7 +3,7 @@
 import random
 import re
 from contextlib import suppress
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from pymysql.constants import ER
@@ -46,7 +46,7 @@ class Server:
     def __init__(self, galera, name):
         self.galera, self.name, self.applied, self.is_writable = galera, name, 0, False
         with patch.object(writer, "Session", return_value=self):
-            self.role = writer.WriterRole(MariadbSettings(), name)
+            self.role = writer.WriterRole(MariadbSettings(), name, Mock())
         self.role.is_reporting = lambda node: node not in galera.without_worker
 
     def _pass_time(self):
