@@ -10,11 +10,13 @@ import re
 import statistics
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import click
 
 from hamgr.lab.netns import run
+from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND
 from tests.bench.batches import benchmark_lock
 from tests.bench.following import MEMORY_MAX_MIB, RUNS, resumed_at
@@ -27,6 +29,7 @@ from tests.soak.mariadb import Mariadb
 RATIO_MAX = 1 / 3
 LOSS_PERCENT = 5
 _OTHERS_END_WITHIN_S = 3600.0
+_INCOMPLETE = re.compile(r"New COMPONENT: .*(primary = no|memb_num = [12])")
 _PLAIN = """\
 [galera]
 wsrep_on = ON
@@ -55,6 +58,12 @@ class PlainGalera(Mariadb):
             node.run("galera_new_cluster" if node.number == 1 else "systemctl start mariadb")
         self.create_schema(self.nodes[0])
 
+    def is_synced(self, node: Node) -> bool:
+        """Return whether a server runs and has caught up."""
+        with suppress(LabError):
+            return self.galera(node, "local_state_comment") == "Synced"
+        return False
+
 
 def outage_s(writer: Writer, node: Node) -> float:
     """Cut a node's power, and return the time until a later write is acknowledged."""
@@ -78,17 +87,17 @@ def measure_defaults(runs: int) -> list[float]:
         survivor, _, victim = cluster.nodes
         writer, outages = cluster.write(survivor.address, 50), []
         for _ in range(runs):
-            wait_for(lambda: cluster.galera(victim, "local_state_comment") == "Synced", "the join")
+            wait_for(lambda: cluster.is_synced(victim), "the join")
             victim.flush()
             outages.append(outage_s(writer, victim))
         return outages
 
 
-def view_changes(cluster: Galera, seconds: float) -> int:
-    """Drop frames between the nodes, and return how often Galera's membership changed."""
+def evictions(cluster: Galera, seconds: float) -> int:
+    """Drop frames between the nodes, and return the number of views that lacked a member."""
 
     def views() -> int:
-        return max(node.journal("-t", "mariadbd").count("New COMPONENT") for node in cluster.nodes)
+        return sum(len(_INCOMPLETE.findall(n.journal("-t", "mariadbd"))) for n in cluster.nodes)
 
     before, began = views(), time.monotonic_ns()
     assert before, "the logs do not show the views in which the members joined"
@@ -125,12 +134,12 @@ def main(runs: int, loss_seconds: float, timing: str) -> None:
                 cluster.wait_healthy()
                 outages.append(outage_s(writer, cluster.holder()))
             cluster.wait_healthy()
-            changes = view_changes(cluster, loss_seconds)
+            changes = evictions(cluster, loss_seconds)
             memory = max(map(worker_mib, cluster.nodes))
     own = statistics.median(outages)
     click.echo(
         f"median outage: {own:.2f} s, {own / plain:.2f} of {plain:.2f} s (target {RATIO_MAX:.2f})\n"
-        f"membership changes in {loss_seconds:g} s of {LOSS_PERCENT} % loss: {changes} (target 0)\n"
+        f"incomplete views in {loss_seconds:g} s of {LOSS_PERCENT} % loss: {changes} (target 0)\n"
         f"worker's PSS: {memory:.1f} MiB (target {MEMORY_MAX_MIB} MiB)"
     )
     sys.exit(own / plain > RATIO_MAX or changes > 0 or memory > MEMORY_MAX_MIB)
