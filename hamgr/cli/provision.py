@@ -3,6 +3,7 @@
 `hamgr.provision.node` is imported on first use, because it loads the cryptography library.
 """
 
+import os
 import shlex
 import sys
 from collections.abc import Iterator, Sequence
@@ -187,6 +188,8 @@ def init(
         setup.create_cluster(changes, local, text, config, in_place=in_place)
         bundle = bundles.collect(changes, changes.require(files.CONFIG), config)
         bundles.check_destination(destination)
+        if _is_new_node(root):
+            _check_adoption(config, local)
         if ensemble is not None and not no_start and root == _SYSTEM_ROOT:
             _try_ensemble(config, access, is_new=config.cluster.key_file in changes.pending)
         _write(changes, config, local, no_start)
@@ -232,6 +235,7 @@ def join(file: Path, wanted: str | None, root: Path, no_start: bool) -> None:
         admission = (
             bundle.admission if bundle.admission and bundle.admission.node == local else None
         )
+        is_new = _is_new_node(root)
         is_live = not no_start and root == _SYSTEM_ROOT
         if admission and is_live:
             host.check(config, local)
@@ -239,6 +243,8 @@ def join(file: Path, wanted: str | None, root: Path, no_start: bool) -> None:
                 if path in changes.pending:
                     host.stop(unit)
         _write(changes, config, local, no_start)
+        if is_new:  # The check needs the secrets from the bundle.
+            _check_adoption(config, local)
         if digest(config) != digest(offered):
             screen.echo(f"kept {changes.locate(files.CONFIG)}, which differs from the bundle")
         _start(changes, config, local, no_start)
@@ -457,6 +463,21 @@ def _warn(text: str, config: Config) -> None:
             "and `hamgr doctor` fails; see docs/how-to/secure-zookeeper.md",
             err=True,
         )
+
+
+def _is_new_node(root: Path) -> bool:
+    return root == _SYSTEM_ROOT and not os.path.exists(files.APPLIED)
+
+
+def _check_adoption(config: Config, local: NodeName) -> None:
+    """Show what the agent will change in a running database. Raises ProvisionError."""
+    from hamgr.daemon.config_test import examine_adoption
+
+    found = examine_adoption(config, local)
+    for note in found.notes:
+        screen.echo(note)
+    if found.errors:
+        raise ProvisionError("\n".join(("the database cannot be adopted:", *found.errors)))
 
 
 def _write(changes: Changes, config: Config, local: NodeName, no_start: bool) -> None:

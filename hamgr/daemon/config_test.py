@@ -99,6 +99,25 @@ def _job_errors(job: JobConfig) -> Iterator[str]:
         yield from _secret_error(f"secrets.{key}", file)
 
 
+def examine_adoption(config: Config, node: NodeName) -> Findings:
+    """Examine only the databases that a node's first configuration would adopt."""
+    errors, notes = list[str](), list[str]()
+    for service in service_configs(config):
+        driver = registry.resolve(service.driver)
+        if node not in service.nodes or not driver.offer(service.settings).is_database:
+            continue
+        if not any(driver.missing_prerequisites([service])):  # The agent reports those.
+            test = partial(_test_adoption, service, node, _secrets(service))
+            found = _run_as(driver.test_user(service.settings), test)
+            errors += (f"{'/'.join(service.key)}: {error}" for error in found.errors)
+            notes += (f"{'/'.join(service.key)}: {note}" for note in found.notes)
+    return Findings(errors, notes)
+
+
+def _test_adoption(service: Service, node: NodeName, secrets: dict[str, str]) -> Findings:
+    return _findings(list(registry.resolve(service.driver).test_adoption(service, node, secrets)))
+
+
 def _secrets(service: Service) -> dict[str, str]:
     values = {}
     for key, file in service.secrets.items():
@@ -180,6 +199,10 @@ def _test_driver(
     elif former is not None:
         known = list(driver.missing_prerequisites([former]))
         found = [each for each in found if each not in known]
+    return _findings(found)
+
+
+def _findings(found: Sequence[Diagnosis]) -> Findings:
     return Findings(
         [f"{each.key}: {each.message}; {each.remedy}" for each in found if each.is_error],
         [each.message for each in found if not each.is_error],

@@ -1,7 +1,7 @@
 """The driver class, which connects the MySQL modules to the agent and the CLI."""
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from hamgr.drivers.mysql import parameters
@@ -10,6 +10,7 @@ from hamgr.drivers.self_electing import settings as shared
 from hamgr.drivers.self_electing.driver import SelfElectingDriver
 from hamgr.drivers.settings import Diagnosis, Offer, ServiceConfig
 from hamgr.drivers.units.definition import Profile
+from hamgr.model.types import NodeName
 from hamgr.options.issues import Issues
 
 
@@ -46,6 +47,22 @@ class MysqlDriver(SelfElectingDriver[MysqlSettings]):
         """Have the server's program check changed options."""
         for error in parameters.find_errors(service.settings, old):
             yield Diagnosis(service.key, *error)
+
+    @classmethod
+    def test_adoption(
+        cls, service: ServiceConfig[MysqlSettings], node: NodeName, secrets: Mapping[str, str]
+    ) -> Iterator[Diagnosis]:
+        """Also refuse the data of a stopped server that a start would upgrade for good."""
+        yield from super().test_adoption(service, node, secrets)
+        data = Path(service.settings.data_directory)
+        # Every server since version 8.4 creates the second file.
+        if (data / "ibdata1").exists() and not (data / "mysql_upgrade_history").exists():
+            yield Diagnosis(
+                service.key,
+                "data_directory",
+                f"MySQL 8.4 has never run on {data}, and its upgrade of the data cannot be undone",
+                "make a backup, and start version 8.4 once by hand",
+            )
 
     @classmethod
     def validate(cls, services: Sequence[ServiceConfig[MysqlSettings]], issues: Issues) -> None:

@@ -7,8 +7,9 @@ import pytest
 
 from tests.bench.crm import patroni
 from tests.integration.install import guide
-from tests.integration.install.nodes import Node
-from tests.soak.database import running
+from tests.integration.install.cluster import NODES, install_package
+from tests.integration.install.nodes import Node, fresh_nodes
+from tests.soak.database import example, running
 from tests.soak.postgresql import Postgresql
 from tests.support.databases import adoption
 
@@ -138,3 +139,17 @@ def test_patroni_is_taken_over_and_gets_the_database_back():
         cluster.site.power_off()
         cluster.site.heal()
         cluster.wait_written()
+
+
+def test_init_refuses_a_server_that_it_could_not_adopt() -> None:
+    with fresh_nodes(1, Postgresql.packages) as site:
+        [node] = site.nodes
+        install_package(node)
+        node.write("crm.toml", NODES + example("postgresql"))
+        restart = "pg_ctlcluster $(ls /etc/postgresql) main restart"
+        node.run(f"pg_conftool set unix_socket_directories /run/postgresql,/tmp && {restart}")
+        refused = node.attempt("hamgr init --from-file crm.toml")
+        assert refused.returncode == 1 and "socket" in refused.stderr
+        assert not node.file("/etc/hamgr/cluster.key").exists()
+        node.run(f"pg_conftool set unix_socket_directories /run/postgresql && {restart}")
+        assert "wal_log_hints" in node.run("hamgr init --from-file crm.toml --no-start")

@@ -2,10 +2,14 @@
 
 import os
 import socket
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from hamgr.config.load import parse
+from hamgr.config.specs import service_configs
+from hamgr.drivers.mysql.driver import MysqlDriver
 from hamgr.drivers.replicated.adoption import examine, unit_obstacles
 from hamgr.drivers.replicated.survey import Essential, Survey, Verdict, judge
 
@@ -45,3 +49,20 @@ def test_server_of_another_directory_on_the_port_is_refused():
 def test_server_that_cannot_be_surveyed_is_refused():
     server = Mock(outside_pid=os.getpid, survey=Mock(side_effect=OSError("unreadable")))
     assert examine(server, 1).obstacles
+
+
+@pytest.mark.parametrize(
+    ("files", "is_refused"),
+    [((), False), (("ibdata1",), True), (("ibdata1", "mysql_upgrade_history"), False)],
+)
+def test_stopped_mysql_data_of_an_older_version_is_refused(
+    tmp_path: Path, files: tuple[str, ...], is_refused: bool
+) -> None:
+    for name in files:
+        (tmp_path / name).touch()
+    text = (Path(__file__).parents[3] / "etc/examples/mysql.toml").read_text()
+    config = parse(f'{text}data_directory = "{tmp_path}"\n').config
+    assert config is not None
+    [service] = service_configs(config)
+    found = MysqlDriver.test_adoption(service, "n1", {})
+    assert any(each.is_error for each in found) == is_refused
