@@ -42,6 +42,7 @@ def probe_plan(config: Config) -> ProbePlan:
             databases=tuple(key for key, offer in offers.items() if offer.is_database),
             backups=tuple(key for key, offer in offers.items() if offer.has_backups),
             balancers=tuple(key for key, offer in offers.items() if offer.is_balancer),
+            replicated_files=tuple(key for key, offer in offers.items() if offer.has_copies),
             needs_web=bool(
                 alerts or config.consul.url or config.datadog.address or config.web.probe_listen
             ),

@@ -206,5 +206,7 @@ class Offer(Struct, frozen=True, kw_only=True):
     """The driver reports a `summary`, and the primary's detail `last_flush`."""
     has_backups: bool = False
     """The primary reports the details of `replication.backups`."""
+    has_copies: bool = False
+    """The driver reports a problem or warning unless all copies of the files are current."""
     is_balancer: bool = False
     """The driver reports `backends`."""

@@ -19,7 +19,7 @@ from msgspec import Meta, Struct
 
 from hamgr.adapters.process.client import CommandResult
 from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
-from hamgr.drivers.settings import Diagnosis, Monitor, ServiceConfig, ServiceKey
+from hamgr.drivers.settings import Diagnosis, Monitor, Offer, ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, Duration, ObservedState, ServiceAction
 from hamgr.options.constraints import POSITIVE, Pattern
@@ -84,6 +84,11 @@ class SharedMountDriver(AsyncDriver[SharedMountSettings]):
     def stop_time(cls, settings: SharedMountSettings) -> Duration:
         """Return 0, because all nodes may have the mount."""
         return 0
+
+    @classmethod
+    def offer(cls, settings: SharedMountSettings) -> Offer:
+        """Return whether the copies are checked."""
+        return Offer(has_copies=bool(settings.copies_command))
 
     @classmethod
     def missing_prerequisites(cls, services: Sequence[Service]) -> Iterator[Diagnosis]:

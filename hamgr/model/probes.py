@@ -105,5 +105,6 @@ class Expectations(Struct, frozen=True, kw_only=True):
     databases: tuple[tuple[GroupName, ServiceName], ...] = ()
     backups: tuple[tuple[GroupName, ServiceName], ...] = ()
     balancers: tuple[tuple[GroupName, ServiceName], ...] = ()
+    replicated_files: tuple[tuple[GroupName, ServiceName], ...] = ()
     needs_web: bool = False
     """`hamgr web` must run on each node except witnesses."""

@@ -23,6 +23,7 @@ from hamgr.nodes import ensemble
 from hamgr.provision import zookeeper
 from hamgr.replication.departure import commit_risk, copy_risk, working_members
 from hamgr.replication.summary import Summary
+from hamgr.status.inputs import StatusInputs
 from hamgr.status.peers import reachable_peers
 
 
@@ -36,6 +37,24 @@ def of_stopping_agent(status: AgentStatus) -> Iterator[str]:
     for key, summary in database_summaries(status, node).items():
         if summary is None or node in working_members(summary):
             yield from _of_database("/".join(key), summary, [node], status)
+    yield from _of_replicated_files(status)
+
+
+def _of_replicated_files(status: AgentStatus) -> Iterator[str]:
+    """A file system does not say which copy is outdated, so any node may have a needed one."""
+    inputs = StatusInputs.from_agent(status)
+    for group, service in inputs.expected.replicated_files:
+        for node, each in inputs.agents.items():
+            view, details = (
+                inputs.group_view(group, node),
+                each.service_details.get(group, {}).get(service),
+            )
+            if view and view.up and details and (cause := details.warning or details.problem):
+                yield (
+                    f"{group}/{service} may need the copy on {status.node}: {cause}; wait until "
+                    "all copies are current"
+                )
+                break
 
 
 def of_stopping_server(

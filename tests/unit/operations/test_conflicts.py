@@ -23,12 +23,14 @@ from hamgr.model.types import SECOND, Outcome, RequestKind
 from hamgr.nodes import ensemble, risks
 from hamgr.operations import groups, worker
 from hamgr.operations.groups import RestartGroup, StartGroup, StopCluster, StopGroup
+from hamgr.ports import ServiceDetails
 from hamgr.replication.model import State
 from hamgr.replication.summary import MemberSummary, Summary
 from hamgr.status.build import build_status
 from hamgr.status.model import ProblemCode, failed
 from tests.unit.client.test_trial_rules import TEXT
 from tests.unit.operations.test_procedures import done
+from tests.unit.status.cluster import on_holder
 
 
 @pytest.mark.parametrize(("is_strict", "admitted"), [(True, 1), (False, 2)])
@@ -214,3 +216,13 @@ def test_remedy_does_not_name_a_removed_group(start):
     cluster.advance(2 * SECOND)
     assert cluster.tree["plan"][0].groups["app"].stop.start_command == "hamgr group start app"
     assert not cluster.running()
+
+
+@pytest.mark.parametrize("warning", ["", "one brick is healing"])
+def test_node_does_not_leave_while_a_copy_of_the_files_is_outdated(warning):
+    status = replace(
+        on_holder(),
+        expected=Expectations(replicated_files=(("crm", "files"),)),
+        service_details={"crm": {"files": ServiceDetails(warning=warning)}},
+    )
+    assert any("crm/files" in risk for risk in risks.of_stopping_agent(status)) == bool(warning)
