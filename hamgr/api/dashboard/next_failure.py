@@ -72,7 +72,7 @@ def _group_effects(
     view: ClusterView, node: NodeName, endangered: set[GroupName]
 ) -> Iterator[Label]:
     outcomes: dict[Label, list[GroupName]] = {}
-    for row in view.status.groups:
+    for row in sorted(view.status.groups, key=lambda each: each.clone):
         if node not in (row.active or ()) or row.name in endangered:
             continue
         successor = view.nodes.get(row.successor or "")

@@ -1,6 +1,6 @@
 """The first screen of the dashboard during real faults of the CRM example.
 
-Screenshots are saved in build/screenshots. docs/images/dashboard.png is crm-recovered.png.
+Screenshots are saved in build/screenshots.
 """
 
 from collections.abc import Iterator
@@ -86,7 +86,7 @@ def test_first_screen_names_the_fault(crm, browser, fault, number, code, subject
         capture(browser, fault, f'#problems [data-problem^="{code}"]', subject)
     finally:
         undo()
-    capture(browser, "recovered", "#verdict.healthy")
+        capture(browser, "recovered", "#verdict.healthy")
 
 
 @pytest.mark.parametrize(
