@@ -86,6 +86,7 @@ class Haproxy(Proxy[HaproxySettings]):
             yield from ("option httpchk", f"http-check send meth GET uri '{check.path}'{host}")
         if settings.access_log:
             request = " %HM %HPO %ST" if settings.is_http else ""
+            yield "option dontlognull"  # The other nodes probe the VIP with empty connections.
             yield f"log-format '%ci{request} %B %si:%sp %{'Ta' if settings.is_http else 'Tt'}'"
         if settings.is_http:
             yield from ("timeout http-request 10s", "timeout tunnel 1h", "option forwardfor")
