@@ -35,7 +35,7 @@ from hamgr.drivers.settings import ACTIONS, DriversConfig, ServiceConfig, Servic
 from hamgr.drivers.steps import ActionSteps, check_uses
 from hamgr.drivers.untried import UntriedChanges
 from hamgr.model.effects import NotifyReplicas, RunService
-from hamgr.model.events import AttributeChanged, Event, ServiceAnswered
+from hamgr.model.events import AttributeChanged, Event, ServiceAnswered, ServiceChanged
 from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import CLIENTS, GroupName, NodeName, ObservedState
 from hamgr.ports import CheckStatus, Post, ServiceDetails
@@ -435,7 +435,9 @@ class DriverManager:
         return self._topology()
 
     def _on_event(self, event: Event) -> None:
-        if isinstance(event, ServiceAnswered):
+        if isinstance(event, ServiceChanged):
+            self._steps.notice_change(event)
+        elif isinstance(event, ServiceAnswered):
             if self._steps.take_answer(event):
                 return
             self._running.pop(event.run, None)

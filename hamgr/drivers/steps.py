@@ -17,7 +17,7 @@ from hamgr.drivers.base import CANCELLED, ActionResult, answer, internal_error
 from hamgr.drivers.draining import Draining
 from hamgr.drivers.settings import ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
-from hamgr.model.events import ServiceAnswered
+from hamgr.model.events import ServiceAnswered, ServiceChanged
 from hamgr.model.types import SECOND, ObservedState
 
 
@@ -42,6 +42,7 @@ class ActionSteps:
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._answers: dict[int, asyncio.Future[ServiceAnswered]] = {}
         self._cancelled: dict[int, asyncio.Event] = {}
+        self._exits: dict[ServiceKey, asyncio.Future[str]] = {}
 
     def begin(self, service: ServiceConfig[Any], effect: RunService) -> bool:
         """Begin an action and return True, or return False if it has no additional steps."""
@@ -60,6 +61,12 @@ class ActionSteps:
         if awaited is not None and not awaited.done():
             awaited.set_result(event)
         return awaited is not None
+
+    def notice_change(self, event: ServiceChanged) -> None:
+        """End the wait for the checks of a service that has exited."""
+        is_down = event.found in (ObservedState.STOPPED, ObservedState.FAILED)
+        if is_down and (exited := self._exits.pop((event.group, event.service), None)):
+            exited.set_result(event.reason)
 
     def cancel(self, run: int) -> None:
         """Skip the remaining waits of an action. The caller cancels the driver's part."""
@@ -95,11 +102,16 @@ class ActionSteps:
         deadline = max(deadline, self._progressed_at(service.key) + effect.timeout / SECOND)
         ready = asyncio.create_task(self._checks.wait_ready(uses, deadline - time.monotonic()))
         cancellation = asyncio.create_task(cancelled.wait())
+        exited = self._exits[service.key] = asyncio.get_running_loop().create_future()
         try:
-            await asyncio.wait([ready, cancellation], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([ready, cancellation, exited], return_when=asyncio.FIRST_COMPLETED)
+            if exited.done():
+                reason = f"ended before it was ready: {exited.result()}"
+                return replace(result, ok=False, found=ObservedState.FAILED, reason=reason)
             if not ready.done():
                 return replace(result, ok=False, found=ObservedState.UNKNOWN, reason=CANCELLED)
         finally:
+            self._exits.pop(service.key, None)
             ready.cancel()
             cancellation.cancel()
         if error := ready.result():

@@ -78,7 +78,7 @@ class Uploads:
 class Scenarios:
     site_type: ClassVar[type[CrmSite]]
     user_type: ClassVar[type[BrowserUser]]
-    client_type: ClassVar[Callable[[str], Client]]
+    client_type: ClassVar[Callable[..., Client]]
 
     @pytest.fixture(scope="class")
     @classmethod

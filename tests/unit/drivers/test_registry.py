@@ -24,7 +24,13 @@ from hamgr.doctor.collect.services import check_services
 from hamgr.drivers import registry
 from hamgr.drivers.manager import DriverManager
 from hamgr.model.effects import NotifyReplicas, RunService
-from hamgr.model.events import AttributeChanged, Event, ServiceAnswered, ServiceScored
+from hamgr.model.events import (
+    AttributeChanged,
+    Event,
+    ServiceAnswered,
+    ServiceChanged,
+    ServiceScored,
+)
 from hamgr.model.topology import ClusterTopology
 from hamgr.model.types import SECOND, ObservedState
 from hamgr.options.issues import ConfigError
@@ -50,6 +56,16 @@ class Replicated(PodmanDriver):
 
     async def execute(self, service, effect):
         raise RuntimeError("bug")
+"""
+EXITING = """
+import asyncio
+from hamgr.model.events import ServiceChanged
+
+class Exiting(PodmanDriver):
+    def finish(self, effect, result):
+        super().finish(effect, result)
+        event = ServiceChanged(group="web", service="shop", found="failed", reason="status 7")
+        asyncio.get_running_loop().call_soon(self.context.post, event)
 """
 
 Install = Callable[..., None]
@@ -117,7 +133,7 @@ class Node:
             )
         )
         while not isinstance(event := await self.events.get(), ServiceAnswered):
-            assert is_hook_score(event)
+            assert is_hook_score(event) or isinstance(event, ServiceChanged)
         return event
 
     def posted(self) -> list[Event]:
@@ -172,6 +188,19 @@ def test_command_is_dead_when_its_timeout_is_reported(install: Install, tmp_path
 
     asyncio.run(scenario())
     assert not Path("/proc", (tmp_path / "podman.pid").read_text().strip()).exists()
+
+
+def test_exit_ends_the_wait_for_readiness(install: Install, tmp_path: Path) -> None:
+    install(EXAMPLE + EXITING, podman="hamgr_podman:Exiting")
+    config = load_config(tmp_path, 'ready_checks = ["no"]\n[check.no]\ncommand = "/bin/false"')
+
+    async def scenario() -> None:
+        async with running(config, tmp_path) as node:
+            result = await node.run("start")
+            assert not result.ok
+            assert "status 7" in result.reason
+
+    asyncio.run(scenario())
 
 
 def test_any_driver_gets_notifications_topology_and_replay(
