@@ -119,7 +119,8 @@ class Haproxy(Proxy[HaproxySettings]):
     def set_closing(self, is_closing: bool) -> None:
         """Choose whether responses have the header `Connection: close`."""
         super().set_closing(True)  # The file tells the next worker to reset the variable.
-        self._command(f"set var {_CLOSING} bool({is_closing:d})")
+        # HAProxy 2.6 accepts `set var` only in this mode.
+        self._command(f"experimental-mode on; set var {_CLOSING} bool({is_closing:d})")
         super().set_closing(is_closing)
 
     def _server(self, backend: Backend) -> str:

@@ -1,6 +1,7 @@
 """The processes and files of a proxy that runs on this node."""
 
 import asyncio
+import logging
 import pwd
 import shutil
 import signal
@@ -23,6 +24,8 @@ from hamgr.drivers.units import jobs
 from hamgr.drivers.units.definition import Unit, UnitError
 from hamgr.drivers.units.processes import find_member, members, send_signal
 from hamgr.files import write_file
+
+log = logging.getLogger(__name__)
 
 COMMAND_TIMEOUT_S = 20.0
 RETRY_S = 30.0
@@ -158,7 +161,10 @@ class Proxy(Provider[SettingsT]):
             self.set_closing(True)
             if wait_until(is_done, min(LAST_REQUEST_S, within_s)):
                 return 0
-            replace_processes()
+            try:
+                replace_processes()
+            except (ProviderError, OSError) as error:  # systemd reloads no unit during a shutdown.
+                log.info("idle connections stay open until the VIP moves: %s", error)
             if wait_until(is_done, max(deadline - time.monotonic(), LAST_REQUEST_S)):
                 return 0
             remaining = list(tcp_connections(ports))
