@@ -106,9 +106,11 @@ class ClusterView:
         return list(found.values())
 
     def tasks(self, problems: Sequence[Problem]) -> list[list[Problem]]:
-        """Return problems by code, in the order of the status, except that symptoms are last."""
+        """Return problems by code: lost nodes first, symptoms last, otherwise as in the status."""
         found: dict[tuple[ProblemCode, str], list[Problem]] = {}
-        for each in sorted(problems, key=lambda each: each.code in _SYMPTOMS):
+        for each in sorted(
+            problems, key=lambda p: (p.code in _SYMPTOMS, p.code is not ProblemCode.NODE_OFFLINE)
+        ):
             # This code has many causes, so one service must not stand for another.
             is_general = each.code is ProblemCode.SERVICE_PROBLEM
             service = each.subject.rpartition("/")[0] if is_general else ""
@@ -190,6 +192,9 @@ class ClusterView:
         for row in rows:
             if row.state in (InstanceState.FAILED, InstanceState.BLOCKED):
                 return Label(Health.FAILED, row.state.capitalize())
+        for row in rows:
+            if not is_active and row.state in (InstanceState.STARTING, InstanceState.STOPPING):
+                return Label(Health.DEGRADED, row.state.capitalize())
         roles = {row.role for row in rows if row.state is not InstanceState.STOPPED}
         has_problem = any(
             p.subject.endswith(f"/{node.name}") for p in self.group_problems(group.name)

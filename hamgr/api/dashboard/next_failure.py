@@ -51,7 +51,7 @@ def _effects(view: ClusterView, config: Config, node: NodeName) -> Iterator[Labe
         text = "The majority is lost. Groups may be interrupted, and then depend on ZooKeeper."
         yield Label(Health.DEGRADED, text)
     elif not keeps_zookeeper:
-        yield Label(Health.DEGRADED, "ZooKeeper has no quorum, so no new successor is chosen.")
+        yield Label(Health.DEGRADED, "ZooKeeper would lack a quorum, so no later move is possible.")
     endangered = set()
     for group, name, summary, *_ in view.databases:
         if node not in view.members[group]:
