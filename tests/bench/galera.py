@@ -128,13 +128,14 @@ def main(runs: int, loss_seconds: float, timing: str) -> None:
         click.echo("Galera's defaults")
         plain, outages = statistics.median(measure_defaults(runs or RUNS)), []
         click.echo("hamgr")
-        with running(Galera, Options(timing=timing)) as cluster, cluster.recovering():
+        with running(Galera, Options(timing=timing)) as cluster:
             writer = cluster.write(per_second=50)
             for _ in range(runs or RUNS):
                 cluster.wait_healthy()
                 outages.append(outage_s(writer, cluster.holder()))
             cluster.wait_healthy()
-            changes = evictions(cluster, loss_seconds)
+            with cluster.recovering():  # Above, the frozen and unplugged node keeps its VIP.
+                changes = evictions(cluster, loss_seconds)
             memory = max(map(worker_mib, cluster.nodes))
     own = statistics.median(outages)
     click.echo(

@@ -4,6 +4,7 @@ Sources: "Galera Cluster System Variables", "wsrep_provider_options" and "mariad
 in the MariaDB documentation.
 """
 
+import re
 from pathlib import Path
 
 from hamgr.drivers.mariadb.settings import MariadbSettings
@@ -57,6 +58,9 @@ READ_ONLY_DATA = "--transaction_read_only=ON"
 """The argument by which a server outside the cluster is recognized. It also applies to root. With
 `innodb_read_only`, version 10.11 crashes when it reads a recently changed row."""
 RECOVER = "--wsrep_recover"
+_EXTENDED_FACTOR, _INSTALL_FACTOR = 3.5, 4
+"""Multiples of `suspect_timeout`. A member whose worker has left it with the extended timeout must
+notice a failure before the others stop waiting for its agreement."""
 
 
 def common(settings: MariadbSettings) -> list[str]:
@@ -140,11 +144,22 @@ def communication(
         "pc.recovery": False,
         "evs.inactive_timeout": period(5),
         "evs.suspect_timeout": period(1),
-        "evs.install_timeout": period(2.5),
+        "evs.install_timeout": period(_INSTALL_FACTOR),
         "evs.keepalive_period": period(0.2),
         "evs.join_retrans_period": period(0.2),
         "evs.inactive_check_period": "PT0.1S",
     }
+
+
+def suspect_timeout(running: str, *, is_extended: bool) -> str:
+    """Return the option of rule M23 for a server with these provider options, or "".
+
+    The configuration may have changed since the start, which has set the related timeouts.
+    """
+    if not (match := re.search(r"evs\.install_timeout = PT([\d.]+)S", running)):
+        return ""
+    seconds = float(match[1]) / _INSTALL_FACTOR * (_EXTENDED_FACTOR if is_extended else 1)
+    return f"evs.suspect_timeout=PT{seconds:.3f}S"
 
 
 def joined(provider_options: dict[str, Scalar]) -> str:

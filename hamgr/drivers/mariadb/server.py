@@ -24,6 +24,7 @@ from hamgr.drivers.mariadb.rejoin_guard import RejoinGuard
 from hamgr.drivers.mariadb.session import Session, StatementError
 from hamgr.drivers.mariadb.settings import ARBITRATOR_NAME, MariadbSettings, parse
 from hamgr.drivers.mariadb.state import State
+from hamgr.drivers.mariadb.suspicion import Suspicion
 from hamgr.drivers.mariadb.writer import WriterRole
 from hamgr.drivers.mysql.settings import arguments
 from hamgr.drivers.replicated.identity import Identity, authority_secrets
@@ -80,6 +81,7 @@ class MariadbServer(Server):
         super().__init__(configure, unit)
         self.guard = RejoinGuard(self.settings.run_directory)
         self.role = WriterRole(self.settings, configure.node, self.guard)
+        self.suspicion = Suspicion(self.settings)
         self.state = State()
         """The last observation of a member."""
         self.is_stalled = False
@@ -394,7 +396,7 @@ class MariadbServer(Server):
     def _take_vote(self) -> None:
         with closing(Session(self.settings)) as session:
             if session.query("SELECT 1 WHERE INSTR(@@wsrep_provider_options, 'pc.weight = 0')"):
-                session.query("SET GLOBAL wsrep_provider_options = 'pc.weight=1'")
+                state.set_provider_option(session, "pc.weight=1")
 
     async def leave(self) -> None:
         """Stop the server."""
@@ -421,7 +423,7 @@ class MariadbServer(Server):
         if self.state.cluster:
             version = self._identity.renew(self.config, authority_secrets(self.config))
             if version != self._certificate:
-                self._maintainer.query("SET GLOBAL wsrep_provider_options = 'socket.ssl_reload=1'")
+                state.set_provider_option(self._maintainer, "socket.ssl_reload=1")
                 self._certificate = version
 
     def measure(self) -> dict[str, str]:

@@ -1,5 +1,6 @@
 """The state of a member: Galera's status, and hamgr's tables. Functions raise StatementError."""
 
+import threading
 from typing import NamedTuple
 
 from pymysql.constants import ER
@@ -18,6 +19,7 @@ _STATUS = (
     *("wsrep_local_state", "wsrep_flow_control_requested", "wsrep_cluster_weight"),
 )
 _JOINING = "1"
+_PROVIDER_LOCK = threading.Lock()
 
 
 class Claim(NamedTuple):
@@ -112,6 +114,12 @@ def write(session: Session, statement: str, *values: object) -> None:
         for name, columns in _TABLES.items():
             session.query(f"CREATE TABLE IF NOT EXISTS hamgr.{name} ({columns}) ENGINE InnoDB")
         session.query(statement, *values)
+
+
+def set_provider_option(session: Session, option: str) -> None:
+    """Change an option of Galera. All share one variable, so the changes do not overlap."""
+    with _PROVIDER_LOCK:
+        session.query("SET GLOBAL wsrep_provider_options = %s", option)
 
 
 def _optional(session: Session, statement: str, *values: object) -> Rows:

@@ -16,7 +16,7 @@ from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.self_electing.server import Server
 from hamgr.drivers.self_electing.worker import POLL_S, Runtime, SelfElectingHandler
 from hamgr.model.types import NodeName
-from hamgr.replication.membership import Phase
+from hamgr.replication.membership import WORKING, Phase, Report
 from hamgr.replication.summary import ERROR, WARNING
 
 if TYPE_CHECKING:
@@ -63,10 +63,19 @@ class GaleraRuntime(Runtime):
         def stops_writer() -> bool:
             return server.is_stalled and server.state.holds_back
 
+        def has_wrong_timeout() -> bool:
+            return not self._member.report.action and server.suspicion.is_due(server.state)
+
         server.role.is_reporting = lambda node: node in self._reporting
         self._spawn(self._correct(lambda: server.role.is_due(server.state), server.role.correct))
         self._spawn(self._correct(stops_writer, server.role.unblock_applier))
+        self._spawn(self._correct(has_wrong_timeout, lambda: server.suspicion.adjust(server.state)))
         return server
+
+    def _on_report(self, report: Report, before: Report | None, key: bytes) -> None:
+        if server := cast("MariadbServer | None", self._server):
+            server.suspicion.reported(report.node, is_working=report.server.phase in WORKING)
+        super()._on_report(report, before, key)
 
     async def _correct(self, is_due: Callable[[], bool], correct: Callable[[], None]) -> None:
         """Call a blocking function after each observation that needs it, except in maintenance."""
@@ -82,7 +91,7 @@ class GaleraRuntime(Runtime):
                 logged = ""
             except (ServerError, OSError) as error:
                 if str(error) != logged:
-                    log.warning("%s: cannot change the member's role: %s", self._config.name, error)
+                    log.warning("%s: cannot adjust the server: %s", self._config.name, error)
                 logged = str(error)
             await asyncio.sleep(POLL_S)
 

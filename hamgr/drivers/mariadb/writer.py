@@ -134,7 +134,7 @@ class WriterRole:
 
     def _evict(self, member: str) -> None:
         log.warning("evicting the writer from the cluster, because hamgr does not answer there")
-        self._local.query("SET GLOBAL wsrep_provider_options = %s", f"evs.evict={member}")
+        state.set_provider_option(self._local, f"evs.evict={member}")
 
     def _claim(self, seen: State) -> bool:
         if not seen.claim.term:

@@ -76,6 +76,22 @@ def test_separated_writer_is_replaced_and_returns_read_only(cluster: Galera):
     cluster.assert_nothing_lost()
 
 
+def test_timeout_is_extended_only_while_the_other_members_report(cluster: Galera):
+    holder, replica = cluster.holder(), cluster.replicas()[0]
+
+    def timeout_s() -> float:
+        [(text,)] = cluster.sql(holder, "SELECT @@wsrep_provider_options")
+        return float(re.findall(r"evs.suspect_timeout = PT([\d.]+)S", text)[0])
+
+    wait_for(lambda: timeout_s() > 4, "the extended timeout")
+    workers = replica.processes("MariadbHandler")
+    replica.signal(workers, signal.SIGSTOP)
+    try:
+        wait_for(lambda: timeout_s() < 2, "the configured timeout")
+    finally:
+        replica.signal(workers, signal.SIGCONT)
+
+
 def test_writer_that_hamgr_has_left_running_is_evicted(cluster: Galera):
     former = cluster.holder()
     with cluster.without_hamgr(former):
