@@ -65,7 +65,9 @@ def survey(settings: MariadbSettings, query: Query) -> Survey:
     )
     obstacles = [*dict.fromkeys((*unsupported(settings), *_obstacles(settings, running, query)))]
     obstacles += variables.version_obstacles(running["version"], settings.program, text)
-    hazards = (f"{each.message}; {each.remedy}" for each in checks.hazards(settings, query))
+    obstacles += checks.findings(settings, query, checks.OTHER_ENGINES)
+    found = checks.findings(settings, query, checks.LOCAL_ACCOUNTS, *checks.HAZARDS)
+    hazards = (f"{each.message}; {each.remedy}" for each in found)
     return Survey(old, new, _essential(query), obstacles, [*_NOTES, *hazards])
 
 

@@ -14,6 +14,8 @@ from hamgr.drivers.mariadb.settings import MariadbSettings
 from hamgr.drivers.replicated.survey import Obstacle
 
 Query = Callable[[str], Sequence[Sequence[Any]]]
+Check = tuple[str, str, str]
+"""A query for the names of the affected objects, a message, and a remedy."""
 
 INSTALLER = "mariadb-install-db"
 EVENTS = "SELECT CONCAT(db, '.', name) FROM mysql.event WHERE status <> 'DISABLED'"
@@ -31,10 +33,22 @@ WHERE table_type IN ('BASE TABLE', 'SYSTEM VERSIONED')
   AND table_schema NOT IN ('mysql', 'sys', 'performance_schema', 'information_schema')
 """
 _VARIABLES = "SELECT LOWER(variable_name) FROM information_schema.global_variables WHERE"
-_HAZARDS = (
+OTHER_ENGINES: Check = (
+    f"{_TABLES} AND engine NOT IN ('InnoDB', 'MEMORY')",
+    "Galera refuses or loses some writes to tables that do not use InnoDB",
+    "run ALTER TABLE ... ENGINE = InnoDB",
+)
+LOCAL_ACCOUNTS: Check = (
+    "SELECT user FROM mysql.global_priv "
+    "WHERE user NOT IN ('', 'root', 'mariadb.sys', 'debian-sys-maint', '{user}') "
+    "GROUP BY user HAVING MIN(host IN ('localhost', '127.0.0.1', '::1'))",
+    "some accounts exist only for localhost, and cannot connect through the VIP",
+    "if an application uses one, create it for the application's addresses too",
+)
+HAZARDS: tuple[Check, ...] = (
     (
-        f"{_TABLES} AND engine <> 'InnoDB'",
-        "a failover can lose rows of tables that do not use InnoDB",
+        f"{_TABLES} AND engine = 'MEMORY'",
+        "the rows of MEMORY tables are not replicated",
         "run ALTER TABLE ... ENGINE = InnoDB",
     ),
     (
@@ -91,9 +105,9 @@ def missing_for_arbitrator(settings: MariadbSettings) -> Iterator[Obstacle]:
         yield Obstacle("user", f"the user {name} does not exist", f"run `useradd --system {name}`")
 
 
-def hazards(settings: MariadbSettings, query: Query) -> Iterator[Obstacle]:
-    """Yield what Galera does not replicate safely. Raises the errors of `query`."""
-    for statement, message, remedy in _HAZARDS:
+def findings(settings: MariadbSettings, query: Query, *checks: Check) -> Iterator[Obstacle]:
+    """Yield a finding for each check whose query has rows. Raises the errors of `query`."""
+    for statement, message, remedy in checks:
         if names := sorted(row[0] for row in query(statement.format(user=settings.user))):
             more = f" and {len(names) - _SHOWN_MAX} more" if len(names) > _SHOWN_MAX else ""
             yield Obstacle("driver", f"{message}: {', '.join(names[:_SHOWN_MAX])}{more}", remedy)

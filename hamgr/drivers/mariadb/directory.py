@@ -11,6 +11,8 @@ from hamgr.files import sync_directory, sync_tree, write_file
 
 _NO_HISTORY = "00000000-0000-0000-0000-000000000000"
 _TABLE_FILE = re.compile(r"ibdata\d+|undo\d+|.*\.(ibd|M[AY][DI])")
+_OTHER_ENGINE_FILE = re.compile(r"(?!mysql/|sys/)([^/]+)/([^#]+)(#P#.*)?\.(MYD|MAD|CSV|ARZ)")
+"""The rows of a user's MyISAM, Aria, CSV or ARCHIVE table. Temporary names begin with "#"."""
 
 
 class Position(NamedTuple):
@@ -40,6 +42,8 @@ class Usage(NamedTuple):
 
     table_bytes: int = 0
     modified_ns: int = 0
+    unsafe_table: str = ""
+    """The first table that does not use InnoDB, or "". A query would have to open every table."""
 
 
 class DataDirectory:
@@ -118,12 +122,15 @@ class DataDirectory:
     def usage(self) -> Usage:
         """Return the size of the tables, and when a table or a state transfer last changed."""
         size = modified = 0
+        unsafe = []
         for root in (self._path, self._staging):
             with suppress(FileNotFoundError):  # A state transfer moves the files meanwhile.
                 for path in (*root.glob("*"), *root.glob("[!.]*/*")):
+                    if table := _OTHER_ENGINE_FILE.fullmatch(str(path.relative_to(root))):
+                        unsafe.append(f"{table[1]}.{table[2]}")
                     if _TABLE_FILE.fullmatch(path.name) or root is self._staging:
                         with suppress(FileNotFoundError):
                             status = path.stat()
                             size += status.st_blocks * 512
                             modified = max(modified, status.st_mtime_ns)
-        return Usage(size, modified)
+        return Usage(size, modified, min(unsafe, default=""))

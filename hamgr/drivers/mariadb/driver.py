@@ -86,7 +86,9 @@ class MariadbDriver(SelfElectingDriver[MariadbSettings]):
         for service in services:
             query = partial(checks.query_as_user, service.settings)
             try:
-                for hazard in checks.hazards(service.settings, query):
+                for hazard in checks.findings(
+                    service.settings, query, checks.OTHER_ENGINES, *checks.HAZARDS
+                ):
                     yield Diagnosis(service.key, *hazard, is_error=False)
             except (OSError, KeyError) as error:
                 message = f"the tables and settings were not checked: {error}"

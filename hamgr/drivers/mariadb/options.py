@@ -84,6 +84,7 @@ def offline(settings: MariadbSettings) -> list[str]:
         *common(settings),
         *("--skip_networking", "--skip_slave_start", "--event_scheduler=DISABLED"),
         "--init_file=/dev/null",
+        "--default_time_zone=SYSTEM",  # A named zone needs tables that an empty member lacks.
         "--innodb_buffer_pool_load_at_startup=OFF",
         "--innodb_buffer_pool_dump_at_shutdown=OFF",
     ]

@@ -435,6 +435,14 @@ class MariadbServer(Server):
         self._client_settings = dict(zip(_CLIENT_SETTINGS, values, strict=True))
         member = self.state
         details = {"lag_transactions": str(member.queued), TRANSACTIONS: str(member.local_commits)}
+        if member.is_writable and (table := self._usage.unsafe_table):
+            details[WARNING] = (
+                f"the table {table} does not use InnoDB, so the replicas can lack its rows; "
+                "convert the tables that `hamgr doctor` lists, and then run "
+                "`hamgr database reinit` for each replica"
+            )
+        if member.is_unlisted:
+            details[WARNING] = state.UNLISTED
         if member.is_writable and member.votes < len(member.component):
             details[WARNING] = (
                 "a member has no vote yet; if none is joining, run `hamgr database restart`"

@@ -8,6 +8,10 @@ from pymysql.constants import ER
 from hamgr.drivers.mariadb.session import Rows, Session, StatementError
 
 MISSING = (ER.NO_SUCH_TABLE, ER.BAD_DB_ERROR)
+UNLISTED = (
+    "mysql.wsrep_cluster_members lacks this member, probably because a dump has replaced the "
+    "table; run `hamgr database restart`"
+)
 _TABLES = {
     "writer": "id int PRIMARY KEY, term bigint, node text, member text, successor text",
     "heartbeat": "id int PRIMARY KEY, beats bigint",
@@ -57,6 +61,11 @@ class State(NamedTuple):
     component: dict[str, str] = {}
     """See `last_component`."""
     claim: Claim = Claim()
+
+    @property
+    def is_unlisted(self) -> bool:
+        """Whether `component` is wrong. Galera rewrites it at the next change of the members."""
+        return self.is_ready and self.member not in self.component
 
     def is_other(self, member: str) -> bool:
         """Return whether a UUID is that of another member of the component."""

@@ -116,6 +116,8 @@ class WriterRole:
     def _try_to_take(self, seen: State) -> bool:
         if not seen.is_ready:
             raise ServerError("the member is not in a primary component")
+        if seen.is_unlisted:  # The writer would seem to have left, and would ignore the claim.
+            raise ServerError(state.UNLISTED)
         if seen.is_other(seen.claim.member):
             if seen.claim.successor != seen.member:
                 self._update(seen, "successor = %s", seen.member)

@@ -30,18 +30,25 @@ class Standalone(adoption.Adopted, Mariadb):
             self.create_schema(owner)
             self.sql(owner, f"RENAME USER crm TO crm@'{host}'")
         self.sql(owner, "CREATE TABLE crm.old_engine ENGINE MyISAM SELECT 1 AS i")
+        self.sql(owner, "CREATE USER only_local@localhost")
         self.sql(self.nodes[2], "CREATE DATABASE forgotten")
+        owner.run("mariadb-tzinfo-to-sql /usr/share/zoneinfo/UTC UTC | mariadb mysql")
+        for node in self.nodes:  # Only the owner's data defines this zone.
+            node.write("/etc/mysql/conf.d/zone.cnf", "[mariadbd]\ndefault_time_zone = UTC\n")
 
 
 @pytest.fixture(scope="module")
 def cluster():
     with running(Standalone) as cluster:
         locking_out = f"{cluster.configuration()}parameters.skip_name_resolve = true\n"
-        cluster.assert_refused(locking_out, "skip_name_resolve", "mask mariadb.service")
+        cluster.assert_refused(
+            locking_out, "skip_name_resolve", "mask mariadb.service", "crm.old_engine"
+        )
+        cluster.sql(cluster.nodes[1], "ALTER TABLE crm.old_engine ENGINE InnoDB")
         pids, stray = cluster.server_pids()[1], cluster.nodes[2]
         preview = adoption.adopt_behind_balancer(cluster, 3306)
         assert "innodb_flush_log_at_trx_commit" in preview and "crm.old_engine" in preview
-        assert "max_allowed_packet" not in preview
+        assert "only_local" in preview and "max_allowed_packet" not in preview
         wait_for(lambda: "standby" in cluster.member(stray).get("problem", ""), "the remedy")
         stray.run(f"hamgr standby {stray} --yes; rm -r {cluster.data_volume}/*")
         assert cluster.server_pids()[1] == pids, "the server stopped before it could serve again"

@@ -55,3 +55,20 @@ def test_data_is_incomplete_only_from_the_start_of_a_full_transfer_until_it_is_f
     assert directory.is_incomplete() and kept.exists()
     directory.finish()
     assert not directory.is_incomplete()
+
+
+@pytest.mark.parametrize(
+    ("file", "table"),
+    [
+        ("crm/log.MYD", "crm.log"),
+        ("crm/log#P#p0.MAD", "crm.log"),
+        ("crm/log.ibd", ""),
+        ("crm/#sql-alter-1.MAD", ""),
+        ("mysql/db.MAD", ""),
+        ("sys/sys_config.MAD", ""),
+    ],
+)
+def test_scan_finds_a_users_table_that_does_not_use_innodb(tmp_path, file, table):
+    (tmp_path / file).parent.mkdir()
+    (tmp_path / file).touch()
+    assert DataDirectory(tmp_path).usage().unsafe_table == table

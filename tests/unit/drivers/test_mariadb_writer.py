@@ -21,6 +21,8 @@ class Galera:
     def __init__(self, seed):
         self.random, self.now, self.rows = random.Random(seed), 0.0, [Claim(1)]
         self.servers = {name: Server(self, name) for name in "abc"}
+        self.listed = None
+        """The content of the table of members, if a dump has replaced it."""
         self.without_worker, self.busy, self.writers = set(), set(), set()
 
     def monotonic(self):
@@ -56,7 +58,8 @@ class Server:
 
     def read(self):
         claim, names = self._pass_time(), {name: name for name in self.galera.servers}
-        fields = {"is_writable": self.is_writable, "component": names, "votes": len(names)}
+        fields = {"is_writable": self.is_writable, "votes": len(names)}
+        fields["component"] = self.galera.listed or names
         return State(member=self.name, is_ready=True, claim=claim, **fields)
 
     def query(self, statement, *values):
@@ -98,6 +101,15 @@ def test_role_moves_and_two_members_are_never_writable():
 def test_mutant_that_does_not_ask_the_writer_is_detected():
     with patch.object(State, "is_other", return_value=False), pytest.raises(AssertionError):
         run(Galera(0), 100)
+
+
+def test_restored_table_of_members_makes_no_second_writer():
+    galera = Galera(0)
+    galera.rows, galera.listed = [Claim(1, "a")], {"earlier": "a"}
+    galera.servers["a"].is_writable = True
+    assert not run(galera, 20).writers and galera.servers["a"].is_writable
+    with patch.object(State, "is_unlisted", False), pytest.raises(AssertionError):
+        run(galera, 20)
 
 
 @pytest.mark.parametrize(("members", "remaining"), [("abc", "bc"), ("ab", "ab")])
