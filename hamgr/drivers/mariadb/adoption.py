@@ -17,7 +17,7 @@ QUERY_S = 20.0
 _STORAGE = ("innodb_data_file_path", "innodb_page_size", "lower_case_table_names")
 _NOT_COMPARED = re.compile(
     r"datadir|basedir|log_bin|read_only|open_files_limit|ignore_db_dirs|version|"
-    r"aria_log_dir_path|wsrep_data_home_dir"
+    r"aria_log_dir_path|wsrep_data_home_dir|server_uid|table_open_cache"
 )
 _VARIABLES = """
 SELECT LOWER(variable_name), IFNULL(global_value, ''), global_value_origin
