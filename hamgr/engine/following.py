@@ -128,9 +128,11 @@ class PrimaryFollower:
         return [*self._local.promote_elected(service, switchover=True), log]
 
     def _has_switchover_request(self, view: ClusterView) -> bool:
-        wanted = (RequestKind.SWITCHOVER, self._local.spec.name, view.node, RequestState.OPEN)
+        # The holder's release can arrive before the leader's write that names the target.
+        wanted = (RequestKind.SWITCHOVER, self._local.spec.name, RequestState.OPEN)
         return any(
-            (request.kind, request.group, request.node, request.state) == wanted
+            (request.kind, request.group, request.state) == wanted
+            and request.node in ("", view.node)
             for request, _ in view.requests.values()
         )
 

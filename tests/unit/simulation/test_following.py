@@ -5,8 +5,10 @@ from contextlib import ExitStack
 import pytest
 from msgspec.structs import replace
 
-from hamgr.model.records import REQUESTS
-from hamgr.model.types import MILLISECOND, SECOND, RequestState
+from hamgr.model.records import REQUESTS, Request
+from hamgr.model.types import MILLISECOND, SECOND, RequestKind, RequestState
+from hamgr.simulation.operator_client import OperatorClient
+from hamgr.simulation.session import SimulatedSession
 from tests.simulator.following import mutants
 from tests.simulator.following.world import (
     GROUP,
@@ -115,6 +117,37 @@ def test_deliberate_move_switches_over_at_once(kind):
     [(at, node)] = run(world)
     assert node == "n3" if kind == "switchover" else node != "n1"
     assert at < 7 * SECOND
+
+
+def test_switchover_without_a_target_succeeds_if_the_release_arrives_before_the_plan(monkeypatch):
+    configuration = FollowingWorld.configuration
+
+    def without_preparation(world):
+        spec = configuration(world)
+        services = tuple(replace(each, prepare_timeout=0) for each in spec.groups[0].services)
+        return replace(spec, groups=(replace(spec.groups[0], services=services),))
+
+    monkeypatch.setattr(FollowingWorld, "configuration", without_preparation)
+    world = quiet_world()
+
+    def delay(watch, role, duration):
+        deliver, node = getattr(SimulatedSession, watch), world.injector.find(role)
+
+        def delayed(session, *event):
+            world.scheduler.after(duration * (session._node == node), deliver, session, *event)
+
+        monkeypatch.setattr(SimulatedSession, watch, delayed)
+
+    def request():
+        # The successor reads the request before the leader changes it, and that change late.
+        delay("folder_changed", "leader", 50 * MILLISECOND)
+        delay("record_changed", "successor", 300 * MILLISECOND)
+        OperatorClient(world).submit(Request(id="", kind=RequestKind.SWITCHOVER, group=GROUP))
+
+    world.at(4, lambda: world.database.elect(world.injector.find("leader")))
+    world.at(6, request)
+    [(at, node)] = run(world)
+    assert node != world.injector.find("leader") and at < 7 * SECOND
 
 
 def test_switchover_that_the_database_refuses_is_refused_and_the_vip_returns():
