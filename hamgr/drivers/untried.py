@@ -122,7 +122,11 @@ class UntriedChanges:
 
 def _deferred(service: ServiceConfig[Any], config: DriversConfig) -> Iterator[tuple[str, object]]:
     try:
-        yield from registry.resolve(service.driver).deferred_settings(service.settings).items()
+        deferred = registry.resolve(service.driver).deferred_settings(service.settings)
+        for name, value in deferred.items():
+            # Actions read their secrets when they run. A database's worker uses its own at once.
+            has_secrets = service.secrets and value is not None and name != SERVER_START
+            yield name, (value, service.secrets) if has_secrets else value
     except Exception:  # third-party code can raise anything
         log.exception("the driver %s cannot list its deferred settings", service.driver)
     names = sorted({*service.ready_checks} - {*service.monitor_checks})

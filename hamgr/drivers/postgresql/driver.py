@@ -113,9 +113,9 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
 
     @classmethod
     def deferred_settings(cls, settings: PostgresqlSettings) -> dict[str, object]:
-        """Return the parameters that can fail a start, and that the temporary server overrides."""
+        """Return the settings that can fail a start, and that the temporary server does not use."""
         names = ("listen_addresses", "logging_collector")
-        return {SERVER_START: [settings.parameters.get(name) for name in names]}
+        return {SERVER_START: [settings.limits, *map(settings.parameters.get, names)]}
 
     @classmethod
     def describe_change(cls, old: PostgresqlSettings, new: PostgresqlSettings) -> Iterable[str]:

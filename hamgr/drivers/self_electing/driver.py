@@ -41,7 +41,9 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
     @classmethod
     def deferred_settings(cls, settings: Any) -> dict[str, object]:
         """Return the options and files that the server reads only when it starts."""
-        return {SERVER_START: (settings.program, settings.parameters, settings.files)}
+        return {
+            SERVER_START: (settings.program, settings.parameters, settings.files, settings.limits)
+        }
 
     @classmethod
     def stop_time(cls, settings: SettingsT) -> Duration:

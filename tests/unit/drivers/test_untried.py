@@ -56,8 +56,13 @@ class Nodes:
 
 @pytest.mark.parametrize(
     ("text", "old", "name"),
-    [(HOOK, "/old", "start"), (OCF, "/old", "start"), (HOOK, "/check", "ready_checks")],
-    ids=["hook", "ocf", "check"],
+    [
+        (HOOK, "/old", "start"),
+        (OCF, "/old", "start"),
+        (HOOK, "/check", "ready_checks"),
+        (f'{OCF}\nsecrets.passwd = "/secret"', "/secret", "start"),
+    ],
+    ids=["hook", "ocf", "check", "secret"],
 )
 def test_change_is_untried_until_it_succeeds_on_one_node(text, old, name):
     nodes = Nodes(text)
@@ -82,11 +87,14 @@ def test_only_a_return_to_tried_settings_ends_the_report():
 
 
 @pytest.mark.parametrize("driver", ["mariadb", "mysql", "mongodb", "postgresql"])
-def test_server_options_must_be_tried_on_each_node(driver):
+@pytest.mark.parametrize(
+    "key", ['parameters.listen_addresses = "10.0.0.1"', "limits.open_files = 2000"]
+)
+def test_server_options_must_be_tried_on_each_node(driver, key):
     text = f'{BASE}driver = "{driver}"\npromotable = true\n'
     text += 'secrets.password = "/password"\n' * (driver in ("mysql", "mongodb"))
     nodes = Nodes(text)
-    nodes.apply(f'{text}parameters.listen_addresses = "10.0.0.1"')
+    nodes.apply(text + key)
     nodes.first.server_started(KEY)
     nodes.second.begin(START)  # The action may find a running server.
     nodes.second.end(1, ok=True)
