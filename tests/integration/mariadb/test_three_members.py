@@ -132,6 +132,14 @@ def test_replica_with_a_locked_table_does_not_stop_the_writer(cluster: Galera):
             cursor.execute("UNLOCK TABLES")
 
 
+def test_switchover_needs_no_named_target(cluster: Galera):
+    for _ in range(4):
+        cluster.wait_healthy()
+        former = cluster.holder()
+        former.run("hamgr switchover crm --yes")
+        assert cluster.holder() != former
+
+
 def test_switchover_needs_no_free_connection(cluster: Galera):
     former, target = cluster.holder(), cluster.replicas()[0]
     with ExitStack() as stack:
