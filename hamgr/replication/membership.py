@@ -19,7 +19,7 @@ from hamgr.replication import transactions
 from hamgr.replication.data_record import Comparison, DataRecord, RecordKeeper
 from hamgr.replication.model import State
 from hamgr.replication.stall import StallMonitor
-from hamgr.replication.summary import MemberSummary, Summary
+from hamgr.replication.summary import ANY_NODE, MemberSummary, Summary
 
 REPORT_TTL: Duration = 3 * SECOND
 """The time after which a peer that has sent no report counts as unreachable."""
@@ -700,5 +700,5 @@ def summarize(member: Member, details: Mapping[NodeName, dict[str, str]], now: I
         return summary
     outside = [reports[node] for node in member.members if node in reports]
     outside = [report for report in outside if report.is_idle_outside]
-    newest = most_complete(outside) or "NODE"
+    newest = most_complete(outside) or ANY_NODE
     return replace(summary, obstacle=member.choice.problem, newest=newest)

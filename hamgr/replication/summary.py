@@ -9,6 +9,8 @@ from hamgr.model.types import NodeName
 from hamgr.replication import election, history
 from hamgr.replication.model import NO_BALLOT, NO_POSITION, Mode, Policy, Position, Report, State
 
+ANY_NODE = "NODE"
+"""The value of `Summary.newest` if no member has all the data of the others."""
 ERROR = "error"
 """The detail that holds an error of the driver's background work."""
 WARNING = "warning"

@@ -9,7 +9,7 @@ from hamgr.control import AgentStatus
 from hamgr.model.types import GroupName
 from hamgr.replication.backups import BACKUP_ERROR, RECOVERABLE_UNTIL
 from hamgr.replication.model import State
-from hamgr.replication.summary import LAST_FLUSH, PENDING_RESTART, WRITE_ERROR, Summary
+from hamgr.replication.summary import ANY_NODE, LAST_FLUSH, PENDING_RESTART, WRITE_ERROR, Summary
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import (
     GroupRow,
@@ -47,6 +47,11 @@ def no_candidate_message(group: GroupName, service: str, summary: Summary) -> st
     command = f"`hamgr database accept-loss {group}/{service} {summary.newest}`"
     if not summary.has_positions:
         return f"{cause}. Make such a node eligible, or give up that data with {command}"
+    if summary.newest == ANY_NODE:
+        return (
+            f"{cause}. Verify that any missing nodes are down, choose the member whose data to "
+            f"keep, and run {command}"
+        )
     if summary.all_compared:
         return (
             f"{cause}. All nodes answer, and {summary.newest} has the newest data. To continue "
