@@ -8,11 +8,13 @@ from typing import ClassVar
 
 from tests.integration.install.nodes import Node
 from tests.soak.database import Database, example
+from tests.support import certificates
 from tests.support.databases import mongodb, mysql
 from tests.support.databases.product import DATABASE, PASSWORD, SYSTEM_USER, Product
 
 _VOLUME = "/srv/database"
 DATA = f"{_VOLUME}/data"
+TLS = "/etc/database-tls"
 _BULK_ROWS, _ROW_BYTES = 1000, 20_000
 _INITIAL_SYNC_ATTEMPT = '"id":21164,'
 
@@ -36,6 +38,26 @@ class SelfElecting(Database):
             f"{example(self.driver, self.product.parameters)}"
             f'program = "{self.product.program}"\nuser = "{SYSTEM_USER}"\n'
             f'data_directory = "{DATA}"\n{self.options.keys}'
+        )
+
+    def issue_certificates(self) -> str:
+        """Give each node the files of `tls_keys`, and return the client's copy of the authority."""
+        folder = self.site.directory / "certificates"
+        folder.mkdir()
+        certificates.make_ca(folder, "ca")
+        for node in self.nodes:
+            certificates.sign(folder, node.name, [node.address], by="ca")
+            names = ("ca.pem", f"{node}.pem", f"{node}.key")
+            ca, pem, key = ((folder / name).read_text() for name in names)
+            files = {"ca.pem": ca, "server.pem": pem, "server.key": key, "server.both": pem + key}
+            for name, text in files.items():
+                node.write(f"{TLS}/{name}", text)
+        return str(folder / "ca.pem")
+
+    def tls_keys(self) -> str:
+        """Return the lines of the service's table that name the certificates."""
+        return "".join(
+            f'tls.{key} = "{file}"\n' for key, file in self.product.tls_table(TLS).items()
         )
 
     def create_schema(self, primary: Node) -> None:

@@ -6,18 +6,18 @@ import shutil
 import pytest
 
 from hamgr.drivers.mongodb.server import NODE_TAG, is_local
-from tests.integration.postgresql.cluster import GROUP
-from tests.support.databases.cluster import ROOT, Cluster
-from tests.support.databases.three_members import ThreeMembers, replicating_cluster, wait_following
+from tests.integration.install.nodes import Node, wait_for
+from tests.integration.mongodb.vendor import StandaloneMongodb
+from tests.support.databases.three_members import ThreeMembers, adopted
 
 
-def run(cluster: Cluster, node: str, database: str, *command, **fields):
-    with cluster.on(node), cluster.database.connect("127.0.0.1", cluster.database.port) as client:
-        return client[database].command(*command, **fields)
+def run(cluster: StandaloneMongodb, node: Node, *command):
+    with cluster.client(node) as client:
+        return client.admin.command(*command)
 
 
-def configuration(cluster: Cluster):
-    return run(cluster, cluster.primary(), "admin", "replSetGetConfig")["config"]
+def configuration(cluster: StandaloneMongodb):
+    return run(cluster, cluster.holder(), "replSetGetConfig")["config"]
 
 
 @pytest.mark.parametrize(
@@ -36,83 +36,69 @@ def test_member_is_recognized_by_any_name_or_address(host, expected):
 
 @pytest.fixture(scope="module")
 def cluster():
-    yield from replicating_cluster("mongodb", tls=True)
+    yield from adopted(StandaloneMongodb)
 
 
 class TestThreeMembers(ThreeMembers):
-    def test_rollback_is_reported_until_its_files_are_removed(self, cluster: Cluster):
+    def test_rollback_is_reported_until_its_files_are_removed(self, cluster: StandaloneMongodb):
         def has_rollback():
             return "rollback_files" in cluster.member(former)["details"]
 
-        with cluster.checked():
-            former, port = cluster.primary(), cluster.database.port
-            shutil.rmtree(cluster.path(former) / "rollback", ignore_errors=True)
-            with cluster.on(former):
-                client = cluster.database.connect("127.0.0.1", port, w=1)
-                client.admin.command("ping")  # The primary steps down 2 s after its isolation.
-            cluster.lab.isolate(former)
-            with cluster.on(former), client:
-                client.crm.ledger.insert_one({"_id": "unreplicated"})
-            cluster.wait(lambda: cluster.member(former).get("state") != "primary", "the step-down")
-            wait_following(cluster, other_than=former)
-            cluster.heal()
-            cluster.wait(has_rollback, "the rollback")
-            files = (cluster.path(former) / "rollback").glob("*/*.bson")
-            assert any(b"unreplicated" in file.read_bytes() for file in files)
-            shutil.rmtree(cluster.path(former) / "rollback")
-            cluster.wait(lambda: not has_rollback(), "the report to end")
+        former = cluster.primary()
+        rollback = former.file(cluster.data_volume) / "rollback"
+        shutil.rmtree(rollback, ignore_errors=True)
+        with cluster.client(former, w=1) as client:
+            client.admin.command("ping")  # The primary steps down 2 s after its isolation.
+            cluster.site.partition(former.name)
+            client.crm.ledger.insert_one({"_id": "unreplicated"})
+        cluster.primary(other_than=former)
+        cluster.site.partition()
+        wait_for(has_rollback, "the rollback")
+        cluster.wait_replicating()
+        assert any(b"unreplicated" in file.read_bytes() for file in rollback.glob("*/*.bson"))
+        shutil.rmtree(rollback)
+        wait_for(lambda: not has_rollback(), "the report to end")
 
     def test_member_with_a_wrong_password_reports_it_and_rejoins_once_it_is_corrected(
-        self, cluster: Cluster
+        self, cluster: StandaloneMongodb
     ):
-        with cluster.checked():
-            replica = cluster.replicas()[0]
-            file = cluster.path(replica, f"{ROOT}/password")
-            correct = file.read_text()
-            cluster.lab.crash(replica)
-            file.write_text("wrong")
-            try:
-                cluster.boot(replica)
-                cluster.wait(
-                    lambda: "`password`" in cluster.member(replica)["details"].get("error", ""),
-                    "the report",
-                )
-                cluster.wait(lambda: cluster.member(replica)["state"] == "waiting", "the refusal")
-            finally:
-                file.write_text(correct)
+        replica, file = cluster.replicas()[0], "/etc/hamgr/mongodb.password"
+        correct = replica.read(file)
+        replica.power_off()
+        replica.write(file, "wrong", 0o600)
+        try:
+            replica.power_on()
+            wait_for(lambda: "`password`" in str(cluster.member(replica)), "the report")
+            wait_for(lambda: cluster.member(replica)["state"] == "waiting", "the refusal")
+        finally:
+            replica.write(file, correct, 0o600)
 
-    def test_node_that_leaves_the_group_is_removed_and_can_return(self, cluster: Cluster):
-        with cluster.checked():
-            leaving = cluster.replicas()[0]
-            before, after = (
-                f"nodes = {json.dumps(nodes)}\nvips"
-                for nodes in (cluster.nodes, [n for n in cluster.nodes if n != leaving])
-            )
-            cluster.apply(before, after)
-            cluster.wait(lambda: len(configuration(cluster)["members"]) == 2, "the removal")
-            cluster.wait_writing(cluster.writers[0])
-            cluster.apply(after, before)
-        assert len(configuration(cluster)["members"]) == 3
+    def test_node_that_leaves_the_group_is_removed_and_can_return(self, cluster: StandaloneMongodb):
+        before, after = (
+            f"[group.crm]\nnodes = {json.dumps([node.name for node in nodes])}"
+            for nodes in (cluster.nodes, cluster.others(cluster.replicas()[0]))
+        )
+        cluster.change(before, after)
+        wait_for(lambda: len(configuration(cluster)["members"]) == 2, "the removal")
+        cluster.wait_written()
+        cluster.change(after, before)
+        wait_for(lambda: len(configuration(cluster)["members"]) == 3, "the return")
 
     def test_switchover_to_a_member_with_priority_0_leaves_the_primary_alone(
-        self, cluster: Cluster
+        self, cluster: StandaloneMongodb
     ):
         def set_priority(priority):
             changed = configuration(cluster)
             for member in changed["members"]:
-                if member["tags"][NODE_TAG] == target:
+                if member["tags"][NODE_TAG] == target.name:
                     member["priority"] = priority
             changed["version"] += 1
-            run(cluster, primary, "admin", "replSetReconfig", changed)
+            run(cluster, primary, "replSetReconfig", changed)
 
-        with cluster.checked():
-            primary, target = cluster.primary(), cluster.replicas()[0]
-            term = cluster.member(primary)["timeline"]
-            set_priority(0)
-            cluster.wait(
-                lambda: run(cluster, target, "admin", "hello").get("passive"), "the change"
-            )
-            result = cluster.lab.hamgr(target, "switchover", GROUP, "--to", target, "--yes")
-            assert result.returncode != 0
-            assert (wait_following(cluster), cluster.member(primary)["timeline"]) == (primary, term)
-            set_priority(1)
+        primary, target = cluster.primary(), cluster.replicas()[0]
+        term = cluster.member(primary)["timeline"]
+        set_priority(0)
+        wait_for(lambda: run(cluster, target, "hello").get("passive"), "the change")
+        assert target.attempt(f"hamgr switchover crm --to {target} --yes").returncode
+        assert (cluster.primary(), cluster.member(primary)["timeline"]) == (primary, term)
+        set_priority(1)

@@ -1,78 +1,82 @@
 """Tests the sample "etc/examples/mysql.toml" on three nodes."""
 
+import signal
 import socket
 import ssl
 from contextlib import suppress
 
 import pytest
 
-from hamgr.lab.spec import address
-from tests.integration.postgresql.cluster import GROUP
+from tests.integration.install.nodes import wait_for
+from tests.integration.mysql.vendor import StandaloneMysql
 from tests.integration.security.impostor import obtains_login
-from tests.support.databases.cluster import Cluster
-from tests.support.databases.mysql import as_root
-from tests.support.databases.three_members import ThreeMembers, replicating_cluster, wait_following
+from tests.support.databases.adoption import succeeds
+from tests.support.databases.three_members import ThreeMembers, adopted
 
 
 @pytest.fixture(scope="module")
 def cluster():
-    yield from replicating_cluster("mysql")
+    yield from adopted(StandaloneMysql)
 
 
 class TestThreeMembers(ThreeMembers):
-    def test_members_do_not_log_in_to_an_impostor(self, cluster: Cluster):
+    def test_members_do_not_log_in_to_an_impostor(self, cluster: StandaloneMysql):
         def listen():
+            victim.signal(victim.processes(cluster.server_pattern), signal.SIGKILL)
             with cluster.on(victim), suppress(OSError):
-                return socket.create_server((address(victim, 1), cluster.database.port))
+                return socket.create_server((victim.address, cluster.product.port))
+
+        def is_refused_by_tls():
+            # The balancer and hamgr's probes also connect, and close without a word.
+            with listener.accept()[0] as peer, suppress(ConnectionError):
+                try:
+                    assert not obtains_login(peer, context)
+                except ssl.SSLError as error:
+                    return "ALERT" in str(error)
 
         victim, context = cluster.replicas()[0], ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(
-            *(cluster.path(victim) / f"server-{n}.pem" for n in ("cert", "key"))
-        )
-        with cluster.checked():
-            cluster.kill_server(victim)
-            with cluster.wait(listen, "the port") as listener:
-                listener.settimeout(60)
-                with listener.accept()[0] as peer, pytest.raises(ssl.SSLError, match="ALERT"):
-                    obtains_login(peer, context)
+        data = victim.file(cluster.data_volume)
+        context.load_cert_chain(data / "server-cert.pem", data / "server-key.pem")
+        with wait_for(listen, "the port") as listener:
+            listener.settimeout(60)
+            wait_for(is_refused_by_tls, "a member's connection")
+            for _ in range(5):
                 with listener.accept()[0] as peer, suppress(ConnectionError):
                     assert not obtains_login(peer, None)
 
-    def test_member_with_a_damaged_relay_log_rejoins(self, cluster: Cluster):
-        with cluster.checked():
-            replica = cluster.replicas()[0]
-            cluster.lab.crash(replica)
-            newest = max(cluster.path(replica).glob("relay-bin-group_replication_applier.0*"))
-            newest.write_bytes(bytes(newest.stat().st_size))
+    def test_member_with_a_damaged_relay_log_rejoins(self, cluster: StandaloneMysql):
+        replica = cluster.replicas()[0]
+        replica.flush()
+        replica.power_off()
+        newest = max(replica.file(cluster.data_volume).glob("*-group_replication_applier.0*"))
+        newest.write_bytes(bytes(newest.stat().st_size))
 
     def test_member_that_returns_after_an_accepted_loss_reports_its_transactions(
-        self, cluster: Cluster
+        self, cluster: StandaloneMysql
     ):
-        with cluster.checked():
-            writer, former, others = cluster.writers[0], cluster.primary(), cluster.replicas()
-            # The writer's rows must survive, so it must not write while the group has one member.
+        former, others = cluster.primary(), cluster.replicas()
+        # The clients' rows must survive, so they must not write while the group has one member.
+        for writer in cluster.writers():
             writer.pause()
-            as_root(cluster.path(former), "CREATE DATABASE barrier")
-            for node in others:
-                cluster.wait(
-                    lambda n=node: as_root(cluster.path(n), "SHOW DATABASES LIKE 'barrier'"),
-                    "the replica to catch up",
-                )
-            cluster.hamgr(former, "maintenance", "on", "--yes")
-            for node in others:
-                as_root(cluster.path(node), "STOP GROUP_REPLICATION")
-            as_root(cluster.path(former), "CREATE DATABASE lost")
-            cluster.lab.crash(former)
-            cluster.hamgr(others[0], "maintenance", "off", "--holder-is-down", "--yes")
+        cluster.sql(former, "CREATE DATABASE barrier")
+        wait_for(
+            lambda: all(cluster.sql(node, "SHOW DATABASES LIKE 'barrier'") for node in others),
+            "the replicas to catch up",
+        )
+        former.run("hamgr maintenance on --group crm --yes")
+        for node in others:
+            cluster.sql(node, "STOP GROUP_REPLICATION")
+        cluster.sql(former, "CREATE DATABASE lost")
+        former.power_off()
+        succeeds(others[0], "hamgr maintenance off --group crm --holder-is-down --yes")
 
-            newest = cluster.wait(lambda: cluster.summary(others[0])["newest"], "the obstacle")
-            cluster.wait(lambda: cluster.summary(newest)["obstacle"], "the obstacle")
-            cluster.hamgr(newest, "database", "accept-loss", GROUP, newest, "--yes")
+        newest = cluster.site[wait_for(lambda: cluster.summary(others[0])["newest"], "the refusal")]
+        wait_for(lambda: cluster.summary(newest)["obstacle"], "the refusal")
+        newest.run(f"hamgr database accept-loss crm {newest} --yes")
+        for writer in cluster.writers():
             writer.resume()
-            wait_following(cluster, other_than=former)
-            cluster.boot(former)
-            cluster.wait(
-                lambda: "reinit" in cluster.member(former).get("problem", ""), "the report"
-            )
-            assert as_root(cluster.path(former), "SHOW DATABASES LIKE 'lost'")
-            cluster.hamgr(newest, "database", "reinit", GROUP, former, "--yes")
+        cluster.primary(other_than=former)
+        former.power_on()
+        wait_for(lambda: "reinit" in cluster.member(former).get("problem", ""), "the report")
+        assert cluster.sql(former, "SHOW DATABASES LIKE 'lost'")
+        newest.run(f"hamgr database reinit crm {former} --yes")

@@ -39,3 +39,5 @@ def test_database_of_another_node_is_adopted_after_a_switchover() -> None:
         cluster.wait_replicating()
         cluster.wait_writing(cluster.write())
         assert cluster.hamgr("n1", "status", "--wait", "60").startswith("healthy")
+        with cluster.checked():
+            cluster.lab.crash(*cluster.nodes)

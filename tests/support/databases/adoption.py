@@ -11,9 +11,9 @@ from typing import ClassVar
 
 import pytest
 
-from tests.integration.install.cluster import NODES, install_package, problem_codes
+from tests.integration.install.cluster import NODES, VIP, install_package, problem_codes, status
 from tests.integration.install.nodes import Node, wait_for
-from tests.integration.postgresql.writer import Writer
+from tests.integration.postgresql.writer import Commit, Writer
 from tests.support.databases.shared_cluster import SharedCluster
 
 FILE = "/etc/hamgr/hamgr.toml"
@@ -41,6 +41,10 @@ class Adopted(SharedCluster):
     def set_up_by_hand(self) -> None:
         """Start the database, with the writers' account and table."""
 
+    def client_addresses(self) -> list[str]:
+        """Return the addresses that the original client knows."""
+        return [node.address for node in self.nodes]
+
     def install(self) -> None:
         self.keep_journals()
         self.site.each(install_package)
@@ -48,8 +52,8 @@ class Adopted(SharedCluster):
         self.create(NODES + _OTHER_GROUP)
         self.set_up_by_hand()
         self.site.each(Node.flush)
-        self.original = [self.write(node.address, 2) for node in self.nodes]
-        """Together they are a client that knows all nodes, and is older than the adoption."""
+        self.original = [self.write(address, 2) for address in self.client_addresses()]
+        """Together they are a client that is older than the adoption."""
         self.clients = [self.original]
         self.wait_written()
         self.wait_online()
@@ -90,9 +94,29 @@ class Adopted(SharedCluster):
 
         wait_for(lambda: all(map(has_written, self.clients)), "a commit of each client")
 
+    def writers(self) -> list[Writer]:
+        return [writer for client in self.clients for writer in client]
+
+    def commits(self) -> list[Commit]:
+        return [commit for writer in self.writers() for commit in writer.commits()]
+
+    def erase_data(self, node: Node) -> None:
+        """Empty the data volume of a node that is off."""
+        data = node.file(self.data_volume)
+        subprocess.run(["find", data, "-mindepth", "1", "-delete"], check=True)
+
+    def assert_waits_for_operator(self, nodes: list[Node]) -> None:
+        wait_for(lambda: all(self.summary(node).get("obstacle") for node in nodes), "the refusal")
+        wait_for(lambda: "accept-loss" in str(status(nodes[0])["problems"]), "the remedy")
+        deadline = time.monotonic() + 6  # Longer than an election or a proposal to bootstrap.
+        while time.monotonic() < deadline:
+            assert "primary" not in [self.member(node).get("state") for node in nodes]
+            assert not any(node.has_address(VIP) for node in nodes)
+            time.sleep(0.5)
+
     def assert_nothing_lost(self, primary: Node | None = None) -> None:
         self.wait_written()
-        commits = [c for client in self.clients for writer in client for c in writer.commits()]
+        commits = self.commits()
         assert not self.missing(primary or self.holder(), commits)
 
     def assert_recovered(self) -> None:
@@ -147,9 +171,7 @@ class AdoptedMembers:
     def test_emptied_primary_is_replaced_and_cloned(self, cluster: Adopted) -> None:
         former = cluster.holder()
         former.power_off()
-        subprocess.run(
-            ["find", former.file(cluster.data_volume), "-mindepth", "1", "-delete"], check=True
-        )
+        cluster.erase_data(former)
         former.power_on()
         cluster.assert_nothing_lost()
 
@@ -165,7 +187,7 @@ class AdoptedMembers:
         for node in restored:
             node.restore_snapshot(cluster.data_volume)
             node.power_on()
-        wait_for(lambda: all(cluster.summary(n).get("obstacle") for n in restored), "the refusal")
+        cluster.assert_waits_for_operator(restored)
         assert not any(each.has_written_since(since) for each in (*cluster.original, writer))
 
     def test_original_client_works_after_a_power_cut_of_all_nodes(self, cluster: Adopted) -> None:

@@ -2,7 +2,6 @@
 
 import itertools
 import json
-import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -16,7 +15,6 @@ from hamgr.model.types import MILLISECOND
 from tests.integration.lab.harness import running_lab
 from tests.integration.postgresql import cluster as postgresql
 from tests.integration.postgresql.writer import Commit, Writer
-from tests.support import certificates
 from tests.support.databases.product import PASSWORD, SYSTEM_USER, Product, product
 
 ROOT = "/var/opt"
@@ -24,16 +22,12 @@ ROOT = "/var/opt"
 DATA = f"{ROOT}/data"
 
 
-def example(database: Product, *, tls: bool = False, multi_primary: bool = False) -> str:
+def example(database: Product) -> str:
     """Return the group of the shipped example, with the lab's addresses and paths."""
     text = (Path(__file__).parents[3] / f"etc/examples/{database.driver}.toml").read_text()
     text = text[text.index("\n[group.") :].replace("10.0.0.", "10.77.1.")
     text = text.replace(f"/etc/hamgr/{database.driver}.password", f"{ROOT}/password")
-    if multi_primary:
-        text = text.replace(f'vips = ["{VIP}/24"]', 'mode = "clone"')
-        text = text.replace("promotable = true", "multi_primary = true")
     text += f'program = "{database.program}"\nuser = "{SYSTEM_USER}"\ndata_directory = "{DATA}"\n'
-    text += _table("tls", database.tls_table(ROOT)) if tls else ""
     return text + _table("parameters", database.parameters)
 
 
@@ -104,36 +98,16 @@ class Cluster(postgresql.Cluster):
                     return pid
         raise ProcessLookupError(f"{text} does not run on {node}")
 
-    def vip_nodes(self) -> list[str]:
-        """Return the nodes that have the VIP."""
-        on = (node for node in self.nodes if node not in self.lab.faults.off)
-        return [n for n in on if f" {VIP}/" in self.lab.output(n, ["ip", "-o", "address"])]
-
-    def fill_disk(self, node: str) -> Path:
-        disk = self.path(node, ROOT)
-        assert disk.is_mount()
-        with suppress(OSError), open(disk / "ballast", "wb", buffering=0) as ballast:
-            while ballast.write(bytes(1 << 20)):
-                pass
-        return disk / "ballast"
-
 
 @contextmanager
-def running_cluster(
-    driver: str,
-    *,
-    tls: bool = False,
-    multi_primary: bool = False,
-    disk_mb: int = 1500,
-    interval_ms: int = 300,
-) -> Iterator[Cluster]:
+def running_cluster(driver: str, *, interval_ms: int) -> Iterator[Cluster]:
     """Yield a cluster that has a primary and the writers' table. Replicas may still be joining."""
     database = product(driver)
     with ExitStack() as stack:
         lab = stack.enter_context(
             running_lab(
                 driver,
-                custom_groups=example(database, tls=tls, multi_primary=multi_primary),
+                custom_groups=example(database),
                 private_paths=(ROOT,),
                 agents=False,
                 systemd=True,
@@ -141,28 +115,12 @@ def running_cluster(
             )
         )
         cluster = Cluster(lab, database, stack)
-        cluster.mount_disks(ROOT, f"size={disk_mb}m,mode=755")
+        cluster.mount_disks(ROOT, "size=1500m,mode=755")
         for node in cluster.nodes:
             database.prepare(cluster.path(node))
             cluster.path(node, f"{ROOT}/password").touch(0o600)
             cluster.path(node, f"{ROOT}/password").write_text(f"{PASSWORD}\n")
-        if tls:
-            _install_certificates(cluster)
         stack.callback(postgresql.save_logs, cluster)
         cluster.start()
         cluster.create_schema()
         yield cluster
-
-
-def _install_certificates(cluster: Cluster) -> None:
-    folder = cluster.lab.directory / "database-certificates"
-    folder.mkdir()
-    certificates.make_ca(folder, "ca")
-    cluster.database.ca_file = str(folder / "ca.pem")
-    for node in cluster.nodes:
-        certificates.sign(folder, node, [address(node, 1)], by="ca")
-        ca, pem, key = ((folder / n).read_text() for n in ("ca.pem", f"{node}.pem", f"{node}.key"))
-        files = {"ca.pem": ca, "server.pem": pem, "server.key": key, "server.both": pem + key}
-        for name, text in files.items():
-            cluster.path(node, f"{ROOT}/{name}").write_text(text)
-            shutil.chown(cluster.path(node, f"{ROOT}/{name}"), SYSTEM_USER)

@@ -83,7 +83,7 @@ class Mongodb(Product):
                 )
                 if reply["n"] != 1 or "writeConcernError" in reply:
                     raise PyMongoError(str(reply))
-                return int(reply["opTime"]["t"])
+                return int(reply.get("opTime", {}).get("t", 0))  # A standalone server has no term.
 
             while not client.admin.command("hello")["isWritablePrimary"]:
                 time.sleep(0.05)
