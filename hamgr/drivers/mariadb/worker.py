@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, cast
 
@@ -118,13 +117,4 @@ class GaleraRuntime(Runtime):
                 f"the arbitrator on {node} is not in the cluster, so the failure of a member can "
                 f"stop the database: {cause or 'check that node'}"
             )
-        for peer in self._member.peers(time.monotonic_ns()).values():
-            other = peer.server.client_settings if peer.is_valid_primary else {}
-            if names := [
-                n for n, value in own.client_settings.items() if other.get(n, value) != value
-            ]:
-                details[WARNING] = (
-                    f"the writer has another {', '.join(names)}, so clients could fail after a "
-                    "failover; make the option files equal, and run `hamgr database restart`"
-                )
         return details

@@ -104,6 +104,14 @@ SELECT COUNT(*) FROM information_schema.plugins
 WHERE plugin_name = 'clone' AND plugin_status = 'ACTIVE'
 """
 _NO_CLONE = "it lacks the clone plugin; run INSTALL PLUGIN clone SONAME 'mysql_clone.so' there"
+_CLIENT_VARIABLES = (
+    *("character_set_server", "max_allowed_packet", "require_secure_transport"),
+    *("skip_name_resolve", "sql_mode", "time_zone"),
+)
+_CLIENT_SETTINGS = """
+SELECT 'mysql_native_password', COUNT(*) FROM information_schema.plugins
+WHERE plugin_name = 'mysql_native_password' AND plugin_status = 'ACTIVE'
+""" + " ".join(f"UNION ALL SELECT '{name}', CRC32(@@global.{name})" for name in _CLIENT_VARIABLES)
 _QUEUE = """
 SELECT count_transactions_remote_in_applier_queue, count_transactions_local_proposed
 FROM performance_schema.replication_group_member_stats WHERE member_id = @@server_uuid
@@ -197,6 +205,7 @@ class MysqlServer(OnlineJoinServer):
     _observer: Session | None = None
     _log_directories: tuple[Path, ...] = ()
     _donor_problem = ""
+    _client_settings: tuple[Any, ...] = ()
     _executed = ""
     """`gtid_executed` at the last observation."""
 
@@ -267,6 +276,7 @@ class MysqlServer(OnlineJoinServer):
             credential=self._tls(session).credential(),
             transport=session.value(_STACK),
             donor_problem=self._donor_problem,
+            client_settings={name: int(value) for name, value in self._client_settings},
         )
 
     def compare(self, seen: Observation, record: DataRecord) -> Comparison:
@@ -499,8 +509,9 @@ class MysqlServer(OnlineJoinServer):
             self._donor_problem = "" if session.value(_HAS_CLONE) else _NO_CLONE
 
     def measure(self) -> dict[str, str]:
-        """Return the lag, the number of transactions, and the server's problems."""
+        """Return the lag, the number of transactions, and problems. Also read the settings."""
         with self._session(QUERY_S) as session:
+            self._client_settings = tuple(session.query(_CLIENT_SETTINGS))
             is_open = session.value(_STACK) == _XCOM
             problems = (self._tls(session).problem(), _OPEN_PORT if is_open else "")
             details = {ERROR: "; ".join(filter(None, problems))} if any(problems) else {}

@@ -41,7 +41,7 @@ from hamgr.replication.membership import (
     display_state,
     summarize,
 )
-from hamgr.replication.summary import ERROR, OPERATION
+from hamgr.replication.summary import ERROR, OPERATION, WARNING
 
 log = logging.getLogger(__name__)
 
@@ -414,6 +414,14 @@ class Runtime(BaseRuntime[Report, Server]):
             details[ERROR] = error
         if self._save_error:
             details.setdefault(ERROR, self._save_error)
+        own = self._member.report.server.client_settings
+        for peer in self._member.peers(time.monotonic_ns()).values():
+            other = peer.server.client_settings if peer.is_valid_primary else {}
+            if names := [name for name, value in own.items() if other.get(name, value) != value]:
+                details[WARNING] = (
+                    f"the primary has another {', '.join(names)}, so clients could fail after a "
+                    "failover; make the option files equal, and run `hamgr database restart`"
+                )
         if self._member.operation:
             details[OPERATION] = "restart" if self._member.operation is Action.STOP else "reinit"
         return details

@@ -44,6 +44,14 @@ class TestThreeMembers(ThreeMembers):
                 with listener.accept()[0] as peer, suppress(ConnectionError):
                     assert not obtains_login(peer, None)
 
+    def test_setting_that_a_failover_would_change_is_reported(self, cluster: StandaloneMysql):
+        replica = cluster.replicas()[0]
+        cluster.sql(replica, "SET GLOBAL sql_mode = 'ANSI'")
+        try:
+            wait_for(lambda: "sql_mode" in replica.attempt("hamgr status").stdout, "the report")
+        finally:
+            cluster.sql(replica, "SET GLOBAL sql_mode = DEFAULT")
+
     def test_member_with_a_damaged_relay_log_rejoins(self, cluster: StandaloneMysql):
         replica = cluster.replicas()[0]
         replica.flush()
