@@ -35,6 +35,10 @@ _MAY_REPLICATE = f"""
 SELECT 1 FROM mysql.user JOIN mysql.global_grants USING (user, host)
 WHERE user = '{DATABASE_USER}' AND host = '%' AND repl_slave_priv = 'Y' AND priv = 'BACKUP_ADMIN'
 """
+_LOCAL_ACCOUNTS = """
+SELECT user FROM mysql.user WHERE account_locked = 'N' AND user NOT IN ('root', 'debian-sys-maint')
+GROUP BY user HAVING MIN(host IN ('localhost', '127.0.0.1', '::1')) LIMIT 5
+"""
 _IN_GROUP = """
 SELECT 1 FROM performance_schema.replication_group_members WHERE member_state = 'ONLINE'
 """
@@ -62,6 +66,11 @@ def survey(settings: MysqlSettings, config: Configure, query: Query) -> Survey:
     obstacles = [*_obstacles(query, persisted), *_port_obstacles(settings, running, is_member)]
     obstacles += variables.version_obstacles(running["version"], settings.program, text)
     notes = [RESTART_NOTE, "hamgr creates the table hamgr.heartbeat, and updates it every second"]
+    if users := ", ".join(user for (user,) in query(_LOCAL_ACCOUNTS)):
+        notes.append(
+            f"some accounts exist only for localhost, and cannot connect through the VIP: {users}; "
+            "if an application uses one, create it for the application's addresses too"
+        )
     if GroupTls(Path(settings.data_directory), config, query).has_own_certificate():
         consequence = "clients that verify the server would refuse it"
         essential["ssl_cert"] = Essential("tls", consequence, "name the files in the table tls")

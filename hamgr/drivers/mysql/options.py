@@ -13,6 +13,8 @@ from hamgr.options.values import Scalar
 
 MARKER = "--group_replication_start_on_boot=OFF"
 """The argument by which a server that hamgr has started is recognized."""
+WITHOUT_TIME_ZONE = "--loose-default-time-zone=SYSTEM"
+"""Lets an empty member start, although a named zone needs rows that only its clone brings."""
 _LOG_NAMES = {"log_bin": "binlog", "relay_log": "relay-bin"}
 
 
@@ -33,7 +35,14 @@ def initialization(settings: MysqlSettings) -> list[str]:
     in_file = variables.parse_defaults(_print_defaults(settings))
     chosen = {name: in_file[name] for name in STORAGE if name in in_file} | settings.parameters
     loose = {f"loose_{name.removeprefix('loose_')}": value for name, value in chosen.items()}
-    return ["--no-defaults", *keys.arguments(loose)]
+    return ["--no-defaults", *keys.arguments(loose), WITHOUT_TIME_ZONE]
+
+
+def has_named_time_zone(settings: MysqlSettings) -> bool:
+    """Return whether the server needs its time zone tables to start."""
+    text = " ".join((_print_defaults(settings), *keys.arguments(settings.parameters)))
+    zone = variables.parse_defaults(text).get("default_time_zone", "SYSTEM")
+    return zone[:1].isalpha() and zone.upper() != "SYSTEM"
 
 
 def arguments(settings: MysqlSettings, config: Configure) -> list[str]:

@@ -31,7 +31,7 @@ from hamgr.files import sync_directory, sync_tree
 from hamgr.model.types import NodeName
 from hamgr.replication import transactions
 from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
-from hamgr.replication.membership import Observation, Phase, Report
+from hamgr.replication.membership import Action, Observation, Phase, Report, Step
 from hamgr.replication.summary import CONNECTIONS_EXHAUSTED, ERROR, TRANSACTIONS, WARNING
 
 JOIN_S = 180.0
@@ -41,6 +41,8 @@ LEAVE_S = 15.0
 ER_CLONE_RESTART = 3707
 """The clone is complete, and the server exits because nothing supervises it."""
 CR_SERVER_LOST = 2013
+_UNUSED = ".hamgr-unused"
+"""Marks data that hamgr has created, until the member first joins or bootstraps a group."""
 _UNSAFE_IF_PERSISTED = {
     "group_replication_bootstrap_group": "ON",
     "super_read_only": "OFF",
@@ -300,7 +302,19 @@ class MysqlServer(OnlineJoinServer):
         self._check_persisted()
         # The process that the lock file names may exist again after a reboot.
         (self.data / f"{self.settings.socket_path}.lock").unlink(missing_ok=True)
-        return options.arguments(self.settings, self.config)
+        arguments = options.arguments(self.settings, self.config)
+        if (self.data / _UNUSED).exists() and options.has_named_time_zone(self.settings):
+            arguments.append(options.WITHOUT_TIME_ZONE)
+        return arguments
+
+    async def enter(self, step: Step) -> None:
+        """Perform the step, or stop a server that needs its configured time zone first."""
+        if step.action is not Action.CLONE:
+            await run_blocking(lambda: (self.data / _UNUSED).unlink(missing_ok=True))
+            if await run_blocking(lambda: self.has_argument(options.WITHOUT_TIME_ZONE)):
+                await self.stop()
+                return
+        await super().enter(step)
 
     async def survey(self) -> Survey:
         """Compare the running server with the one that `start` would run."""
@@ -370,6 +384,7 @@ class MysqlServer(OnlineJoinServer):
                 )
             finally:
                 await run_blocking(script.unlink)
+            await run_blocking((new / _UNUSED).touch)
             # The server does not sync all of its files, such as the keys that it generates.
             await run_blocking(lambda: sync_tree(new))
             await run_blocking(lambda: new.rename(complete))

@@ -50,6 +50,31 @@ def test_vendors_option_file_gets_its_runtime_directory_and_hides_no_error(machi
     assert socket.parent.owner() == SYSTEM_USER
 
 
+@pytest.mark.timeout(900)
+def test_empty_member_starts_without_its_named_time_zone_but_works_only_with_it(machine: Machine):
+    async def scenario():
+        async with machine.running():
+            await machine.act("start")
+            await machine.wait(lambda: machine.statuses and machine.statuses[-1].summary.obstacle)
+            machine.paused = True
+            await machine.act("monitor")
+            as_root(
+                machine.data,
+                "SET GLOBAL super_read_only = OFF",
+                "INSERT INTO mysql.time_zone VALUES (1, 'N')",
+                "INSERT INTO mysql.time_zone_name VALUES ('Asia/Dubai', 1)",
+                "INSERT INTO mysql.time_zone_transition_type VALUES (1, 0, 14400, 0, '+04')",
+            )
+            machine.paused, machine.members = False, ("n1",)
+            await machine.act("monitor")
+            await machine.wait_primary()
+
+    machine.members = ("n1", "n2")
+    machine.settings["parameters"]["default_time_zone"] = "Asia/Dubai"
+    asyncio.run(scenario())
+    assert as_root(machine.data, "SELECT @@time_zone") == [("Asia/Dubai",)]
+
+
 def test_leaves_a_directory_of_mariadb_alone(machine: Machine):
     async def scenario():
         async with machine.running():
