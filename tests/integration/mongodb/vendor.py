@@ -1,7 +1,7 @@
 """MongoDB on installed nodes. Its unit and files have the settings of MongoDB's package."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, ClassVar
 
 from tests.integration.drills.crm_site import PACKAGES
@@ -83,14 +83,18 @@ class VendorMongodb(adoption.Adopted, Mongodb):
         with self.client(first, username=None, password=None) as c:
             c.admin.command("replSetInitiate", {"_id": "crm", "members": members})
 
-            def is_elected() -> bool:
-                with suppress(*self.errors):
-                    c.admin.command("replSetStepUp")
-                return bool(c.admin.command("hello")["isWritablePrimary"])
+        def is_elected(node: Node) -> bool:
+            with self.client(node, username=None, password=None) as client:
+                return bool(client.admin.command("hello")["isWritablePrimary"])
 
-            wait_for(is_elected, "a primary")
+        self.create_accounts(
+            wait_for(lambda: next(filter(is_elected, self.nodes), None), "a primary")
+        )
+
+    def create_accounts(self, primary: Node) -> None:
+        with self.client(primary, username=None, password=None) as c:
             c.admin.command("createUser", "hamgr", pwd=PASSWORD, roles=["root"])
-        self.create_schema(first)
+        self.create_schema(primary)
 
     def configuration(self) -> str:
         group = example(self.driver).replace("secrets = { ", "secrets = { " + KEY_SECRET)
@@ -114,9 +118,7 @@ class StandaloneMongodb(Standalone, VendorMongodb):
         self.product.ca_file, first = self.issue_certificates(), self.nodes[0]
         first.run("systemctl enable --now mongod")
         adoption.succeeds(first, "ss -ltn | grep -q :27017")
-        with self.client(first, username=None, password=None) as client:
-            client.admin.command("createUser", "hamgr", pwd=PASSWORD, roles=["root"])
-        self.create_schema(first)
+        self.create_accounts(first)
 
     def configuration(self) -> str:
         return example(self.driver, {"oplogSize": 64}) + CONFIG_FILE + self.tls_keys()

@@ -33,7 +33,7 @@ _OTHER_GROUP = '[group.other]\nnodes = ["n1", "n2", "n3"]\nvips = ["10.0.0.102/2
 
 
 class Adopted(SharedCluster):
-    """A cluster without a database service, beside a database whose primary is n1."""
+    """A cluster without a database service, beside a running database."""
 
     vendor_unit: ClassVar[str]
 
