@@ -84,7 +84,9 @@ class PrimaryFollower:
             return []
         if local.epoch != self._epoch:
             self._epoch, self._has_tried, self._switchover_at = local.epoch, False, NEVER
-            self._is_requested = local.cause.planned or self._has_switchover_request(view)
+            self._is_requested = local.cause.planned or self._has_request(view, ("", view.node))
+        if local.awaits_election and not (self._has_tried or self._is_requested):
+            self._is_requested = self._has_request(view, (view.node,))
         if self._has_tried and service.action is not ServiceAction.PROMOTE:
             self._is_requested = False
         before, self.elected = self.elected, self._find_elected(view, now)
@@ -127,12 +129,11 @@ class PrimaryFollower:
         log = Log(reason=reason, group=self._local.spec.name)
         return [*self._local.promote_elected(service, switchover=True), log]
 
-    def _has_switchover_request(self, view: ClusterView) -> bool:
-        # The holder's release can arrive before the leader's write that names the target.
+    def _has_request(self, view: ClusterView, targets: tuple[NodeName, ...]) -> bool:
+        # The holder's release can arrive before the request, or before it names the target.
         wanted = (RequestKind.SWITCHOVER, self._local.spec.name, RequestState.OPEN)
         return any(
-            (request.kind, request.group, request.state) == wanted
-            and request.node in ("", view.node)
+            (request.kind, request.group, request.state) == wanted and request.node in targets
             for request, _ in view.requests.values()
         )
 

@@ -54,6 +54,8 @@ class RequestedChanges(Struct):
     """When this leader first saw each request."""
     moves: dict[GroupName, NodeName] = field(default_factory=dict)
     """The target node of each group that has to move."""
+    switching_over: set[GroupName] = field(default_factory=set)
+    """The groups whose new holder has yet to ask its database for a switchover (rule 30.6)."""
     waits: dict[str, Reason] = field(default_factory=dict)
     """The condition that each open request waits for, by request id."""
     maintenance: set[GroupName] = field(default_factory=set)
@@ -484,7 +486,8 @@ def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChange
         if target:
             changes.moves.setdefault(name, target)
     for spec in draft.view.spec.self_electing_groups:
-        if spec.name not in changes.moves and (target := _primary_to_follow(draft, spec)):
+        is_moving = spec.name in changes.moves or spec.name in changes.switching_over
+        if not is_moving and (target := _primary_to_follow(draft, spec)):
             changes.moves[spec.name] = target
     return changes
 
@@ -513,6 +516,23 @@ def _primary_to_follow(draft: Draft, spec: GroupSpec) -> NodeName:
     ):
         return ""
     return target
+
+
+def _database_refusal(
+    draft: Draft, spec: GroupSpec, holder: NodeName, request: Request, changes: RequestedChanges
+) -> Reason | None:
+    """Return a reason if a self-electing database has not followed a switchover (rule 30.6)."""
+    is_self_electing = spec in draft.view.spec.self_electing_groups
+    if not is_self_electing or not (primary := _primary_to_follow(draft, spec)):
+        return None
+    # The former holder's release can reach the new one before the request does.
+    read_by = changes.since.get(request.id, draft.now) + draft.view.timing.failure_timeout
+    if draft.now < read_by:
+        draft.wake_at(read_by)
+    elif draft.has_read(holder):
+        return Code.PRIMARY_STAYS(node=primary, target=holder)
+    changes.switching_over.add(spec.name)
+    return None
 
 
 def _timeout(draft: Draft, request: Request) -> Duration:
@@ -690,10 +710,7 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
                     )
                 ),
             )
-        elif spec in draft.view.spec.self_electing_groups and (
-            primary := _primary_to_follow(draft, spec)
-        ):
-            refusal = Code.PRIMARY_STAYS(node=primary, target=target)
+        elif refusal := _database_refusal(draft, spec, target, request, changes):
             return draft.answer(request, RequestState.REFUSED, refusal)
         waits = draft.placer.assignment(spec.name).wait_reason
         changes.waits[request.id] = (

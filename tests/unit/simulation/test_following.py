@@ -119,7 +119,8 @@ def test_deliberate_move_switches_over_at_once(kind):
     assert at < 7 * SECOND
 
 
-def test_switchover_without_a_target_succeeds_if_the_release_arrives_before_the_plan(monkeypatch):
+@pytest.mark.parametrize("request_ms, plan_ms", [(0, 300), (250, 100), (900, 900)])
+def test_switchover_succeeds_if_the_release_arrives_first(monkeypatch, request_ms, plan_ms):
     configuration = FollowingWorld.configuration
 
     def without_preparation(world):
@@ -139,15 +140,16 @@ def test_switchover_without_a_target_succeeds_if_the_release_arrives_before_the_
         monkeypatch.setattr(SimulatedSession, watch, delayed)
 
     def request():
-        # The successor reads the request before the leader changes it, and that change late.
+        # The successor reads the request either before the leader names the target, or late.
         delay("folder_changed", "leader", 50 * MILLISECOND)
-        delay("record_changed", "successor", 300 * MILLISECOND)
+        delay("record_changed", "successor", plan_ms * MILLISECOND)
+        delay("folder_changed", "successor", request_ms * MILLISECOND)
         OperatorClient(world).submit(Request(id="", kind=RequestKind.SWITCHOVER, group=GROUP))
 
     world.at(4, lambda: world.database.elect(world.injector.find("leader")))
     world.at(6, request)
     [(at, node)] = run(world)
-    assert node != world.injector.find("leader") and at < 7 * SECOND
+    assert node != world.injector.find("leader") and at < 8 * SECOND
 
 
 def test_switchover_that_the_database_refuses_is_refused_and_the_vip_returns():
