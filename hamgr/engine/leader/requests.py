@@ -710,8 +710,8 @@ def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> No
                     )
                 ),
             )
-        elif refusal := _database_refusal(draft, spec, target, request, changes):
-            return draft.answer(request, RequestState.REFUSED, refusal)
+        elif cause := _database_refusal(draft, spec, target, request, changes):
+            return draft.answer(request, RequestState.REFUSED, cause)
         waits = draft.placer.assignment(spec.name).wait_reason
         changes.waits[request.id] = (
             _handover_wait(draft, spec.name, target, target)
