@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
@@ -44,8 +44,8 @@ class GaleraRuntime(Runtime):
     def __init__(self, configure: Configure, handler: SelfElectingHandler) -> None:
         super().__init__(configure, handler)
         self._member.joins_in_turn = True
-        self._reporting: Collection[NodeName] = ()
-        """A copy of the peers' names for other threads."""
+        self._reporting: Mapping[NodeName, Report] = {}
+        """A copy of the peers' reports for other threads."""
         self._arbitrator = Arbitrator(lambda: self._config, self._member)
         self._spawn(self._arbitrator.supervise())
 
@@ -65,6 +65,11 @@ class GaleraRuntime(Runtime):
         def has_wrong_timeout() -> bool:
             return not self._member.report.action and server.suspicion.is_due(server.state)
 
+        def is_writing(node: NodeName) -> bool:
+            report = self._reporting.get(node)
+            return report is not None and report.server.phase is Phase.PRIMARY
+
+        server.role.is_writing = is_writing
         server.role.is_reporting = lambda node: node in self._reporting
         self._spawn(self._correct(lambda: server.role.is_due(server.state), server.role.correct))
         self._spawn(self._correct(stops_writer, server.role.unblock_applier))

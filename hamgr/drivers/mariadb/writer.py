@@ -44,6 +44,8 @@ class WriterRole:
         self._replicated = Session(settings, SWITCHOVER_S, is_local=False)
         self.is_reporting: Callable[[NodeName], bool] = lambda node: True
         """Whether the worker on another node sends reports."""
+        self.is_writing: Callable[[NodeName], bool] = lambda node: False
+        """Whether the worker on another node reports its member as the writer."""
         self._lock = threading.Lock()
         self._connected_to = ""
         self._blocked_until = 0.0
@@ -122,6 +124,8 @@ class WriterRole:
             if seen.claim.successor != seen.member:
                 self._update(seen, "successor = %s", seen.member)
             return False
+        if seen.claim.member and any(map(self.is_writing, seen.component.values())):
+            return False  # A dump has listed the writer's node with the UUID of an earlier server.
         if not self._claim(seen):
             return False
         self._guard.set_writable(True)

@@ -112,6 +112,17 @@ def test_restored_table_of_members_makes_no_second_writer():
         run(galera, 20)
 
 
+def test_listed_member_does_not_take_the_role_of_an_unlisted_writer():
+    galera = Galera(0)
+    galera.rows, galera.listed = [Claim(1, "a")], {"earlier": "a", "b": "b"}
+    galera.servers["a"].is_writable = True
+    with patch.object(galera.servers["b"].role, "is_writing", lambda node: node == "a"):
+        assert not run(galera, 60).writers
+    galera.without_worker = {"a"}
+    with pytest.raises(AssertionError):
+        run(galera, 60)
+
+
 @pytest.mark.parametrize(("members", "remaining"), [("abc", "bc"), ("ab", "ab")])
 def test_writer_without_a_worker_is_evicted_if_a_majority_stays(members, remaining):
     galera = Galera(0)
