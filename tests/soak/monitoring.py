@@ -57,8 +57,9 @@ def receive_alerts(database: Database) -> list[Alert]:
 
 
 def outages(successes: Sequence[Instant], since: Instant) -> list[Span]:
-    """Return the outages of a client that began after `since` and have ended."""
-    return [(a, b) for a, b in pairwise(successes) if a >= since and b - a > _PAUSE_MAX]
+    """Return the outages of a client that have ended, without their time before `since`."""
+    spans = ((max(a, since), b) for a, b in pairwise(successes))
+    return [(a, b) for a, b in spans if b - a > _PAUSE_MAX]
 
 
 def seconds(spans: Iterable[Span]) -> float:

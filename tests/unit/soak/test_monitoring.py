@@ -19,3 +19,7 @@ def test_long_outage_needs_an_alert_about_it_if_a_node_was_left() -> None:
 def test_downtime_may_differ_by_a_tenth_or_one_interval_per_fault() -> None:
     assert agrees(91, 100, 1) and agrees(5, 10, 3)
     assert not agrees(89, 100, 1)
+
+
+def test_outage_counts_although_the_last_success_precedes_the_start() -> None:
+    assert outages([0, 9 * SECOND, 50 * SECOND], 10 * SECOND) == [(10 * SECOND, 50 * SECOND)]
