@@ -233,6 +233,27 @@ def test_drain_finishes_requests_and_closes_idle_connections(balancer, listen, k
     wait_until(lambda: not get(listen)[0].will_close, "connections are kept alive again")
 
 
+def test_drain_tells_clients_to_close_although_the_reload_fails(balancer, listen, keys):
+    balancer.start(keys)
+    for file in list(balancer.directory.rglob("*.conf")):
+        file.with_suffix(".new").mkdir()
+    with ThreadPoolExecutor() as pool, closing(HTTPConnection(listen, timeout=30)) as kept:
+
+        def is_told_to_close():
+            kept.request("GET", "/")
+            response = kept.getresponse()
+            response.read()
+            return response.will_close
+
+        assert not is_told_to_close()
+        drain = pool.submit(quiesce, balancer, 30)
+        with pytest.raises(TimeoutError):
+            drain.result(2)
+        wait_until(is_told_to_close, "a response announces the close")
+        assert drain.result() == ""
+    release(balancer)
+
+
 def test_busy_clients_lose_no_request_in_a_drain(balancer, listen, keys):
     balancer.start(keys)
     with browsing([listen] * 4, "/") as results:
