@@ -35,7 +35,7 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.member }} is down or cut off; see hamgr status"
+          summary: "{{ $labels.member }} is down or partitioned; see hamgr status"
 
       - alert: HamgrProblem
         expr: >

@@ -114,7 +114,7 @@ class TimelineRecorder:
         now, self._changed_at, engine = self._changed_at, None, self._engine()
         if engine is None or now is None:
             return
-        heartbeats = {beat.sender: beat for beat in current_heartbeats(engine, now)}
+        heartbeats = {each.sender: each for each in current_heartbeats(engine, now)}
         _, spec = node_and_spec(engine)
         unmanaged = groups_in_maintenance(engine)
         for group in spec.groups:

@@ -12,23 +12,23 @@ from ipaddress import ip_address, ip_network
 
 from hamgr.adapters.net.icmp import Echo
 from hamgr.adapters.net.probe import NeighborSocket
-from hamgr.checks.settings import SWEEP_TIMEOUT_S, Answer, Question
+from hamgr.checks.settings import BATCH_TIMEOUT_S, Answer, Question
 from hamgr.model.probes import ProbeKind, ProbeReply
 
 RESEND_S = 0.2
-"""The time between requests. A sweep also waits this long for a second host with a VIP."""
+"""The time between requests. A batch also waits this long for a second host with a VIP."""
 _READS_MAX = 1024
-"""Limits the packets that are read in one go, so that a flood cannot prolong a sweep."""
+"""Limits the packets that are read in one go, so that a flood cannot prolong a batch."""
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
 
-def sweep(questions: tuple[Question, ...]) -> list[Answer]:
-    """Return the answer to each question. Blocks for up to SWEEP_TIMEOUT_S."""
+def run_batch(questions: tuple[Question, ...]) -> list[Answer]:
+    """Return the answer to each question. Blocks for up to BATCH_TIMEOUT_S."""
     with ExitStack() as resources:
-        return _Sweep(resources).run(questions)
+        return _Batch(resources).run(questions)
 
 
-class _Sweep:
+class _Batch:
     def __init__(self, resources: ExitStack) -> None:
         self._resources = resources
         self._selector = resources.enter_context(selectors.DefaultSelector())
@@ -36,11 +36,11 @@ class _Sweep:
         self._neighbors: dict[tuple[NeighborSocket, bytes], list[Answer]] = {}
 
     def run(self, questions: tuple[Question, ...]) -> list[Answer]:
-        silence = f"no answer in {SWEEP_TIMEOUT_S:g} s"
+        silence = f"no answer in {BATCH_TIMEOUT_S:g} s"
         answers = [Answer(error=silence) for _ in questions]
         senders = list(map(self._prepare, questions, answers))
         # Requests are counted, so that a stall of this process does not look like silence.
-        for _ in range(round(SWEEP_TIMEOUT_S / RESEND_S)):
+        for _ in range(round(BATCH_TIMEOUT_S / RESEND_S)):
             for send, answer in zip(senders, answers, strict=True):
                 if send is not None and answer.error is silence:
                     with suppress(OSError):  # The request counts as lost.

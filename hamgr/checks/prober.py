@@ -15,7 +15,7 @@ from hamgr.adapters.datagram.channel import Channel, Topic
 from hamgr.adapters.process.worker import WorkerError
 from hamgr.checks.reachability import Complaint, Placement, Reachability
 from hamgr.checks.sampler import Sampler
-from hamgr.checks.settings import Answer, ProbePlan, Question, ServerQuery, Sweep
+from hamgr.checks.settings import Answer, ProbeBatch, ProbePlan, Question, ServerQuery
 from hamgr.model.probes import Expectations, ProbeKind, ProbeStatus, Target
 from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import Epoch, GroupName, NodeName
@@ -162,7 +162,7 @@ class Prober:
                 ServerQuery(target, plan.zookeeper_tls, servers > 1, plan.checks_membership)
             )
         if target.kind is not ProbeKind.CHECK:
-            return await self._sweep(job)
+            return await self._run_batch(job)
         if target.host not in plan.checks:
             return []  # The configuration has just changed.
         names = {"HAMGR_NODE": self._node, "HAMGR_GROUP": target.group, "HAMGR_CHECK": target.host}
@@ -185,7 +185,7 @@ class Prober:
         result.failures, result.failing_since = 0, None
         result.passed_at = None if answer.is_skipped else result.at
 
-    async def _sweep(self, job: Job) -> list[Answer]:
+    async def _run_batch(self, job: Job) -> list[Answer]:
         """Probe the VIPs and ports, and the observers that complain about a VIP."""
         interfaces = self._network.interfaces({each.target.host.partition("%")[0] for each in job})
 
@@ -206,7 +206,7 @@ class Prober:
             Question(Target(kind=each.target.kind, host=each.source), interface(each.target), False)
             for _, each in peers
         )
-        answers = await self._sampler.ask(Sweep(tuple(questions), self._node, self.plan.rings))
+        answers = await self._sampler.ask(ProbeBatch(tuple(questions), self._node, self.plan.rings))
         reached = [
             peer for peer, each in zip(peers, answers[len(job) :], strict=True) if not each.error
         ]
@@ -223,7 +223,7 @@ class Prober:
         answers: dict[Target, Answer],
         reached: list[tuple[NodeName, Complaint]],
     ) -> None:
-        """Complain to the holder and the other observers if a VIP of a group is silent."""
+        """Complain to the holder and the other observers if a VIP of a group is unreachable."""
         placement, group = self._placements.get(name), self._groups[name]
         if placement is None or placement.holder in ("", self._node):
             return

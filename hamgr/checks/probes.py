@@ -18,15 +18,15 @@ from hamgr.adapters.net.neighbours import known_macs
 from hamgr.adapters.net.probe import probe_address
 from hamgr.adapters.process.worker_server import Handler, run_blocking
 from hamgr.adapters.zookeeper_commands import FORBIDDEN, membership, parsed, query
-from hamgr.checks.probe_batch import sweep
+from hamgr.checks.probe_batch import run_batch
 from hamgr.checks.settings import (
     BODY_BYTES_MAX,
     SERVER_TIMEOUT_S,
     Answer,
     Probe,
+    ProbeBatch,
     Sample,
     ServerQuery,
-    Sweep,
 )
 from hamgr.model.probes import ProbeReply
 from hamgr.model.types import NodeName
@@ -47,19 +47,19 @@ class ProbeError(Exception):
 class ProbeHandler(Handler):
     """Takes one sample per request, each in its own thread."""
 
-    request_type = Probe | Sweep | ServerQuery
+    request_type = Probe | ProbeBatch | ServerQuery
     _macs: Mapping[str, NodeName] = {}
 
-    async def handle(self, request: Probe | Sweep | ServerQuery) -> Sample | list[Answer]:
+    async def handle(self, request: Probe | ProbeBatch | ServerQuery) -> Sample | list[Answer]:
         """Return the sample of a check, or the answers to the agent's own probes."""
-        if isinstance(request, Sweep):
-            return await run_blocking(lambda: self._sweep(request))
+        if isinstance(request, ProbeBatch):
+            return await run_blocking(lambda: self._run_batch(request))
         if isinstance(request, ServerQuery):
             return [await run_blocking(lambda: _ask_server(request))]
         return await self.sample(request)
 
-    def _sweep(self, request: Sweep) -> list[Answer]:
-        answers = sweep(request.questions)
+    def _run_batch(self, request: ProbeBatch) -> list[Answer]:
+        answers = run_batch(request.questions)
         if any(reply.mac not in self._macs for answer in answers for reply in answer.replies):
             self._macs = known_macs(request.node, request.rings)
         for answer in answers:

@@ -55,7 +55,7 @@ class Reachability:
         """The epoch and the beginning of the failure during which other observers answer."""
         self._alone_since: float | None = None
         """The beginning of an ARP/ND failure of which no other observer complains."""
-        self._cut_off_from = ""
+        self._unreachable_host = ""
         """The VIP for which that has lasted for `move_after`."""
         self._failed_on: set[NodeName] = set()
         """The holders on which the current failure was sustained."""
@@ -73,10 +73,10 @@ class Reachability:
                 yield sender, complaint
 
     def passed(self, targets: Collection[Target]) -> None:
-        """Record that these targets have answered this node, and that no VIP was silent."""
+        """Record that these targets have answered this node, and that all VIPs answered."""
         self._answered.update(targets)
         self._since, self._exclusion = None, ""
-        self._alone_since, self._cut_off_from = None, ""
+        self._alone_since, self._unreachable_host = None, ""
         self._failed_on.clear()
 
     def failed(
@@ -94,10 +94,10 @@ class Reachability:
         elif self._alone_since is None:
             self._alone_since = now
         elif now - self._alone_since >= move_after_s:
-            self._cut_off_from = target.host
+            self._unreachable_host = target.host
         if not reaches:
             self._since = None
-            self._excluded_until = now + EXCLUSION_TTL_S  # This node may still be cut off.
+            self._excluded_until = now + EXCLUSION_TTL_S  # This node may still be partitioned.
         elif self._since is None or self._since[0] != placement.epoch:
             self._since = placement.epoch, now
         is_sustained = self._since is not None and now - self._since[1] >= move_after_s
@@ -117,12 +117,12 @@ class Reachability:
         self, placement: Placement | None, members: Collection[NodeName], now: float
     ) -> str:
         """Return why this node must not run the group, or "". `members` are the group's nodes."""
-        host, self._cut_off_from = self._cut_off_from, ""
+        host, self._unreachable_host = self._unreachable_host, ""
         # Only a node of the group is certain to be on the network, and to complain as well.
         others = {*placement.observers} & {*members} - {self._node} if placement else ()
         if placement is not None and placement.holder == self._node:
             self._alone_since = None
-            self._exclusion = self._verdict(placement, members, now)
+            self._exclusion = self._find_exclusion(placement, members, now)
             self._excluded_until = now + EXCLUSION_TTL_S
             if self._exclusion:
                 self._failed_on.add(self._node)
@@ -132,7 +132,9 @@ class Reachability:
             self._exclusion = ""
         return self._exclusion
 
-    def _verdict(self, placement: Placement, members: Collection[NodeName], now: float) -> str:
+    def _find_exclusion(
+        self, placement: Placement, members: Collection[NodeName], now: float
+    ) -> str:
         complaints = dict(self.complaints(placement.epoch, now))
         # An observer outside the group may be on another network, and then sends nothing.
         if any(node in members and node not in complaints for node in placement.observers):

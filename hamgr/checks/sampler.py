@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from hamgr.adapters.process.client import CommandResult, CommandRunner
 from hamgr.adapters.process.worker import Worker, WorkerError, WorkerTimeoutError
-from hamgr.checks.settings import Answer, Check, Probe, Sample, ServerQuery, Sweep
+from hamgr.checks.settings import Answer, Check, Probe, ProbeBatch, Sample, ServerQuery
 from hamgr.model.types import SECOND, NodeName
 
 HANDLER = "hamgr.checks.probes:ProbeHandler"
@@ -46,7 +46,7 @@ class Sampler:
         except WorkerError as error:
             return Sample(f"the check could not be run: {error}")
 
-    async def ask(self, request: Sweep | ServerQuery) -> list[Answer]:
+    async def ask(self, request: ProbeBatch | ServerQuery) -> list[Answer]:
         """Have the worker send the agent's own probes. Raises WorkerError."""
         return await self._worker.call(request, list[Answer], STARTUP_S)
 

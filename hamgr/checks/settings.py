@@ -22,7 +22,7 @@ from hamgr.options.values import Command, LinkName, TimeSpan
 KINDS = ("tcp", "http", "command", "ping", "arp")
 """The keys that select the kind of a check. A check has exactly one of them."""
 BODY_BYTES_MAX = 64 * 1024
-SWEEP_TIMEOUT_S = 1.6
+BATCH_TIMEOUT_S = 1.6
 SERVER_TIMEOUT_S = 4.0
 
 TlsFiles = tuple[str | None, str | None, str | None]
@@ -136,16 +136,16 @@ class ProbePlan(Struct, frozen=True, kw_only=True):
 
 
 class Question(Struct, frozen=True):
-    """One probe of a sweep."""
+    """One probe of a batch."""
 
     target: Target
     interface: str
     """The local interface on the VIP's network, or ""."""
     expects_answer: bool = True
-    """Whether the sweep waits for the answer."""
+    """Whether the batch waits for the answer."""
 
 
-class Sweep(Struct, frozen=True, tag=True):
+class ProbeBatch(Struct, frozen=True, tag="Sweep"):
     """The request to probe VIPs and ports. The result has an `Answer` for each question."""
 
     questions: tuple[Question, ...]

@@ -73,14 +73,14 @@ def doctor(
     if archive is not None:
         sys.exit(_write_archive(archive, hours, as_json, config, run_dir))
     from hamgr.doctor.collect.gather import collect_facts
-    from hamgr.doctor.registry import examine, verdict
+    from hamgr.doctor.registry import examine, highest_severity
 
     status = _agent_status(run_dir)
     if not isinstance(status, Missing):
         config = Path(status.process.config)
     facts = collect_facts(config, status)
     findings = examine(facts)
-    result = verdict(list(findings))
+    result = highest_severity(list(findings))
     if as_json:
         local = None if isinstance(facts.here, Missing) else facts.here
         screen.echo_json(

@@ -33,7 +33,7 @@ PROBLEM_LINES_MAX = 11
 """The lines that problems may fill on a terminal, unless --verbose is given."""
 
 
-def verdict(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
+def summary(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
     """Return the health, the problems with their remedies, the last failover and the backups."""
 
     def line(text: str, style: str = "") -> Text:

@@ -83,7 +83,7 @@ def _job_row(job: JobStatus, now: float) -> Cells:
 
 
 def _sections(status: ClusterStatus, width: int | None, verbose: bool) -> Iterator[Text]:
-    yield overview.verdict(status, width, verbose=verbose)
+    yield overview.summary(status, width, verbose=verbose)
     yield from (_details if verbose else overview.tables)(status, width)
     if status.jobs:
         yield job_table(status.jobs, width)

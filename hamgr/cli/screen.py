@@ -124,7 +124,7 @@ def full_screen() -> Iterator[Callable[[str, "Text"], None]]:
 
 
 def fit(lines: Sequence["Text"], height: int) -> list["Text"]:
-    """Return at most `height` lines. The first are kept, because they have the verdict."""
+    """Return at most `height` lines. The first are kept, because they have the headline."""
     from rich.text import Text
 
     if len(lines) <= height:

@@ -271,7 +271,7 @@ class _Rollout:
             stored, _ = propose(self._client, stored, document, self._new.node)
         self._remove_voters()
         if applied.can_verify and trial is None:
-            trial = self._survey()
+            trial = self._begin_trial()
         record = replace(
             next_record(stored, document, digest(self._new), current_operator()),
             note=options.note,
@@ -299,7 +299,7 @@ class _Rollout:
                 "version; run the command on another node, or use --no-rollback"
             )
 
-    def _survey(self) -> Trial:
+    def _begin_trial(self) -> Trial:
         """Note the nodes that take no part, and return the state before the change."""
         inputs = self._client.inputs()
         status = build_status(inputs)

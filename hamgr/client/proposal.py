@@ -15,7 +15,7 @@ from hamgr.ports import CONFIG_TEST_TIMEOUT_S
 
 POLL_S = 0.2
 SILENCE_S = 15.0
-"""How long the command waits for a node that was running, but has since been absent or silent."""
+"""How long the command waits for a node that was running, but is now absent or unreachable."""
 
 
 def absence(agent: AgentStatus | None) -> str:

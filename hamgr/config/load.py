@@ -43,13 +43,13 @@ def to_tables(config: Config, *, defaults: bool) -> dict[str, Any]:
 
 def _with_times(config: Config) -> Config:
     times = config.timing
-    beat = structs.replace(
+    heartbeat = structs.replace(
         config.heartbeat,
         lease=TimeSpan(times.lease),
         failure_timeout=TimeSpan(times.failure_timeout),
     )
     session = structs.replace(config.zookeeper, lease_ttl=TimeSpan(times.lease_ttl))
-    return structs.replace(config, heartbeat=beat, zookeeper=session)
+    return structs.replace(config, heartbeat=heartbeat, zookeeper=session)
 
 
 def _plain(value: object, defaults: bool) -> Any:

@@ -79,7 +79,7 @@ def name_of(check: Check) -> str:
     return check.__name__.replace("_", " ")
 
 
-def verdict(findings: list[Finding]) -> Severity:
+def highest_severity(findings: list[Finding]) -> Severity:
     """Return the highest severity among the findings, or OK if there are none."""
     order = list(Severity)
     return max((finding.severity for finding in findings), key=order.index, default=Severity.OK)

@@ -111,8 +111,8 @@ class UntriedChanges:
         for use, value in hashes.items():
             attribute, entry = _location(use)
             updates.setdefault(attribute, {})[entry] = value
-        for attribute, news in updates.items():
-            entries = self._read(self._node, attribute) | news
+        for attribute, changes in updates.items():
+            entries = self._read(self._node, attribute) | changes
             text = " ".join(f"{entry}={value}" for entry, value in entries.items() if value)
             try:
                 self._attributes.set(self._node, attribute, text or None, Lifetime.FOREVER)

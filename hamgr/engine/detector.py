@@ -415,7 +415,7 @@ class FailureDetector:
         return suspicions
 
     def timeouts(self) -> list[Instant]:
-        """Return when each peer not yet considered failed will time out if it stays silent."""
+        """Return when each peer not yet considered failed will time out if it sends nothing."""
         return [
             peer.suspect_at
             for peer in self.peers.values()
@@ -443,7 +443,7 @@ class FailureDetector:
         )
 
     def may_ack(self, peer: Peer, now: Instant) -> bool:
-        """Return whether this voter has heard a peer long enough to acknowledge its heartbeats.
+        """Return whether this voter has reached a peer long enough to acknowledge its heartbeats.
 
         The wait begins again when either agent restarts. Before its own restart, this voter may
         have promised not to renew the peer's lease (protocol rule 2.3).

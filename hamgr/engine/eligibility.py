@@ -142,7 +142,7 @@ class Eligibility:
         self.condition_failure: Reason | None = None
         """The local precondition that is not met, such as carrier on the interface of a VIP."""
         self.ring_failure: Reason | None = None
-        """Set while this node is cut off from a ring that carries a VIP (rule 12.15)."""
+        """Set while this node is partitioned from a ring that carries a VIP (rule 12.15)."""
         self.dampener = Dampener()
         """The effect of the node's attributes and health checks."""
 

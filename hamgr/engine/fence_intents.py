@@ -183,7 +183,7 @@ def _stop_failure_delay(
 
 
 def _may_be_losing_power(grant: Grant, fencing: Fencing, view: ClusterView, now: Instant) -> bool:
-    """Return whether a peer may have gone silent because this node is powering it off.
+    """Return whether a peer may have become unreachable because this node is powering it off.
 
     The fencing must continue in that case. The voters must agree that the peer has failed, or it
     must have been unreachable too briefly for them to notice.

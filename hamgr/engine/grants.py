@@ -185,7 +185,7 @@ def own_eviction(view: ClusterView, lease: LeaseManager, now: Instant) -> tuple[
     """Return the voters that consider this node failed, if they suffice to end its lease.
 
     Otherwise the tuple is empty. It is also empty while the node renews its lease through
-    ZooKeeper, because no peer may then take over its groups on the voters' verdict (protocol rule
+    ZooKeeper, because no peer may then take over its groups on the voters' suspicion (protocol rule
     19).
     """
     if lease.state is LeaseState.ZK_LEASE:

@@ -1,7 +1,7 @@
 """Read-only access to an engine's state. Code outside the engine uses only this module for it.
 
 `snapshot` provides the data for `hamgr status`, and `explain_group` for `hamgr explain`. All
-results reflect the knowledge of one node, which can be outdated. Durations are in nanoseconds.
+results reflect the view of one node, which can be outdated. Durations are in nanoseconds.
 """
 
 from collections.abc import Iterator, Mapping

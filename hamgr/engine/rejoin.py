@@ -28,7 +28,7 @@ class RejoinPolicy:
         """Return whether to rejoin with a new lease now, so that `suspecters` trust this node
         again.
 
-        These voters still consider this node failed although they hear it again. One network fault
+        These voters still consider this node failed although they reach it again. One network fault
         often leaves several voters in this position, and they rejoin in the order of the voter
         list. Each waits at most one `failure_timeout` per predecessor, because a predecessor may be
         unable to rejoin. A True result starts a pause before the next rejoin (protocol rule 19.2).

@@ -1,6 +1,6 @@
-"""Detects that this node is cut off from a ring although its link has carrier (rule 12.15).
+"""Detects that this node is partitioned from a ring although its link has carrier (rule 12.15).
 
-The lack of heartbeats on a ring does not show which node failed. This node is cut off only if it
+Missing heartbeats on a ring do not show which node failed. This node is partitioned only if it
 exchanges heartbeats with no peer there while two other nodes do. Heartbeats on the remaining rings
 carry that evidence. Sets of rings are bit masks, in which bit 0 is the first ring.
 """
@@ -12,7 +12,7 @@ from hamgr.model.types import NEVER, Instant
 
 
 class RingMonitor:
-    """Tracks the rings with VIPs from which this node is cut off."""
+    """Tracks the rings with VIPs from which this node is partitioned."""
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
@@ -31,11 +31,11 @@ class RingMonitor:
         """Examine the peers' latest reports. A cut ends only when the ring works here again."""
         view, detector = self._view, self._view.detector
         self.wake = NEVER
-        silent = view.spec.vip_rings & ~detector.working_rings(view.spec.vip_rings, now)
-        self._lost &= silent
+        unreachable = view.spec.vip_rings & ~detector.working_rings(view.spec.vip_rings, now)
+        self._lost &= unreachable
         before, self._since = self._since, {}
-        for ring in range(silent.bit_length()):
-            if not (silent & ~self._lost) >> ring & 1:
+        for ring in range(unreachable.bit_length()):
+            if not (unreachable & ~self._lost) >> ring & 1:
                 continue
             evidence = [
                 peer.heartbeat.echo.sent

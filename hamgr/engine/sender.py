@@ -321,7 +321,7 @@ class HeartbeatBuilder:
         )
 
     def stale_suspicions(self, now: Instant) -> tuple[NodeName, ...]:
-        """Return the voters that still consider this node failed although they hear it again.
+        """Return the voters that still consider this node failed although they reach it again.
 
         See protocol rule 19.1.
         """

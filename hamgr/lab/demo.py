@@ -82,9 +82,9 @@ def last_line(result: DemoResult | str) -> str:
     """Return the summary line for a result, or for an error message."""
     if isinstance(result, str):
         return f"demo: FAILED  {result}"
-    verdict = "ok" if result.ok else "FAILED"
+    outcome = "ok" if result.ok else "FAILED"
     return (
-        f"demo: {verdict}  crash {result.crash.outage_ms:.0f} ms"
+        f"demo: {outcome}  crash {result.crash.outage_ms:.0f} ms"
         f"  switchover {result.switchover.outage_ms:.0f} ms"
         f"  without ZooKeeper {result.without_zookeeper.outage_ms:.0f} ms"
         f"  nodes with the VIP at once: {result.owners_max}"

@@ -39,7 +39,7 @@ class Packet(Struct, frozen=True, array_like=True):
     message: bytes = b""
 
 
-class Verdict(Enum):
+class Freshness(Enum):
     """The result of checking a packet."""
 
     FRESH = auto()
@@ -80,23 +80,23 @@ class Session:
         """Return the answer to a stale packet that is not itself a challenge."""
         return Packet(self._stamp(now), stale.stamp, is_challenge=True)
 
-    def accept(self, packet: Packet, now: Instant) -> Verdict:
+    def accept(self, packet: Packet, now: Instant) -> Freshness:
         """Check a packet, and remember its stamp if it is fresh."""
         echo, newest = packet.echo, self._newest
         if echo is None or not self._is_recent(echo, now):
-            return Verdict.STALE
+            return Freshness.STALE
         if packet.is_challenge and echo.time <= self._challenged_at:
-            return Verdict.REPEATED
+            return Freshness.REPEATED
         # An echo from after the last accepted packet proves the order, even across a restart.
         if newest is not None and echo.time <= self._accepted_at:
             if packet.stamp.session != newest.session:
-                return Verdict.STALE
+                return Freshness.STALE
             if packet.stamp.time <= newest.time:
-                return Verdict.REPEATED
+                return Freshness.REPEATED
         self._newest, self._accepted_at = packet.stamp, self._stamp(now).time
         if packet.is_challenge:
             self._challenged_at = self._accepted_at
-        return Verdict.FRESH
+        return Freshness.FRESH
 
     def _is_recent(self, echo: Stamp, now: Instant) -> bool:
         return echo.session == self._number and now - ECHO_AGE_MAX < echo.time <= self._stamped_at

@@ -1,6 +1,6 @@
 """The identity and position of a self-electing database, as all nodes remember them (rule M10).
 
-As in rule R10, every node keeps the highest value that it has heard of, passes it on in its
+As in rule R10, every node keeps the highest value that it has learned of, passes it on in its
 reports, and saves it without waiting. Only the driver can tell whether data contains a position.
 """
 

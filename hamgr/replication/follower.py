@@ -36,7 +36,7 @@ class Follower:
         """An operator has asked for a new copy."""
         self.error = ""
         """Why the last rewind or copy failed, for as long as one is needed."""
-        self._clone_reason = ""
+        self._copy_reason = ""
         """The diagnosis that the data cannot follow the primary."""
         self._failures = 0
         self._retry_at: Instant = 0
@@ -101,8 +101,8 @@ class Follower:
             )
         return ""
 
-    def request_clone(self) -> None:
-        """Clone the primary at once, at an operator's request."""
+    def request_copy(self) -> None:
+        """Copy the primary at once, at an operator's request."""
         self.reinitialize, self._failures, self._retry_at = True, 0, 0
 
     def observe(self, seen: Observation) -> None:
@@ -112,7 +112,7 @@ class Follower:
             local.store(data=local.stored.before_rewind, before_rewind=None)
         if self._ballot != local.stored.promised or (self.is_streaming and not self.reinitialize):
             self._ballot, self._failures, self._retry_at = local.stored.promised, 0, 0
-            self._clone_reason = self.error = ""
+            self._copy_reason = self.error = ""
 
     def note_exit(self) -> None:
         """Record that the server has exited or has failed to start."""
@@ -120,7 +120,7 @@ class Follower:
         if self._failed_starts is not None and local.stored.data is Data.UNVERIFIED:
             self._failed_starts += not local.seen.problem
             if self._failed_starts >= START_FAILURES_MAX:
-                self._clone_reason = "the rewound data does not start"
+                self._copy_reason = "the rewound data does not start"
 
     def rebuild(self, now: Instant) -> Action | None:
         """Return the next action that replaces or rewinds the data, or None if none is due."""
@@ -137,7 +137,7 @@ class Follower:
         self._pending = None
         if primary is None or not primary.serves_copies or now < self._retry_at:
             return None
-        if not (reason := self._why_clone(primary, now)):
+        if not (reason := self._find_copy_reason(primary, now)):
             return None
         # The copy must contain everything that this member has acknowledged.
         if local.seen.running and not local.detached:
@@ -145,7 +145,7 @@ class Follower:
         self._rebuild_from = primary
         return Fetch(primary.node, reason, self._may_be_only_copy(primary.system, primary.history))
 
-    def _why_clone(self, primary: Report, now: Instant) -> str:
+    def _find_copy_reason(self, primary: Report, now: Instant) -> str:
         local = self._local
         if self.reinitialize:
             return "an operator has requested it"
@@ -159,7 +159,7 @@ class Follower:
             return "the node has no complete copy of the data"
         if local.seen.system != primary.system and local.final:
             return "the node has only an unused database"
-        return self._clone_reason
+        return self._copy_reason
 
     def follow(self, now: Instant) -> Action | None:
         """Return the next action that connects the running server to the primary, if any."""
@@ -173,7 +173,7 @@ class Follower:
                 return None  # Only the reports are missing, and commits may depend on this replica.
         if not local.detached:
             return local.detach()
-        if primary is None or seen.system != primary.system or self._clone_reason:
+        if primary is None or seen.system != primary.system or self._copy_reason:
             return None
         if election.is_replaced(local.origin, primary.sync_set):
             return None
@@ -181,8 +181,8 @@ class Follower:
             return local.follow(primary)
         if local.stored.data is Data.UNVERIFIED and not seen.ready:
             if history.is_ambiguous(local.stored.history, primary.history):
-                self._clone_reason = _AMBIGUOUS
-            return None if self._clone_reason else local.follow(primary)
+                self._copy_reason = _AMBIGUOUS
+            return None if self._copy_reason else local.follow(primary)
         return self._join(primary, now) if local.final else None
 
     def _join(self, primary: Report, now: Instant) -> Action | None:
@@ -198,14 +198,14 @@ class Follower:
         if local.seen.problem or now < self._retry_at:
             return None  # A local fault can falsify the observation, and would fail the repair.
         if relation is Relation.AMBIGUOUS:
-            self._clone_reason = _AMBIGUOUS
+            self._copy_reason = _AMBIGUOUS
         elif loss is Loss.ACCEPTED:
-            self._clone_reason = "an operator has accepted a loss"
+            self._copy_reason = "an operator has accepted a loss"
         elif not local.is_described or local.has_lost_data:
             # Copies of one image share a system identifier and a timeline, but not their logs.
-            self._clone_reason = "the history of the data is unknown"
-        elif local.seen.clone_reason:
-            self._clone_reason = local.seen.clone_reason
+            self._copy_reason = "the history of the data is unknown"
+        elif local.seen.copy_reason:
+            self._copy_reason = local.seen.copy_reason
         elif primary.serves_copies:
             self._rebuild_from = primary
             self._pending = Rewind(primary.node, offset if loss else None)
@@ -225,13 +225,13 @@ class Follower:
         if self.is_streaming and seen.ready and local.stored.data is Data.UNVERIFIED:
             local.store(data=Data.VALID)
         if not (self.is_streaming or seen.problem) and now >= self._retry_at:
-            self._clone_reason = seen.clone_reason
+            self._copy_reason = seen.copy_reason
 
     def back_off(self, error: str, now: Instant) -> None:
         """Delay the next rewind or copy, and require a new diagnosis for it."""
         self._failures += 1
         self._retry_at = now + REPAIR_RETRY.pause(self._failures)
-        self._clone_reason, self.error = "", error
+        self._copy_reason, self.error = "", error
 
     def completed(self, action: Fetch | Rewind | Install, now: Instant) -> None:
         """Record that a step of a rebuild has succeeded."""

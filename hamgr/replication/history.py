@@ -29,7 +29,7 @@ def known_part(history: History, timeline: int) -> History:
 def position(history: History, timeline: int, offset: int) -> Position | None:
     """Return the position of a log, or None if `history` does not describe the log.
 
-    That happens if the database has followed a promotion that the member did not hear of.
+    That happens if the database has followed a promotion that the member did not learn of.
     """
     known = known_part(history, timeline)
     written = [branch for branch in known if branch.start < offset]

@@ -45,7 +45,7 @@ def without_offsets(report: Report) -> Report:
 
 
 class LocalState:
-    """The knowledge that the roles of a `Member` share."""
+    """The state that the roles of a `Member` share."""
 
     def __init__(self, node: NodeName, policy: Policy, stored: Stored) -> None:
         self.node, self.policy, self.stored = node, policy, stored

@@ -433,7 +433,7 @@ class Member:
             return f"{self.local.node} is not running as a replica"
         if self.local.primary(now) is None:
             return "there is no primary to copy from"
-        self._follower.request_clone()
+        self._follower.request_copy()
         self._retry_at = 0
         return ""
 

@@ -75,16 +75,16 @@ class Action(StrEnum):
     START = auto()
     STOP = auto()
     BOOTSTRAP = auto()
-    CLONE = auto()
+    COPY = "clone"  # The value that version 0.2 sends.
     JOIN = auto()
     LEAVE = auto()
     SET_ASIDE = auto()
-    """Keep the stopped server's data under another name, so that the member is cloned again."""
+    """Keep the stopped server's data under another name, so that the member gets a new copy."""
     ADMIT = auto()
     """Restart an isolated server with its network."""
 
 
-_ENTERING = (Action.BOOTSTRAP, Action.CLONE, Action.JOIN)
+_ENTERING = (Action.BOOTSTRAP, Action.COPY, Action.JOIN)
 _INTERRUPTIBLE = (Action.START, *_ENTERING, Action.LEAVE, Action.ADMIT)
 
 
@@ -114,7 +114,7 @@ class Observation(Struct, frozen=True, kw_only=True, array_like=True):
     """The members of the last group in the server's data, if the database records them (M17)."""
     has_arbitrator: bool = False
     """The server's group has a further vote on a node without data."""
-    is_cloning: bool = False
+    is_copying: bool = False
     """The database copies all data to this server, which it may decide during a JOIN."""
     size_mb: int = 0
     """The size of a copy of the data, if it is known."""
@@ -168,7 +168,7 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class Step(NamedTuple):
-    """An action, and for CLONE and JOIN the report of a working member."""
+    """An action, and for COPY and JOIN the report of a working member."""
 
     action: Action
     source: Report | None = None
@@ -194,7 +194,7 @@ class Choice(NamedTuple):
 def choose(members: Sequence[NodeName], own: Report, peers: Mapping[NodeName, Report]) -> Choice:
     """Return the next step of a member outside the group, given the reachable peers' reports."""
     if working := [peer for peer in peers.values() if peer.server.phase in WORKING]:
-        if sum(peer.server.is_cloning for peer in peers.values()) >= len(working):
+        if sum(peer.server.is_copying for peer in peers.values()) >= len(working):
             return Choice(problem="waiting until another member's copy is complete")
         return _choose_join(own, working)
     reports = {**peers, own.node: own}
@@ -279,7 +279,7 @@ def _choose_join(own: Report, working: Sequence[Report]) -> Choice:
     source = min(  # Spare the primary.
         sources, key=lambda p: (bool(p.server.donor_problem), p.server.phase is Phase.PRIMARY)
     )
-    return Choice(Step(Action.JOIN if own.server.transactions else Action.CLONE, source))
+    return Choice(Step(Action.JOIN if own.server.transactions else Action.COPY, source))
 
 
 class Member:
@@ -300,7 +300,7 @@ class Member:
         self._turn_since = self._joinable_since = now
         self._verified_at = now - ABSTAIN_AFTER
         self.wanted: bool | None = None
-        """Whether the server should run. None until the agent has said so."""
+        """Whether the server should run. None until the agent has set it."""
         self.paused = False
         """The group is in maintenance, so the server is only observed."""
         self.operation: Action | None = None
@@ -343,7 +343,7 @@ class Member:
     def is_peer_connecting(self, now: Instant) -> bool:
         """Return whether another member enters the group, and is not yet being copied (M21)."""
         peers = self.peers(now).values()
-        return any(peer.is_entering and not peer.server.is_cloning for peer in peers)
+        return any(peer.is_entering and not peer.server.is_copying for peer in peers)
 
     def absent_voters(self, now: Instant) -> list[NodeName]:
         """Return the voters that do not report."""
@@ -477,7 +477,7 @@ class Member:
         return ""
 
     def reinitialize(self, now: Instant) -> str:
-        """Have the data set aside and cloned again. Return the refusal, or ""."""
+        """Have the data set aside and copied again. Return the refusal, or ""."""
         if not self._has_primary(now):
             return "no other member is a primary, so there is no data to copy"
         peers = self.peers(now)
@@ -580,7 +580,7 @@ class Member:
         ready = [
             report
             for node in self.members
-            if (report := reports.get(node)) and _is_sound(report) and report.may_restart
+            if (report := reports.get(node)) and _is_healthy(report) and report.may_restart
         ]
         waiting = [report for report in ready if report.server.is_outside_unit]
         first = min(waiting, key=lambda r: r.server.phase is Phase.PRIMARY, default=None)
@@ -588,8 +588,8 @@ class Member:
 
     def _can_spare(self, peers: Mapping[NodeName, Report]) -> bool:
         """Return whether a majority of the members works without this one."""
-        sound = [peer.server for peer in peers.values() if _is_sound(peer)]
-        return len(sound) + any(each.has_arbitrator for each in sound) >= majority(self.members)
+        healthy = [peer.server for peer in peers.values() if _is_healthy(peer)]
+        return len(healthy) + any(each.has_arbitrator for each in healthy) >= majority(self.members)
 
     def _is_replaceable(self, peers: Mapping[NodeName, Report]) -> bool:
         """Return whether the group is better off without this member and its full disk (M7)."""
@@ -626,7 +626,7 @@ class Member:
         return ""
 
 
-def _is_sound(report: Report) -> bool:
+def _is_healthy(report: Report) -> bool:
     """Return whether a member works, can write, and is not being stopped."""
     has_disk = not (report.is_disk_suspect or report.server.is_disk_full)
     return report.server.phase in WORKING and has_disk and report.action is None
@@ -645,7 +645,7 @@ def _awaits_bootstrap(peers: Mapping[NodeName, Report]) -> bool:
 
 def display_state(report: Report) -> State:
     """Return a member's state as shown to operators."""
-    if report.action is Action.CLONE or report.server.is_cloning:
+    if report.action is Action.COPY or report.server.is_copying:
         return State.COPYING
     return {
         Phase.STOPPED: State.STARTING

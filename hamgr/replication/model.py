@@ -162,7 +162,7 @@ class Observation(Struct, frozen=True, kw_only=True):
     """
     streaming: int = 0
     """The timeline that the replica is receiving, or 0."""
-    clone_reason: str = ""
+    copy_reason: str = ""
     """The evidence that the data can never stream from its source, or never be rewound."""
     is_changed_by_rewind: bool | None = None
     """A rewind may have written to the data since the server last started. None if unknown."""

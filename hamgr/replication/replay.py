@@ -56,6 +56,6 @@ class ReplayMeter:
 
 def _is_slow(before: Observation, seen: Observation, elapsed: Duration) -> bool:
     replayed = seen.offset - before.offset
-    # A detached replica that does not settle is stuck, even if it has nothing to replay.
+    # A detached replica that does not settle is hung, even if it has nothing to replay.
     is_behind = replayed < before.backlog or (before.end is not None and seen.end is not None)
     return elapsed >= WINDOW and is_behind and seen.backlog * elapsed >= replayed * WINDOW

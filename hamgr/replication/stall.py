@@ -1,6 +1,6 @@
 """Decides when a member of a self-electing database kills its hung server (rule M12).
 
-Such a database detects only members that are silent on the network. A server that waits for its
+Such a database detects only members that are unreachable. A server that waits for its
 disk keeps its role, and a replica can hold up the primary through flow control.
 """
 

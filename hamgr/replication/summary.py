@@ -103,7 +103,7 @@ class Summary(Struct, frozen=True, kw_only=True):
             replace(each, problem=_INCOMPATIBLE) if each.node in traffic.incompatible else each
             for each in self.members
         )
-        # A peer that cannot be heard may be the primary, so nobody is advised to accept its loss.
+        # A peer that is unreachable may be the primary, so nobody is advised to accept its loss.
         return replace(self, traffic=traffic, members=members, obstacle="", newest="")
 
 

@@ -85,7 +85,7 @@ def build_status(inputs: StatusInputs) -> ClusterStatus:
 
 
 def _failovers(inputs: StatusInputs) -> Iterator[LastFailover]:
-    """Yield each move as seen by the agent that saw it end first, which was not cut off."""
+    """Yield each move as seen by the agent that saw it end first, which was not partitioned."""
     moves: dict[tuple[str, int], LastFailover] = {}
     for timeline in (agent.timeline for agent in inputs.agents.values()):
         for each in timeline.outages:

@@ -151,7 +151,7 @@ DESCRIPTIONS = {
         "check this node's network, and start the missing nodes",
     ),
     ProblemCode.ISOLATED: Description(
-        "This node hears at least one other node.",
+        "This node reaches at least one other node.",
         "run `hamgr status` on another node",
     ),
     ProblemCode.NO_LEADER: Description(
@@ -191,7 +191,7 @@ DESCRIPTIONS = {
         "check the node's network and load; it rejoins when its groups have stopped",
     ),
     ProblemCode.LINK_DOWN: Description(
-        "This node hears each node that the others hear.",
+        "This node reaches each node that the others reach.",
         "check the network between the two nodes",
     ),
     ProblemCode.RING_DOWN: Description(

@@ -8,7 +8,7 @@ from hamgr.status.model import GroupRow, ProblemCode, Requirement, degraded, met
 
 
 def job_rows(inputs: StatusInputs) -> tuple[JobStatus, ...]:
-    """Return each job as the agent with the newest knowledge reports it, usually the holder."""
+    """Return each job as the agent with the newest record reports it, usually the holder."""
     rows = {job.subject: job for job in inputs.agent.jobs} if inputs.agent else {}
     for agent in inputs.agents.values():
         for job in agent.jobs:

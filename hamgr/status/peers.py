@@ -33,7 +33,7 @@ def leased_peers(status: AgentStatus) -> list[PeerView]:
 
 
 def is_isolated(status: AgentStatus) -> bool:
-    """Return whether this node hears no peer, although ZooKeeper does not show them all as down."""
+    """Return whether no peer is reachable, although ZooKeeper does not show them all as down."""
     snapshot = status.snapshot
     if snapshot is None or not snapshot.peers or reachable_peers(status):
         return False
@@ -50,7 +50,7 @@ def reports(peers: list[PeerView], group: GroupName) -> dict[NodeName, GroupRepo
 
 
 def failed_rings(status: AgentStatus, peer: PeerView) -> list[int]:
-    """Return the heartbeat networks, numbered from 1, on which the peer has not been heard
+    """Return the heartbeat networks, numbered from 1, on which the peer has not been seen
     recently.
     """
     ages = dict(enumerate(peer.rings_ago, 1))
@@ -61,7 +61,7 @@ def failed_rings(status: AgentStatus, peer: PeerView) -> list[int]:
 
 
 def indirectly_reachable(status: AgentStatus) -> dict[NodeName, NodeName]:
-    """Map each node that this node cannot reach to a reachable peer that still hears from it."""
+    """Map each node that this node cannot reach to a reachable peer that still reaches it."""
     known = status.snapshot.peers if status.snapshot is not None else ()
     unreachable = {peer.node for peer in known if not is_reachable(peer, status.spec.timing)}
     return {

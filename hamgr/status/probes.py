@@ -138,7 +138,7 @@ def _judge(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Iter
         for node in sorted(failing.keys() & members):
             text = f"{_describe(target, {node: failing[node]})}, unlike another node"
             yield degraded(ProblemCode.PATH_FAILING, f"{target.group}/{node}", text)
-    elif failing and not _is_observer_cut_off(inputs, target, failing):
+    elif failing and not _is_observer_partitioned(inputs, target, failing):
         remedy = "" if target.kind is ProbeKind.CHECK else f"{DESCRIPTIONS[code].remedy}; {opt_out}"
         if target.kind is ProbeKind.ZOOKEEPER and (node := _unreachable_host(inputs, target)):
             remedy = f"bring {node} back first, because this server runs there"
@@ -170,7 +170,7 @@ def _describe(target: Target, failing: Results) -> str:
     return _FAILURES[target.kind].format(endpoint=target.endpoint, nodes=nodes, error=error)
 
 
-def _is_observer_cut_off(inputs: StatusInputs, target: Target, failing: Results) -> bool:
+def _is_observer_partitioned(inputs: StatusInputs, target: Target, failing: Results) -> bool:
     """Return whether the only observer has lost the ring in the VIP's subnet.
 
     Its own link is then the likely cause, so its result proves nothing about the VIP.

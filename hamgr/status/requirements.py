@@ -52,7 +52,7 @@ def _required(
 ) -> Iterator[Key]:
     """Yield what needs evidence.
 
-    A node that is down or silent, or a group that is not running, is a problem of its own. What
+    A node that is down or unreachable, or a group that does not run, is a problem of its own. What
     depends on it is not listed as well. The status of a node is the evidence for all rules about
     its keys, disk, configuration and safeguards.
     """

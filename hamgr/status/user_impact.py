@@ -31,7 +31,7 @@ def unserved_groups(status: ClusterStatus) -> list[GroupName]:
 
 def unverified_groups(status: ClusterStatus) -> list[GroupName]:
     """Return the groups for which some evidence that they serve is missing."""
-    silent = {p.subject for p in status.problems if p.code is ProblemCode.NODE_STATUS_MISSING}
+    unreachable = {p.subject for p in status.problems if p.code is ProblemCode.NODE_STATUS_MISSING}
     unknown = {
         each.subject.partition("/")[0]
         for each in status.problems
@@ -41,7 +41,7 @@ def unverified_groups(status: ClusterStatus) -> list[GroupName]:
         group.name
         for group in status.groups
         if group.name in unknown
-        or silent.union(
+        or unreachable.union(
             row.node for row in group.services if row.state is InstanceState.BLOCKED
         ).issuperset(group.active or ())
     ]

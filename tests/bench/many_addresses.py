@@ -171,7 +171,7 @@ def _crash_holder(system: SystemUnderTest, number: int) -> Iterator[Value]:
     holder = _wait_holder(system)
     yield Value(BUFFER, name, _largest_buffer(system, holder))
     with closing(Pinger(lab)) as pinger:
-        pinger.first_answers(_ADDRESSES, _ANSWER_WITHIN_S, sweep_after_s=0)
+        pinger.first_answers(_ADDRESSES, _ANSWER_WITHIN_S, scan_after_s=0)
     time.sleep(_STEP_S)
     wait_for_offset(system, holder, number)
     # `crash` can return after the takeover has begun, so the client runs in another thread.

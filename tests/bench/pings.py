@@ -27,7 +27,7 @@ _ARP_SENDER, _IP_SOURCE, _ICMP_TYPE_AT = slice(14, 18), slice(12, 16), 20
 _SO_RCVBUFFORCE, _BUFFER = 33, 16 << 20
 _BATCH = 32
 """The number of requests between two reads of the replies, which bounds the error of the times."""
-_RETRY_S, _SWEEP_S = 0.005, 1.0
+_RETRY_S, _SCAN_S = 0.005, 1.0
 
 
 class Pinger:
@@ -48,17 +48,17 @@ class Pinger:
         self._arp.close()
 
     def first_answers(
-        self, addresses: Collection[str], within_s: float, sweep_after_s: float = _SWEEP_S
+        self, addresses: Collection[str], within_s: float, scan_after_s: float = _SCAN_S
     ) -> list[Instant]:
         """Return the time of each address's first reply, in ascending order.
 
-        Addresses that are not announced are first tried after `sweep_after_s`. Raises LabError if
+        Addresses that are not announced are first tried after `scan_after_s`. Raises LabError if
         an address does not answer within `within_s`.
         """
         silent, announced = set(addresses), set[str]()
         due: deque[str] = deque()
         answers: list[Instant] = []
-        end, sweep_at = time.monotonic() + within_s, time.monotonic() + sweep_after_s
+        end, scan_at = time.monotonic() + within_s, time.monotonic() + scan_after_s
         with realtime_section():
             while silent:
                 if time.monotonic() > end:
@@ -66,9 +66,9 @@ class Pinger:
                         f"{len(silent)} of {len(addresses)} addresses did not answer "
                         f"within {within_s:g} s"
                     )
-                if time.monotonic() >= sweep_at:
+                if time.monotonic() >= scan_at:
                     due.extend(silent)
-                    sweep_at = time.monotonic() + _SWEEP_S
+                    scan_at = time.monotonic() + _SCAN_S
                 if not due and not select.select([self._arp, self._icmp], [], [], _RETRY_S)[0]:
                     due.extend(announced & silent)
                 senders = {socket.inet_ntoa(arp[_ARP_SENDER]) for arp in _received(self._arp)}

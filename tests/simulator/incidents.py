@@ -796,7 +796,7 @@ INCIDENTS: dict[str, Incident] = {
         groups=("units",),
     ),
     # The same, but the node with that instance becomes unreachable first.
-    "stray-instance-is-cut-off": Incident(
+    "stray-instance-is-partitioned": Incident(
         (
             BIND_ROLES,
             Step(5, "stop_fails", VOTER, "", 5000, 1),

@@ -114,13 +114,13 @@ class Database(Cluster, ABC):
     def bulk_load(self, primary: Node) -> None:
         """Write some tens of megabytes to the log. Raises LabError."""
 
-    def clones(self, node: Node) -> set[str]:
+    def copies(self, node: Node) -> set[str]:
         """Return a log line, with its time, for each attempt to copy the database to a node."""
         lines = node.journal("-t", "hamgr").splitlines()
         return {line for line in lines if "the database is copying" in line}
 
-    def unavoidable_clones(self, node: Node) -> set[str]:
-        """Return those `clones` of intact data that the database's design requires."""
+    def unavoidable_copies(self, node: Node) -> set[str]:
+        """Return those `copies` of intact data that the database's design requires."""
         return set()
 
     def install(self) -> None:

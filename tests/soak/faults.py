@@ -176,7 +176,7 @@ class Kind(NamedTuple):
     onset_s: float = 0.0
     """How long the fault must last to have its effect."""
     damages_data: bool = False
-    """Whether the target loses flushed data, so that a clone is justified."""
+    """Whether the target loses flushed data, so that a copy is justified."""
 
 
 _DISK_FAULTS: dict[str, Callable[[Disk], None]] = {

@@ -80,7 +80,7 @@ class Mariadb(Database):
             f"GRANT SELECT ON hamgr.* TO {CLIENT_USER}",
         )
 
-    def unavoidable_clones(self, node: Node) -> set[str]:
+    def unavoidable_copies(self, node: Node) -> set[str]:
         """Return the copies to a member that was behind a founder without a cache.
 
         Galera does not flush its cache, and `gcache.recover` discards one that lacks its end.
@@ -92,7 +92,7 @@ class Mariadb(Database):
                 is_behind = any(own[1] == uuid and 0 < int(own[2]) < n for uuid, n in founders)
             elif is_behind:
                 lines.add(line)
-        return lines & self.clones(node)
+        return lines & self.copies(node)
 
     def writer_command(self, address: str, record: Path, per_second: float) -> list[str]:
         arguments = (self.reads_term, address, record, per_second)

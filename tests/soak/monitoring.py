@@ -15,7 +15,7 @@ from tests.unit.monitoring.receivers import titles
 
 MUST_ALERT = 30 * SECOND
 DELIVERY = 30 * SECOND
-"""How long after an outage its alert may arrive. The fault may have cut off the receiver."""
+"""How long after an outage its alert may arrive. The fault may have partitioned the receiver."""
 _PAUSE_MAX = SECOND
 """A longer time between two successes of a client is an outage."""
 USERS = "all users"

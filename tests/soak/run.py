@@ -52,12 +52,12 @@ class Run:
         self.by_former_primaries: set[Commit] = set()
         self.misses: list[str] = []
         """The cause of each manual repair."""
-        self.needless_clones: list[str] = []
-        """For each fault and node with a needless clone, the first log line about it."""
+        self.needless_copies: list[str] = []
+        """For each fault and node with a needless copy, the first log line about it."""
         self.decisions = 0
         """How often hamgr correctly asked for `accept-loss`, after two members were restored."""
         self.statements: list[health.Statement] = []
-        """What the nodes said during long outages."""
+        """What the nodes reported during long outages."""
         self.events: list[str] = []
         """What has been done for the current fault."""
         self._within_s = within_s
@@ -75,17 +75,17 @@ class Run:
         self._cold_starts: list[monitoring.Span] = []
         self._started = self._injections = 0
         self._roles = dict(zip(Target, (node.name for node in database.nodes), strict=True))
-        self._clones: set[str] = set()
+        self._copies: set[str] = set()
         self._damaged: set[Node] = set()
         self._destroyed: set[Commit] = set()
 
     def start(self) -> None:
         """Wait for the new cluster, and start to judge its statements. Raises Miss."""
         self.recover(max(_FIRST_START_S, self._within_s))
-        self._clones = self._clones.union(*map(self.database.clones, self.database.nodes))
+        self._copies = self._copies.union(*map(self.database.copies, self.database.nodes))
         # Without these two checks, a changed message or format would make a count 0 for good.
-        if not self._clones:
-            raise Miss("the logs do not show the clones that created the replicas")
+        if not self._copies:
+            raise Miss("the logs do not show the copies that created the replicas")
         self._wait(self._missing_healthy, time.monotonic() + self._within_s)
         self.database.cleanup.enter_context(repeating(self._collect_statements, 1))
         self._started = time.monotonic_ns()
@@ -169,7 +169,7 @@ class Run:
             raise
         finally:
             self.misses += [miss] if miss else []
-            self._check_clones()
+            self._check_copys()
 
     def recover(self, within_s: float = 0) -> None:
         """Wait until writes have resumed and all members replicate. Raises Miss."""
@@ -230,7 +230,7 @@ class Run:
             sorted(self.by_former_primaries),
             self.misses,
             list(self.false_healthy().values()),
-            self.needless_clones,
+            self.needless_copies,
             self._missed_alerts,
             self._false_alerts,
             self._wrong_downtime,
@@ -299,14 +299,14 @@ class Run:
 
         self._wait(compare, time.monotonic() + self._within_s)
 
-    def _check_clones(self) -> None:
+    def _check_copys(self) -> None:
         for node in self.database.nodes:
-            new = self.database.clones(node) - self._clones
-            self._clones |= new
+            new = self.database.copies(node) - self._copies
+            self._copies |= new
             if node in self._damaged or not new:
                 continue
-            if new := new - self.database.unavoidable_clones(node):
-                self.needless_clones.append(f"{node}: {min(new)}")
+            if new := new - self.database.unavoidable_copies(node):
+                self.needless_copies.append(f"{node}: {min(new)}")
 
     def _ask_all(self) -> list[health.Statement]:
         return list(itertools.chain(*self.database.site.each(health.statements)))

@@ -124,7 +124,7 @@ class Mongodb(SelfElecting):
             loaded.drop()
             loaded.insert_many({"content": "x" * _ROW_BYTES} for _ in range(_BULK_ROWS))
 
-    def clones(self, node: Node) -> set[str]:
+    def copies(self, node: Node) -> set[str]:
         """Return the initial synchronizations, which the server starts by itself."""
         lines = node.journal("--all", "-t", "mongod").splitlines()
         return {line for line in lines if _INITIAL_SYNC_ATTEMPT in line}

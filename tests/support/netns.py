@@ -46,7 +46,7 @@ class Segment:
         self._processes: list[subprocess.Popen[Any]] = []
 
     def __enter__(self) -> Self:
-        sweep()
+        remove_leftovers()
         try:
             self._make()
         except BaseException:
@@ -168,7 +168,7 @@ class Segment:
 
 
 @functools.cache
-def sweep() -> None:
+def remove_leftovers() -> None:
     """Remove the namespaces and processes left by killed test runs. Runs once per process."""
     for path in NETNS.glob("hgt*"):
         owner = _OWNED.match(path.name)

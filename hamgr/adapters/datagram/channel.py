@@ -15,13 +15,13 @@ from msgspec import msgpack
 
 from hamgr.adapters.datagram.endpoint import Endpoint
 from hamgr.model.codec import KEYS, DatagramCodec, DropReason, WireFormat, unpack
-from hamgr.model.freshness import REFRESH, Packet, Session, Stamp, Verdict
+from hamgr.model.freshness import REFRESH, Freshness, Packet, Session, Stamp
 from hamgr.model.types import SECOND, Instant, NodeName
 
 T = TypeVar("T")
 _PACKETS = msgpack.Decoder(Packet)
 _MISSED_MAX = 6
-"""A ring may be silent once this many datagrams in a row have arrived on the other rings."""
+"""A ring may be unreachable once this many datagrams in a row have arrived on the other rings."""
 
 
 class Topic(IntEnum):
@@ -90,7 +90,7 @@ class Channel:
         """Return whether datagrams have recently passed to a peer and back."""
         return self._peers[peer].session.is_established(self._clock())
 
-    def is_ring_silent(self, name: NodeName, ring: int) -> bool:
+    def is_ring_unreachable(self, name: NodeName, ring: int) -> bool:
         """Return whether a peer's recent datagrams have arrived only on other rings."""
         peer = self._peers[name]
         received, at = peer.last_on_ring.get(ring, (0, 0))
@@ -107,8 +107,8 @@ class Channel:
             self._endpoint.count_drop(packet, sender)
             return
         peer, now = self._peers[sender], self._clock()
-        verdict = peer.session.accept(packet, now)
-        if verdict is Verdict.STALE:
+        freshness = peer.session.accept(packet, now)
+        if freshness is Freshness.STALE:
             self._refuse(packet, ring, sender)
             return
         self._endpoint.count("received")
@@ -117,9 +117,9 @@ class Channel:
             peer.newest_on_ring[ring] = packet.stamp
             peer.received += 1
             peer.last_on_ring[ring] = peer.received, now
-        elif verdict is Verdict.REPEATED:
+        elif freshness is Freshness.REPEATED:
             self._endpoint.count_repetition(sender)
-        if verdict is Verdict.REPEATED:
+        if freshness is Freshness.REPEATED:
             return
         peer.key = datagram[KEYS][:4].hex()
         if packet.is_challenge:

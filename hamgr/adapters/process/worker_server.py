@@ -22,7 +22,7 @@ from msgspec import Struct, msgpack
 from hamgr.adapters.process import worker_protocol as protocol
 
 THREADS_MAX = 256
-"""Number of threads at which the worker exits, because blocking calls are evidently stuck."""
+"""Number of threads at which the worker exits, because blocking calls are evidently hung."""
 
 ResultT = TypeVar("ResultT")
 
@@ -51,7 +51,7 @@ async def run_blocking(function: Callable[[], ResultT]) -> ResultT:
     """Call a blocking function in a new thread, and return its result.
 
     Cancellation does not stop the thread, so the function should have a timeout of its own. Unlike
-    with `asyncio.to_thread`, a stuck call never delays another one.
+    with `asyncio.to_thread`, a hung call never delays another one.
     """
     if threading.active_count() >= THREADS_MAX:
         os.write(2, f"{THREADS_MAX} blocking calls have not returned\n".encode())
@@ -129,7 +129,7 @@ async def _main(handler: str) -> None:
     logging.basicConfig(level=logging.INFO, format="%(message)s", handlers=[server])
     module, _, name = handler.partition(":")
     await server.serve(reader, getattr(import_module(module), name))
-    os._exit(0)  # An orderly exit would wait for stuck threads and tasks.
+    os._exit(0)  # An orderly exit would wait for hung threads and tasks.
 
 
 if __name__ == "__main__":

@@ -219,8 +219,8 @@ class ZooKeeper:
         if self._permission.reason:
             return self._permission.reason
         reason = next(filter(None, reversed(self._refusals.values())), "")
-        silent = ", ".join(server for server, refusal in self._refusals.items() if not refusal)
-        return f"{reason}; no answer from {silent}" if reason and silent else reason
+        unreachable = ", ".join(server for server, refusal in self._refusals.items() if not refusal)
+        return f"{reason}; no answer from {unreachable}" if reason and unreachable else reason
 
     @property
     def unresolved(self) -> dict[str, str]:

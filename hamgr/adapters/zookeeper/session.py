@@ -39,7 +39,7 @@ DEADLINE_S = 1.0
 """The time limit for one call at the default timing, in seconds."""
 IN_FLIGHT_MAX = 200
 """The maximum number of unanswered calls. kazoo wakes its thread with one byte per call through a
-socket pair that holds about 270. Beyond that, a stuck thread would block the event loop.
+socket pair that holds about 270. Beyond that, a hung thread would block the event loop.
 """
 SESSION_MIN_S = 1.0
 """kazoo cannot keep shorter sessions alive, because it sleeps up to 0.4 s between pings."""

@@ -78,7 +78,7 @@ class ClusterView:
         self.unserved, self._unverified = unserved_groups(status), unverified_groups(status)
 
     @property
-    def verdict(self) -> Label:
+    def headline(self) -> Label:
         """The answer to whether users are served."""
         if not self.is_known:
             return Label(self.health, "This node cannot tell whether users are served")

@@ -50,7 +50,7 @@ def environment() -> Environment:
         size=format_size,
         span=_span,
         uptime=format_uptime,
-        words=lambda name: name.replace("_", " ").capitalize(),
+        as_label=lambda name: name.replace("_", " ").capitalize(),
     )
     result.globals.update(
         icons={level: heroicon_mini(name) for level, name in _ICONS.items()},

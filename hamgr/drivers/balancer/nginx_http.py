@@ -29,23 +29,23 @@ _TOKEN = re.compile(
 
 
 def statements(directives: Iterable[str]) -> Iterator[list[str]]:
-    """Yield the words of each directive that is outside all blocks. Quotes are kept."""
-    words: list[str] = []
+    """Yield the arguments of each directive that is outside all blocks. Quotes are kept."""
+    arguments: list[str] = []
     depth = 0
     for token in _TOKEN.findall("\n".join(directives)):
         if token in (";", "{", "}"):
-            if token == ";" and words and not depth:
-                yield words
-            words, depth = [], depth + (token == "{") - (token == "}")
+            if token == ";" and arguments and not depth:
+                yield arguments
+            arguments, depth = [], depth + (token == "{") - (token == "}")
         elif not token.startswith("#"):
-            words.append(token)
+            arguments.append(token)
 
 
 def locations(upstream: str, directives: Iterable[str], closing_file: Path) -> Iterator[str]:
     """Yield the lines that pass requests on. While `closing_file` exists, none is kept alive."""
     # A location that sets any header inherits none, so it must repeat those of the user.
     own = [each for each in statements(directives) if each[0] == "proxy_set_header" and each[1:]]
-    replaced = {words[1].strip("\"'").lower() for words in own}
+    replaced = {arguments[1].strip("\"'").lower() for arguments in own}
     headers = (
         f"proxy_set_header {k} {v}" for k, v in _HEADERS.items() if k.lower() not in replaced
     )

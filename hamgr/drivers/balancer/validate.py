@@ -200,7 +200,7 @@ def check_nginx(service: Service, issues: Issues) -> None:
             "NGINX cannot retry a failed connection without also repeating safe requests; remove "
             'the key, or use driver = "haproxy"',
         )
-    if any(words[0] == "include" for words in statements(settings.directives)):
+    if any(arguments[0] == "include" for arguments in statements(settings.directives)):
         issues.warn(
             (*path, "directives"),
             "proxy_set_header has no effect in an included file; write such lines in directives",

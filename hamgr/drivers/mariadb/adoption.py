@@ -1,4 +1,4 @@
-"""Surveys a running server for the adoption check. Functions raise ServerError or OSError."""
+"""Inspects a running server for the adoption check. Functions raise ServerError or OSError."""
 
 import os
 import re
@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping
 
 from hamgr.drivers.mariadb import checks, options
 from hamgr.drivers.mariadb.checks import Query
-from hamgr.drivers.mariadb.session import account_remedy
+from hamgr.drivers.mariadb.session import create_user_remedy
 from hamgr.drivers.mariadb.settings import MariadbSettings
 from hamgr.drivers.mysql import variables
 from hamgr.drivers.mysql.settings import arguments
 from hamgr.drivers.replicated.adoption import output
-from hamgr.drivers.replicated.survey import Essential, Obstacle, Survey
+from hamgr.drivers.replicated.inspection import Essential, Inspection, Obstacle
 
 QUERY_S = 20.0
 _STORAGE = ("innodb_data_file_path", "innodb_page_size", "lower_case_table_names")
@@ -52,7 +52,7 @@ def intended_options(settings: MariadbSettings) -> str:
     return variables.run_without_data(settings.program, file, *options.common(settings), *_SHOW)
 
 
-def survey(settings: MariadbSettings, query: Query) -> Survey:
+def inspect(settings: MariadbSettings, query: Query) -> Inspection:
     """Compare the server's variables with hamgr's options."""
     rows, text = query(_VARIABLES), intended_options(settings)
     running = {name: value for name, value, _ in rows}
@@ -68,7 +68,7 @@ def survey(settings: MariadbSettings, query: Query) -> Survey:
     obstacles += checks.findings(settings, query, checks.OTHER_ENGINES)
     found = checks.findings(settings, query, checks.LOCAL_ACCOUNTS, *checks.HAZARDS)
     hazards = (f"{each.message}; {each.remedy}" for each in found)
-    return Survey(old, new, _essential(query), obstacles, [*_NOTES, *hazards])
+    return Inspection(old, new, _essential(query), obstacles, [*_NOTES, *hazards])
 
 
 def _essential(query: Query) -> dict[str, Essential]:
@@ -105,7 +105,7 @@ def _obstacles(
     )
     if missing := set(_PRIVILEGES).difference(row[0] for row in granted):
         message = f"the account {settings.user}@localhost lacks the privilege {min(missing)}"
-        yield Obstacle("user", message, account_remedy(settings.user))
+        yield Obstacle("user", message, create_user_remedy(settings.user))
     elif query("SHOW ALL SLAVES STATUS"):
         message = "the server replicates from another one, which would end"
         yield Obstacle("driver", message, "run STOP REPLICA and RESET REPLICA ALL")

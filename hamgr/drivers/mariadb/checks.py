@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from hamgr.drivers.mariadb.settings import MariadbSettings
-from hamgr.drivers.replicated.survey import Obstacle
+from hamgr.drivers.replicated.inspection import Obstacle
 
 Query = Callable[[str], Sequence[Sequence[Any]]]
 Check = tuple[str, str, str]

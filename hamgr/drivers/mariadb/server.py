@@ -28,8 +28,8 @@ from hamgr.drivers.mariadb.suspicion import Suspicion
 from hamgr.drivers.mariadb.writer import WriterRole
 from hamgr.drivers.mysql.settings import arguments
 from hamgr.drivers.replicated.identity import Identity, authority_secrets
+from hamgr.drivers.replicated.inspection import Inspection
 from hamgr.drivers.replicated.messages import Configure
-from hamgr.drivers.replicated.survey import Survey
 from hamgr.drivers.replicated.system import ServerError, last_lines, run
 from hamgr.drivers.replicated.unit_client import UnitClient
 from hamgr.drivers.self_electing.server import Server
@@ -67,7 +67,7 @@ _IS_FULL = """
 SELECT 1 FROM information_schema.global_status
 WHERE variable_name = 'threads_connected' AND variable_value >= @@max_connections
 """
-_BEAT = "INSERT hamgr.heartbeat VALUES (1, 1) ON DUPLICATE KEY UPDATE beats = beats + 1"
+_HEARTBEAT = "INSERT hamgr.heartbeat VALUES (1, 1) ON DUPLICATE KEY UPDATE beats = beats + 1"
 
 
 class MariadbServer(Server):
@@ -126,10 +126,10 @@ class MariadbServer(Server):
         """Return the data directory, and that of the binary log."""
         return [self.data, *([(self.data / self._binary_log).parent] if self._binary_log else [])]
 
-    async def survey(self) -> Survey:
+    async def inspect(self) -> Inspection:
         """Describe a server that hamgr did not start."""
         with closing(Session(self.settings, adoption.QUERY_S)) as session:
-            return adoption.survey(self.settings, session.query)
+            return adoption.inspect(self.settings, session.query)
 
     def observe(self) -> Observation:
         """Return the state of the running server."""
@@ -216,7 +216,7 @@ class MariadbServer(Server):
         if progress or not self._directory.is_incomplete():
             return Observation(problem="catching up with the cluster" if progress else "")
         total = f" of about {self._source_mb}" if self._source_mb else ""
-        return Observation(is_cloning=True, problem=f"copied {usage.table_bytes >> 20}{total} MB")
+        return Observation(is_copying=True, problem=f"copied {usage.table_bytes >> 20}{total} MB")
 
     def _unchanged_s(self, *values: Hashable) -> float:
         """Return for how long all observations of this process have passed the same values."""
@@ -251,7 +251,7 @@ class MariadbServer(Server):
     def prove_commit(self) -> None:
         """Commit a write. That also flushes all transactions that were visible before it."""
         before = self._position
-        state.write(self._committer, _BEAT)
+        state.write(self._committer, _HEARTBEAT)
         self._durable = before
 
     async def start(self) -> None:

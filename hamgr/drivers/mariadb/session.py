@@ -29,7 +29,7 @@ class StatementError(ServerError):
         self.number = number
 
 
-def account_remedy(user: str) -> str:
+def create_user_remedy(user: str) -> str:
     """Return how to create hamgr's account, which Debian's package creates by itself."""
     return f"run GRANT ALL ON *.* TO {user}@localhost IDENTIFIED VIA unix_socket"
 
@@ -61,7 +61,7 @@ class Session:
                 return self.query(statement, *values)
         if number in _DENIED:
             user = self._settings.user
-            message = f"the server refuses the system user {user}; {account_remedy(user)}"
+            message = f"the server refuses the system user {user}; {create_user_remedy(user)}"
         raise StatementError(number, message)
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Surveys a running MongoDB server for the adoption check."""
+"""Inspects a running MongoDB server for the adoption check."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -7,7 +7,7 @@ from typing import Any
 from hamgr.drivers.mongodb import config_file
 from hamgr.drivers.mongodb.settings import MongodbSettings
 from hamgr.drivers.replicated.adoption import output
-from hamgr.drivers.replicated.survey import Essential, Obstacle, Survey
+from hamgr.drivers.replicated.inspection import Essential, Inspection, Obstacle
 from hamgr.drivers.self_electing.settings import DATABASE_USER, RESTART_NOTE
 
 Command = Callable[[str], dict[str, Any]]
@@ -37,7 +37,9 @@ _ESSENTIAL = {
 _NOT_COMPARED = ("config", "outputConfig", "security.authorization", "storage.dbPath", "net.port")
 
 
-def survey(settings: MongodbSettings, arguments: Sequence[str], key: str, run: Command) -> Survey:
+def inspect(
+    settings: MongodbSettings, arguments: Sequence[str], key: str, run: Command
+) -> Inspection:
     """Compare the server's options with hamgr's `arguments`. Raises ServerError or OSError."""
     running = _comparable(config_file.flatten(run("getCmdLineOpts")["parsed"]))
     intended = _comparable(
@@ -53,7 +55,7 @@ def survey(settings: MongodbSettings, arguments: Sequence[str], key: str, run: C
         for name in ("net.tls.mode", "net.tls.certificateKeyFile"):
             essential[name] = Essential("tls", _LOCKED_OUT, remedy)
     obstacles = list(_obstacles(settings, running, key, run))
-    return Survey(running, intended, essential, obstacles, [RESTART_NOTE])
+    return Inspection(running, intended, essential, obstacles, [RESTART_NOTE])
 
 
 def _comparable(options: Mapping[str, Any]) -> dict[str, str]:

@@ -34,6 +34,6 @@ def contains(oplog: Collection[dict[str, Any]], system: str, wanted: DataPositio
     timestamp, fields = Timestamp(seconds, increment), ("ts", "t")
     if entry := oplog.find_one({"ts": timestamp}, fields):
         return entry.get("t") == term
-    # The oplog has a limited size, and begins anew at an initial sync.
+    # The oplog has a limited size, and an initial sync discards its earlier entries.
     oldest = oplog.find_one({}, fields, sort=[("$natural", 1)])
     return oldest is not None and oldest["ts"] > timestamp

@@ -30,8 +30,8 @@ from hamgr.drivers.mongodb import adoption, config_file, oplog, parameters
 from hamgr.drivers.mongodb.settings import MongodbSettings
 from hamgr.drivers.mongodb.tls import ACCEPTING, VERIFYING, MemberTls
 from hamgr.drivers.replicated.identity import authority_secrets
+from hamgr.drivers.replicated.inspection import Inspection
 from hamgr.drivers.replicated.messages import Configure
-from hamgr.drivers.replicated.survey import Survey
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.replicated.unit_client import UnitClient
 from hamgr.drivers.self_electing.server import QUERY_S, SWITCHOVER_S, OnlineJoinServer
@@ -400,7 +400,7 @@ class MongodbServer(OnlineJoinServer):
         common = self._arguments(self._private, config_file.storage_only(self.settings))
         return [*common, "--nounixsocket", *arguments, *_NO_BACKGROUND_WRITES]
 
-    async def survey(self) -> Survey:
+    async def inspect(self) -> Inspection:
         """Compare the running server with the one that `start` would run."""
         with self._connect(self._loopback, "", QUERY_S) as client:
             try:
@@ -412,13 +412,13 @@ class MongodbServer(OnlineJoinServer):
                 ) from None
             with suppress(ServerError):
                 command(client, "getCmdLineOpts")
-                return Survey(obstacles=[adoption.NO_AUTHENTICATION])
+                return Inspection(obstacles=[adoption.NO_AUTHENTICATION])
         with (
             self._connect(self._loopback, self.password, QUERY_S) as client,
             tempfile.TemporaryDirectory() as directory,
         ):
             arguments = self._member_arguments(Path(directory))
-            return adoption.survey(self.settings, arguments, self._key(), partial(command, client))
+            return adoption.inspect(self.settings, arguments, self._key(), partial(command, client))
 
     def _arguments(self, directory: Path, options: Document) -> list[str]:
         """Return the arguments of every start. `options` are written to a file in `directory`."""
@@ -506,7 +506,7 @@ class MongodbServer(OnlineJoinServer):
         with self._as_member() as client:
             command(client, "replSetInitiate", configuration)
 
-    def clone(self, source: Report) -> None:
+    def copy(self, source: Report) -> None:
         """Join the replica set, which then copies the data by an initial sync."""
         self.join(source)
 

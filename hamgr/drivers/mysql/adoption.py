@@ -1,4 +1,4 @@
-"""Surveys a running MySQL server for the adoption check."""
+"""Inspects a running MySQL server for the adoption check."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -8,8 +8,8 @@ from pathlib import Path
 from hamgr.drivers.mysql import options, variables
 from hamgr.drivers.mysql.settings import PLUGINS, STORAGE, MysqlSettings
 from hamgr.drivers.mysql.tls import GroupTls, Query
+from hamgr.drivers.replicated.inspection import Essential, Inspection, Obstacle
 from hamgr.drivers.replicated.messages import Configure
-from hamgr.drivers.replicated.survey import Essential, Obstacle, Survey
 from hamgr.drivers.self_electing.settings import DATABASE_USER, RESTART_NOTE
 
 _NOT_COMPARED = re.compile(
@@ -44,7 +44,7 @@ SELECT 1 FROM performance_schema.replication_group_members WHERE member_state = 
 """
 
 
-def survey(settings: MysqlSettings, config: Configure, query: Query) -> Survey:
+def inspect(settings: MysqlSettings, config: Configure, query: Query) -> Inspection:
     """Compare the server's variables with hamgr's options. Raises ServerError or OSError."""
     running: dict[str, str] = dict(query("SHOW GLOBAL VARIABLES"))
     persisted: dict[str, str] = dict(query("SELECT * FROM performance_schema.persisted_variables"))
@@ -76,7 +76,7 @@ def survey(settings: MysqlSettings, config: Configure, query: Query) -> Survey:
         essential["ssl_cert"] = Essential("tls", consequence, "name the files in the table tls")
     elif settings.tls is None:
         notes.append("the next bootstrap replaces the certificate that MySQL has generated")
-    return Survey(old, new, essential, obstacles, notes)
+    return Inspection(old, new, essential, obstacles, notes)
 
 
 def _essential(query: Query, *, is_member: bool) -> dict[str, Essential]:

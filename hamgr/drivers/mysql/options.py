@@ -14,7 +14,7 @@ from hamgr.options.values import Scalar
 MARKER = "--group_replication_start_on_boot=OFF"
 """The argument by which a server that hamgr has started is recognized."""
 WITHOUT_TIME_ZONE = "--loose-default-time-zone=SYSTEM"
-"""Lets an empty member start, although a named zone needs rows that only its clone brings."""
+"""Lets an empty member start, although a named zone needs rows that only its copy brings."""
 _LOG_NAMES = {"log_bin": "binlog", "relay_log": "relay-bin"}
 
 

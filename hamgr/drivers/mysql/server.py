@@ -22,8 +22,8 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.mysql import adoption, options
 from hamgr.drivers.mysql.settings import MysqlSettings
 from hamgr.drivers.mysql.tls import GroupTls
+from hamgr.drivers.replicated.inspection import Inspection
 from hamgr.drivers.replicated.messages import Configure
-from hamgr.drivers.replicated.survey import Survey
 from hamgr.drivers.replicated.system import ServerError, run
 from hamgr.drivers.self_electing.server import QUERY_S, STOP_S, SWITCHOVER_S, OnlineJoinServer
 from hamgr.drivers.self_electing.settings import DATABASE_USER
@@ -309,14 +309,14 @@ class MysqlServer(OnlineJoinServer):
 
     async def enter(self, step: Step) -> None:
         """Perform the step, or stop a server that needs its configured time zone first."""
-        if step.action is not Action.CLONE:
+        if step.action is not Action.COPY:
             await run_blocking(lambda: (self.data / _UNUSED).unlink(missing_ok=True))
             if await run_blocking(lambda: self.has_argument(options.WITHOUT_TIME_ZONE)):
                 await self.stop()
                 return
         await super().enter(step)
 
-    async def survey(self) -> Survey:
+    async def inspect(self) -> Inspection:
         """Compare the running server with the one that `start` would run."""
         if not Path(self.settings.socket_path).is_socket():  # noqa: ASYNC240
             raise ServerError(
@@ -326,7 +326,7 @@ class MysqlServer(OnlineJoinServer):
         self.is_initialized()
         self._check_persisted()
         with self._session(LEAVE_S) as session:
-            return adoption.survey(self.settings, self.config, session.query)
+            return adoption.inspect(self.settings, self.config, session.query)
 
     def prove_commit(self) -> None:
         """Update this member's own row, which cannot conflict in a multi-primary group."""
@@ -468,7 +468,7 @@ class MysqlServer(OnlineJoinServer):
             if session.value(f"SELECT @@{name}") != value:
                 session.query(f"SET GLOBAL {name} = %s", value)
 
-    def clone(self, source: Report) -> None:
+    def copy(self, source: Report) -> None:
         """Copy the data of `source`. The server then exits, and is started again."""
         host, port = self.config.addresses[source.node][0], self.settings.port
         with self._session(None) as session:

@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Iterable, Mapping
 
 from hamgr.drivers.replicated.adoption import output
-from hamgr.drivers.replicated.survey import Essential, Obstacle
+from hamgr.drivers.replicated.inspection import Essential, Obstacle
 
 _KEEP = "set config_file to the server's option file, or keep the value in parameters"
 
@@ -61,11 +61,11 @@ def _plain(value: str) -> object:
 
 
 def essential(
-    consequences: Mapping[str, str], accounts: Iterable[Iterable[str]]
+    consequences: Mapping[str, str], users: Iterable[Iterable[str]]
 ) -> dict[str, Essential]:
     """Return the rules for these options, the port, and the (user, host) of each account."""
     texts = dict(consequences)
-    for user, host in accounts:
+    for user, host in users:
         if host != "localhost" and ":" not in host and re.search("[A-Za-z]", host):
             texts["skip_name_resolve"] = f"the account {user}@{host} could not log in"
     rules = {name: Essential("config_file", text, _KEEP) for name, text in texts.items()}

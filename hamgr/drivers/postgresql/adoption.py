@@ -1,4 +1,4 @@
-"""Surveys a running PostgreSQL server for the adoption check."""
+"""Inspects a running PostgreSQL server for the adoption check."""
 
 import os
 import tempfile
@@ -19,7 +19,7 @@ from hamgr.drivers.postgresql.layout import (
 from hamgr.drivers.postgresql.session import Session
 from hamgr.drivers.postgresql.settings import MANAGED_PARAMETERS
 from hamgr.drivers.replicated.adoption import output
-from hamgr.drivers.replicated.survey import Essential, Obstacle, Survey
+from hamgr.drivers.replicated.inspection import Essential, Inspection, Obstacle
 from hamgr.drivers.replicated.system import ServerError
 
 _LOCKED_OUT = "clients could not connect"
@@ -45,7 +45,7 @@ SELECT line_number FROM pg_hba_file_rules WHERE type <> 'local' AND database <> 
 _BAD_RULES = "SELECT line_number FROM pg_hba_file_rules WHERE error IS NOT NULL"
 
 
-async def survey(files: Configuration) -> Survey:
+async def inspect(files: Configuration) -> Inspection:
     """Compare the server's parameters with those of hamgr's files. Raises ServerError, OSError."""
     layout, essential = files.layout, dict(_ESSENTIAL)
     with closing(await _connect(files)) as session:
@@ -79,7 +79,9 @@ async def survey(files: Configuration) -> Survey:
                 "a failover could lock them out"
             )
             obstacles.append(Obstacle("pg_hba", message, "copy those lines into pg_hba"))
-    return Survey({name: running[name] for name in intended}, intended, essential, obstacles, notes)
+    return Inspection(
+        {name: running[name] for name in intended}, intended, essential, obstacles, notes
+    )
 
 
 async def _connect(files: Configuration) -> Session:

@@ -109,7 +109,7 @@ class Configuration:
         self._parameters: dict[str, object] = {}
         """The values of `parameters` that the server's program has accepted."""
         self._checked: Mapping[str, object] = {}
-        self.silent_addresses: frozenset[str] = frozenset()
+        self.unreachable_addresses: frozenset[str] = frozenset()
         """The peers' addresses on rings that have failed."""
         self._failed_at: dict[str, float] = {}
         self.wal_retention = RETENTION_MAX
@@ -200,7 +200,7 @@ class Configuration:
 
     def avoid(self, addresses: frozenset[str]) -> None:
         """Put these addresses last in `conninfo`. They stay there, because a change reconnects."""
-        self.silent_addresses = addresses
+        self.unreachable_addresses = addresses
         self._failed_at = self._failed_at | dict.fromkeys(addresses, time.monotonic())
 
     def conninfo(self, node: NodeName, application: str, passfile: str = _PASSFILE) -> str:

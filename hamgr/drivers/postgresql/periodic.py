@@ -45,7 +45,7 @@ class PeriodicWork:
         self.serves_copies = False
         """The primary has the replication user, and a checkpoint on its timeline."""
         self.archiver = Archiver(configuration)
-        self.clone_reason = ""
+        self.copy_reason = ""
         """Why the replica can never stream from its source."""
         self._stall: tuple[object, float] = None, 0.0
         self._diagnosis_at = 0.0
@@ -73,7 +73,7 @@ class PeriodicWork:
         self._password_key = b""
         self._verifier = ""
         self._load_time: list[Row] = []
-        self._silent_addresses: frozenset[str] = frozenset()
+        self._unreachable_addresses: frozenset[str] = frozenset()
         self._checkpoint: asyncio.Task[None] | None = None
         self._checkpoint_rounds = 0
         self._slot_bytes_max = math.inf
@@ -198,14 +198,14 @@ class PeriodicWork:
 
     async def _end_unreachable_senders(self) -> None:
         """Free the slots of replicas whose ring has just failed, so that they can use another."""
-        silent = self._configuration.silent_addresses
-        if failed := silent - self._silent_addresses:
+        unreachable = self._configuration.unreachable_addresses
+        if failed := unreachable - self._unreachable_addresses:
             await self._session.query(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_replication "
                 "WHERE usename = %s AND client_addr = ANY(%s::inet[])",
                 [REPLICATION_USER, list(failed)],
             )
-        self._silent_addresses = silent
+        self._unreachable_addresses = unreachable
 
     async def _maintain_user(self) -> None:
         key, session = self._configuration.service.keys[0], self._session
@@ -359,7 +359,7 @@ class PeriodicWork:
 
     def forget_source(self) -> None:
         """Discard the results of `check_source`, including those of a call in progress."""
-        self.clone_reason, self.source_error, self._stall = "", "", (None, 0.0)
+        self.copy_reason, self.source_error, self._stall = "", "", (None, 0.0)
 
     async def check_source(self, seen: Observation) -> None:
         """Find out why a replica does not stream. Raises OSError."""
@@ -370,22 +370,22 @@ class PeriodicWork:
             return
         if self._stall[0] != seen.offset:
             self._stall, self._diagnosis_at = (seen.offset, now), now + DIAGNOSIS_S
-            self.clone_reason = ""
+            self.copy_reason = ""
         stall, session = self._stall, Session(configuration.conninfo(source, "hamgr"))
         try:
             await session.reconnect()
             if now >= self._diagnosis_at:
                 self._diagnosis_at = now + DIAGNOSIS_S
                 reason = await diagnosis.why_unable_to_follow(configuration.layout, session, seen)
-                self.clone_reason = reason if stall is self._stall else ""
-            self.source_error = self.clone_reason
-            if not self.clone_reason and now - stall[1] > UNEXPLAINED_S:
+                self.copy_reason = reason if stall is self._stall else ""
+            self.source_error = self.copy_reason
+            if not self.copy_reason and now - stall[1] > UNEXPLAINED_S:
                 self.source_error = (
                     f"the replica does not stream, although {source} has the WAL that it needs; "
                     f"see {configuration.log}, and run `hamgr database reinit` if the data is "
                     "damaged"
                 )
         except ServerError as error:
-            self.clone_reason, self.source_error = "", str(error)
+            self.copy_reason, self.source_error = "", str(error)
         finally:
             session.close()

@@ -21,7 +21,7 @@ class Repairs:
     def __init__(self, files: Configuration, archiver: Archiver) -> None:
         self.progress: dict[str, str] = {}
         """The status detail with the work that a rewind or copy has left."""
-        self.clone_reason = ""
+        self.copy_reason = ""
         """Why the data cannot be rewound."""
         self._files, self._layout, self._archiver = files, files.layout, archiver
         self._is_staged = self._is_reserved = False
@@ -46,7 +46,7 @@ class Repairs:
             async with self.lock:
                 await self._perform(action)
         except RewindImpossibleError as error:
-            self.clone_reason = str(error)
+            self.copy_reason = str(error)
             raise
         finally:
             self.progress = {}
@@ -77,7 +77,7 @@ class Repairs:
             case _:
                 assert_never(action)
 
-    async def check_clone(self, source: NodeName) -> None:
+    async def check_copy(self, source: NodeName) -> None:
         """Raise an error if a copy does not fit, or could not be installed."""
         self._files.write_passfile()
         inventory = await volumes.read_inventory(self._files.conninfo(source, "hamgr copy"))
@@ -90,9 +90,9 @@ class Repairs:
 
     def forget(self) -> None:
         """Note that the data follows a source, so that no repair is pending."""
-        self.clone_reason, self._is_staged = "", False
+        self.copy_reason, self._is_staged = "", False
 
-    async def discard_unfinished_clone(self) -> None:
+    async def discard_unfinished_copy(self) -> None:
         """Free the space of a copy that was interrupted and is no longer needed."""
         if not (self.lock.locked() or self._is_staged or self._is_reserved):
             async with self.lock:

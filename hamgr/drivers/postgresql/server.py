@@ -40,9 +40,9 @@ from hamgr.drivers.postgresql.repairs import Repairs
 from hamgr.drivers.postgresql.session import CONNECT_TIMEOUT_S, Session
 from hamgr.drivers.postgresql.settings import replica_name
 from hamgr.drivers.replicated.disk_check import DiskCheck
+from hamgr.drivers.replicated.inspection import Inspection
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.runtime import exit_if_failed
-from hamgr.drivers.replicated.survey import Survey
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.replicated.unit_client import UnitClient
 from hamgr.files import sync_directory
@@ -190,18 +190,18 @@ class PostgresServer:
         checkpoint = partial(self._periodic.checkpoint, switch_wal=is_synchronous)
         await Handover(self._conninfo, target, others).prepare(checkpoint, within_s)
 
-    async def check_clone(self, source: NodeName) -> None:
+    async def check_copy(self, source: NodeName) -> None:
         """Raise ServerError or OSError if a copy does not fit, or could not be installed."""
-        await self._repairs.check_clone(source)
+        await self._repairs.check_copy(source)
 
     def outside_pid(self) -> int:
         """Return the ID of a postmaster that hamgr did not start, or 0."""
         process = self._postmaster.find()
         return process.pid if process and not process.is_managed else 0
 
-    async def survey(self) -> Survey:
+    async def inspect(self) -> Inspection:
         """Compare the running server with the one that hamgr would start."""
-        return await adoption.survey(Configuration(self._layout, self._files.service))
+        return await adoption.inspect(Configuration(self._layout, self._files.service))
 
     # Observation
 
@@ -238,7 +238,7 @@ class PostgresServer:
                     seen = replace(seen, activity=self._postmaster.recovery_activity(process.pid))
             except (ServerError, OSError) as error:
                 # A new copy would not help a server that does not answer.
-                seen, self._error = replace(seen, clone_reason=""), str(error)
+                seen, self._error = replace(seen, copy_reason=""), str(error)
         if not is_managed:
             await self._forget_server()
             if self._seen.running and not seen.running:
@@ -274,7 +274,7 @@ class PostgresServer:
             system=system,
             timeline=programs.newest_timeline(data, control.timeline),
             offset=offset,
-            clone_reason=self._periodic.clone_reason or self._repairs.clone_reason,
+            copy_reason=self._periodic.copy_reason or self._repairs.copy_reason,
             problem=self._find_problem(process),
             # `pg_ctl restart` repeats hamgr's options, so that such a server looks managed.
             may_have_been_opened=is_unmarked,
@@ -516,7 +516,7 @@ class PostgresServer:
                     await self._periodic.read_certificate()
                     await run_blocking(partial(scratch.discard_leftover, self._files))
                     if self._seen.streaming or self._seen.primary:
-                        await self._repairs.discard_unfinished_clone()
+                        await self._repairs.discard_unfinished_copy()
                 self._periodic_error = ""
             except (ServerError, OSError) as error:
                 self._periodic_error = str(error)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Protocol
 
 from hamgr.adapters.net.port_owner import tcp_listeners
-from hamgr.drivers.replicated.survey import Obstacle, Survey, Verdict, judge
+from hamgr.drivers.replicated.inspection import Assessment, Inspection, Obstacle, assess
 from hamgr.drivers.replicated.system import ServerError, last_lines
 
 PROGRAM_TIMEOUT_S = 30
@@ -22,18 +22,18 @@ class Adoptable(Protocol):
     def outside_pid(self) -> int:
         """Return the ID of the data directory's server if hamgr did not start it, or else 0."""
 
-    async def survey(self) -> Survey:
+    async def inspect(self) -> Inspection:
         """Describe that server without changing anything."""
 
 
-def examine(server: Adoptable, port: int) -> Verdict:
+def examine(server: Adoptable, port: int) -> Assessment:
     """Return what an adoption would change, and what prevents it. Run as the server's user."""
     obstacles: list[Obstacle] = []
     try:
         if pid := server.outside_pid():
             obstacles += _supervision(pid)
-            survey = asyncio.run(server.survey())
-            return judge(survey._replace(obstacles=[*obstacles, *survey.obstacles]))
+            inspection = asyncio.run(server.inspect())
+            return assess(inspection._replace(obstacles=[*obstacles, *inspection.obstacles]))
         if any(tcp_listeners(port, os.getuid())):
             message = f"a server with another data directory listens on port {port}"
             obstacles.append(Obstacle("data_directory", message, "name its directory, or stop it"))
@@ -41,7 +41,7 @@ def examine(server: Adoptable, port: int) -> Verdict:
         cause, _, remedy = str(error).partition("; ")
         message = f"the running server cannot be adopted: {cause}"
         obstacles.append(Obstacle("driver", message, remedy or "correct that, and try again"))
-    return Verdict(tuple(obstacles))
+    return Assessment(tuple(obstacles))
 
 
 def output(*argv: str, error: str = "") -> str:

@@ -105,12 +105,12 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
             secrets=dict(secrets),
         )
         handler = resolve_name(cls.handler)(lambda event: None)
-        verdict = examine(handler.open_server(configure), configure.port)
+        assessment = examine(handler.open_server(configure), configure.port)
         return [
-            *(Diagnosis(service.key, *obstacle) for obstacle in verdict.obstacles),
+            *(Diagnosis(service.key, *obstacle) for obstacle in assessment.obstacles),
             *(
                 Diagnosis(service.key, "driver", each, "", is_error=False)
-                for each in verdict.changes
+                for each in assessment.changes
             ),
         ]
 

@@ -19,7 +19,7 @@ from hamgr.files import make_directory, write_file
 _VALID_FROM = datetime.fromtimestamp(1, UTC)
 """A wrong clock must not stop replication. MongoDB rejects the time 0."""
 _LIFETIME = certificates.AUTHORITY_LIFETIME
-"""A shorter one would protect nothing, because whoever has a member's key also has the CA's."""
+"""A shorter lifetime would protect nothing, because every member can derive the CA's key."""
 
 
 def authority_secrets(configure: Configure) -> list[bytes]:

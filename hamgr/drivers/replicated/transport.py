@@ -87,13 +87,13 @@ class Transport(Generic[ReportT]):
         for peer in self._endpoint.peers:
             self._channel.send(peer, Topic.REPORT, envelope)
 
-    def silent_addresses(self) -> frozenset[str]:
+    def unreachable_addresses(self) -> frozenset[str]:
         """Return the peers' addresses from which nothing arrives, although another ring works."""
         return frozenset(
             address
             for peer in self._endpoint.peers
             for ring, address in enumerate(self._addresses[peer])
-            if self._channel.is_ring_silent(peer, ring)
+            if self._channel.is_ring_unreachable(peer, ring)
         )
 
     def traffic(self) -> Traffic:

@@ -34,7 +34,7 @@ POLL_MIN_S, POLL_MAX_S = 0.004, REPORT_INTERVAL / SECOND
 REPEAT_MIN_S = 0.03
 """The time after which a changed report is first repeated, in case it was lost."""
 
-CLONE_CHECK_S = 5.0
+COPY_CHECK_S = 5.0
 REOPEN_S = 30.0
 """The time after which a worker without its state file exits. Only root can open the file."""
 _UNSAVED = (
@@ -73,7 +73,7 @@ class Server(Protocol):
     async def prepare_handover(self, target: NodeName, within_s: float, leaving: bool) -> None:
         """Make the primary's move to `target` quick. Raises ServerError if it would not be."""
 
-    async def check_clone(self, source: NodeName) -> None:
+    async def check_copy(self, source: NodeName) -> None:
         """Raise ServerError or OSError if a copy of `source` cannot replace the data."""
 
     def details(self) -> dict[str, str]:
@@ -212,8 +212,8 @@ class Runtime(BaseRuntime[Report, Server]):
         primary = self._member.local.primary(time.monotonic_ns())
         if primary is not None and primary.serves_copies:
             try:
-                async with asyncio.timeout(CLONE_CHECK_S):
-                    await self._thread.run(server.check_clone(primary.node))
+                async with asyncio.timeout(COPY_CHECK_S):
+                    await self._thread.run(server.check_copy(primary.node))
             except TimeoutError:
                 pass  # The copy repeats the check.
             except (ServerError, OSError) as error:
@@ -284,7 +284,7 @@ class Runtime(BaseRuntime[Report, Server]):
                 log.warning("%s: killed the server, because it did not stop", self._config.name)
                 member.killed()
                 self._publish()
-            server.avoid(self._transport.silent_addresses())
+            server.avoid(self._transport.unreachable_addresses())
             await asyncio.sleep(self._pause_s(REPEAT_MIN_S))
 
     async def _report_periodically(self) -> None:

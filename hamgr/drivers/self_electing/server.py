@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import ClassVar
 
 from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.drivers.replicated.inspection import Inspection
 from hamgr.drivers.replicated.messages import Configure
-from hamgr.drivers.replicated.survey import Survey
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.replicated.unit_client import UnitClient, log_command
 from hamgr.drivers.self_electing.settings import KEPT_PREFIX, ServerSettings
@@ -85,7 +85,7 @@ class Server(ABC):
         await self.start()
 
     @abstractmethod
-    async def survey(self) -> Survey:
+    async def inspect(self) -> Inspection:
         """Describe a server that hamgr did not start. This changes nothing, and may block."""
 
     @abstractmethod
@@ -98,7 +98,7 @@ class Server(ABC):
 
     @abstractmethod
     async def enter(self, step: Step) -> None:
-        """Perform a BOOTSTRAP, or a CLONE or JOIN with its `source`."""
+        """Perform a BOOTSTRAP, or a COPY or JOIN with its `source`."""
 
     @abstractmethod
     async def leave(self) -> None:
@@ -269,7 +269,7 @@ class OnlineJoinServer(Server):
         if step.source is None:
             await run_blocking(partial(self.bootstrap, step.absent))
         else:
-            method = self.clone if step.action is Action.CLONE else self.join
+            method = self.copy if step.action is Action.COPY else self.join
             await run_blocking(partial(method, step.source))
 
     @abstractmethod
@@ -277,7 +277,7 @@ class OnlineJoinServer(Server):
         """Form a group that consists of this member. The `absent` members have not consented."""
 
     @abstractmethod
-    def clone(self, source: Report) -> None:
+    def copy(self, source: Report) -> None:
         """Give the empty server a copy of the data of `source`."""
 
     @abstractmethod

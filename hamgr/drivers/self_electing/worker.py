@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.replicated.adoption import examine
 from hamgr.drivers.replicated.disk_check import DiskCheck
+from hamgr.drivers.replicated.inspection import Assessment
 from hamgr.drivers.replicated.messages import Configure, Operation, Status
 from hamgr.drivers.replicated.runtime import BaseRuntime, RuntimeHandler
 from hamgr.drivers.replicated.store import SlotFile
-from hamgr.drivers.replicated.survey import Verdict
 from hamgr.drivers.replicated.system import ServerError, change_user
 from hamgr.drivers.self_electing.evidence import Evidence
 from hamgr.drivers.self_electing.server import QUERY_S, Server
@@ -280,12 +280,12 @@ class Runtime(BaseRuntime[Report, Server]):
                 member.is_adoptable, self._adoption_error = False, ""
                 await self._until(lambda: is_due() or None)
             # A vendor's unit that starts a member's data at boot must not keep it from its group.
-            verdict = Verdict()
+            assessment = Assessment()
             member.is_adopted = await run_blocking(server.is_adopted)
             if not member.is_adopted:
-                verdict = await run_blocking(partial(examine, server, server.settings.port))
-            member.is_adoptable = not verdict.obstacles
-            causes = (f"{each.message}; {each.remedy}" for each in verdict.obstacles)
+                assessment = await run_blocking(partial(examine, server, server.settings.port))
+            member.is_adoptable = not assessment.obstacles
+            causes = (f"{each.message}; {each.remedy}" for each in assessment.obstacles)
             self._adoption_error = "hamgr has not started this server, and " + next(
                 (f"cannot restart it: {cause}" for cause in causes),
                 "restarts it when the other members are ready",

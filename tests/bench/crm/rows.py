@@ -20,7 +20,7 @@ from hamgr.model.types import SECOND
 from tests.bench.crm import conditions
 from tests.bench.crm.hamgr_system import Hamgr
 from tests.bench.crm.patroni import Patroni
-from tests.bench.crm.system import CUT_OFF_S, WRITES_PER_SECOND, System
+from tests.bench.crm.system import OUTAGE_MAX_S, WRITES_PER_SECOND, System
 from tests.integration.postgresql.writer import conninfo
 
 LAG_BYTES = 200_000_000
@@ -131,7 +131,7 @@ def interruption(seconds: float, system: System) -> float:
         ended = lab.heal_network()
         with netns.entered(namespace(lab.spec.name, CLIENT)):
             while not _commits(host):
-                if time.monotonic_ns() - ended > CUT_OFF_S * SECOND:
+                if time.monotonic_ns() - ended > OUTAGE_MAX_S * SECOND:
                     return math.inf
                 time.sleep(1 / WRITES_PER_SECOND)
         took_s = (time.monotonic_ns() - ended) / SECOND

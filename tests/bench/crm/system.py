@@ -12,7 +12,7 @@ from tests.integration.postgresql import writer as client
 from tests.integration.postgresql.cluster import AS_POSTGRES, Cluster
 from tests.integration.postgresql.writer import Commit
 
-CUT_OFF_S = 120
+OUTAGE_MAX_S = 120
 WRITES_PER_SECOND = 50
 ACCOUNTS_PER_SCALE = 100_000
 """The rows of pgbench_accounts for each unit of pgbench's scale factor."""
@@ -58,7 +58,7 @@ class System(ABC):
         self.lab.output(primary, [*AS_POSTGRES, "env", "-C", "/", role, *pgbench, client.DATABASE])
         cluster.sql(primary, "CHECKPOINT")
         for node in self.write_targets():
-            cluster.write(node, per_second=WRITES_PER_SECOND, accounts=scale * ACCOUNTS_PER_SCALE)
+            cluster.write(node, per_second=WRITES_PER_SECOND, row_count=scale * ACCOUNTS_PER_SCALE)
         self.wait_writing()
         self.wait_replayed()
         for node in cluster.nodes:
@@ -81,10 +81,10 @@ class System(ABC):
         self.cluster.wait(is_replayed, "the replicas to replay")
 
     def outage_s(self, since: Instant) -> float:
-        """Return the longest time without a write after `since`, or infinity at `CUT_OFF_S`."""
+        """Return the longest time without a write after `since`, or infinity at `OUTAGE_MAX_S`."""
         now = time.monotonic_ns()
         while not any(writer.has_written_since(now) for writer in self.cluster.writers):
-            if time.monotonic_ns() - since > CUT_OFF_S * SECOND:
+            if time.monotonic_ns() - since > OUTAGE_MAX_S * SECOND:
                 return math.inf
             time.sleep(0.1)
         times = sorted(commit.acknowledged for commit in self.cluster.commits())

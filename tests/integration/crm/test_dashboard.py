@@ -86,7 +86,7 @@ def test_first_screen_names_the_fault(crm, browser, fault, number, code, subject
         capture(browser, fault, f'#problems [data-problem^="{code}"]', subject)
     finally:
         undo()
-        capture(browser, "recovered", "#verdict.healthy")
+        capture(browser, "recovered", "#headline.healthy")
 
 
 @pytest.mark.parametrize(

@@ -138,7 +138,7 @@ class Cluster(NamedTuple):
         """Run a query from `node` against the VIP and return its output."""
         return self.lab.output(node, [*POSTGRES, "psql", "-h", VIP, "-XAt", "-c", query]).strip()
 
-    def clone(self, node: str) -> None:
+    def copy(self, node: str) -> None:
         """Replace a node's data with a base backup of the primary, as an operator would."""
         disk = self.base / node
         # Rename it first, because the resource agent writes to it on each start attempt.
@@ -294,7 +294,7 @@ def check_rejoin(cluster: Cluster, old: str, holder: str, successor: str) -> Non
     for node in (holder, successor):
         assert attribute(lab, old, STATUS, node) == "DISCONNECT"
         assert attribute(lab, old, "app-db-status", node) != "PRI", "a reboot must clear it"
-    cluster.clone(old)
+    cluster.copy(old)
     assert lab.hamgr(holder, "clear", "app", "--yes").returncode == 0
     cluster.wait_streaming(holder, successor, old)
     assert cluster.roles.plan() == (holder, successor)

@@ -133,7 +133,7 @@ def configure(site: Site, node: Node) -> None:
         node.write("hamgr.bundle", site["n1"].read("hamgr.bundle"), 0o600)
         node.run("hamgr join hamgr.bundle --no-start")
     node.run(f"systemctl stop postgresql@$(ls /etc/postgresql)-main; systemctl enable {_UNITS}")
-    # A clone renames the data directory, which an overlay refuses for a directory of the image.
+    # A copy renames the data directory, which an overlay refuses for a directory of the image.
     node.run("cd /var/lib/postgresql/[0-9]*; cp -a main copy; rm -r main; mv copy main")
     node.flush()
 

@@ -69,7 +69,7 @@ def wait_moved(lab, old):
     return wait_until(lambda: [n for n in active_nodes(lab, "app") if n not in old], "the move")
 
 
-def test_group_leaves_a_holder_that_is_cut_off(lab):
+def test_group_leaves_a_holder_that_is_partitioned(lab):
     old = active_nodes(lab, "app")
     with dropped(lab, old):
         [new] = wait_moved(lab, old)
@@ -77,7 +77,7 @@ def test_group_leaves_a_holder_that_is_cut_off(lab):
         wait_until(lambda: codes(lab, new) == {"path_failing", "node_ineligible"}, "the report")
 
 
-def test_group_does_not_move_to_a_node_that_is_cut_off(lab):
+def test_group_does_not_move_to_a_node_that_is_partitioned(lab):
     [holder] = active_nodes(lab, "app")
     other = next(node for node in lab.nodes if node != holder)
     with dropped(lab, [other]):

@@ -56,7 +56,7 @@ def test_writer_in_maintenance_continues_after_a_partition(cluster: Arbitrated):
 
 def test_founder_keeps_its_cache_when_only_its_server_crashes(cluster: Arbitrated):
     writer, [replica] = cluster.holder(), cluster.replicas()
-    clones = cluster.clones(replica)
+    copies = cluster.copies(replica)
     writer.run(f"hamgr standby {replica} --yes")
     try:
         cluster.wait_written()
@@ -65,7 +65,7 @@ def test_founder_keeps_its_cache_when_only_its_server_crashes(cluster: Arbitrate
     finally:
         writer.run(f"hamgr resume {replica} --yes")
     cluster.wait_replicating()
-    assert cluster.clones(replica) == clones
+    assert cluster.copies(replica) == copies
 
 
 def test_standby_counts_the_vote_of_the_arbitrator(cluster: Arbitrated):

@@ -31,12 +31,12 @@ def client(cluster: Galera, address: str) -> "pymysql.Connection[pymysql.cursors
 
 def test_writer_loses_power_and_rejoins_without_a_copy(cluster: Galera):
     former = cluster.holder()
-    clones = cluster.clones(former)
+    copies = cluster.copies(former)
     former.power_off()
     cluster.assert_nothing_lost()
     former.power_on()
     cluster.wait_replicating()
-    assert cluster.clones(former) == clones
+    assert cluster.copies(former) == copies
 
 
 def test_status_endpoints_and_metrics_name_the_only_writer(cluster: Galera):
@@ -188,13 +188,13 @@ def test_doctor_names_unsafe_tables_and_accounts(cluster: Galera):
         "CREATE TABLE crm.without_key (i int)",
         "GRANT ALL ON *.* TO almighty IDENTIFIED BY 'secret'",
     )
-    said = holder.attempt("hamgr doctor").stdout
+    output = holder.attempt("hamgr doctor").stdout
     copied = cluster.sql(
         cluster.replicas()[0], "SET wsrep_sync_wait = 1", "SELECT * FROM crm.old_engine"
     )
     cluster.sql(holder, "DROP TABLE crm.old_engine, crm.without_key", "DROP USER almighty")
-    assert all(name in said for name in ("crm.old_engine", "crm.without_key", "almighty")), said
-    assert "crm.ledger" not in said and copied == [(1,)]
+    assert all(name in output for name in ("crm.old_engine", "crm.without_key", "almighty")), output
+    assert "crm.ledger" not in output and copied == [(1,)]
 
 
 def test_replication_port_tells_a_stranger_nothing(cluster: Galera):
@@ -216,12 +216,12 @@ def test_rolling_restart_restarts_every_server(cluster: Galera):
 
 
 def test_stopped_group_starts_again_without_a_copy(cluster: Galera):
-    holder, clones = cluster.holder(), cluster.site.each(cluster.clones)
+    holder, copies = cluster.holder(), cluster.site.each(cluster.copies)
     holder.run("hamgr group stop crm --yes")
     running = [node for node in cluster.nodes if node.processes(cluster.server_pattern)]
     holder.run("hamgr group start crm --yes")
     cluster.wait_replicating()
-    assert not running and cluster.site.each(cluster.clones) == clones
+    assert not running and cluster.site.each(cluster.copies) == copies
 
 
 def test_only_member_keeps_serving_when_the_first_joiner_fails(cluster: Galera):
@@ -294,11 +294,11 @@ def test_changes_of_a_standalone_server_are_noticed_and_a_copy_survives_power_cu
     node.power_off()
     node.power_on()
     cluster.wait_replicating()
-    clones = cluster.clones(node)
+    copies = cluster.copies(node)
     node.power_off()
     node.power_on()
     cluster.wait_replicating()
-    assert cluster.clones(node) == clones
+    assert cluster.copies(node) == copies
 
 
 def test_backup_of_the_example_is_restored_as_the_manual_says(cluster: Galera):

@@ -67,10 +67,10 @@ def test_updates_keep_the_input_and_outdated_data_is_marked(browser, tmp_path):
         wait_for(browser, 'main:has(#filter:focus) [data-group="web"][hidden]')
         visit(browser, site.url)
         site.is_paused = True
-        wait_for(browser, ".stale #verdict.unknown")
+        wait_for(browser, ".stale #headline.unknown")
         site.is_paused = False
-        wait_for(browser, "body:not(.stale) #verdict.degraded")
-    wait_for(browser, ".stale #verdict.unknown")
+        wait_for(browser, "body:not(.stale) #headline.degraded")
+    wait_for(browser, ".stale #headline.unknown")
 
 
 def test_operation_by_keyboard_shows_its_effect_steps_and_failure(browser, tmp_path):

@@ -472,13 +472,13 @@ def test_long_output_is_truncated_to_its_end(tmp_path: Path) -> None:
     async def scenario(service: Service) -> None:
         result = await service.run("start")
         assert not result.ok and result.reason.startswith("failed (exit status 1): ")
-        assert result.reason.endswith("noise / last words") and len(result.reason) < 400
+        assert result.reason.endswith("noise / last line") and len(result.reason) < 400
 
     serve(
         tmp_path,
         THING,
         scenario,
-        write_agent(tmp_path, "yes noise | head -300000; echo last words; exit 1"),
+        write_agent(tmp_path, "yes noise | head -300000; echo last line; exit 1"),
     )
 
 

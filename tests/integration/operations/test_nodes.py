@@ -108,13 +108,13 @@ def test_node_is_added_and_removed_as_the_primary(cluster: OperatedCluster, writ
 def test_readdressed_node_keeps_its_data(cluster: OperatedCluster, writer: Writer) -> None:
     leave, *others = task(READDRESS)
     n3 = cluster.site["n3"]
-    clones = cluster.clones(n3)
+    copies = cluster.copies(n3)
     with promotions(cluster, writer, int(cluster.holder() == n3)):
         cluster.follow([leave])
         cluster.site.readdress(n3, "10.0.0.23")
         cluster.follow(others)
         assert_complete(cluster, writer)
-    assert cluster.clones(n3) == clones
+    assert cluster.copies(n3) == copies
 
 
 def test_dead_primary_is_replaced(cluster: OperatedCluster, writer: Writer) -> None:

@@ -235,14 +235,14 @@ class Cluster:
         self.sql(node, f"SET ROLE {client.USER}", client.SCHEMA, database=client.DATABASE)
 
     def write(
-        self, node: str = "", host: str = CLIENT, per_second: float = 50, accounts: int = 0
+        self, node: str = "", host: str = CLIENT, per_second: float = 50, row_count: int = 0
     ) -> Writer:
         """Start a client on `host` that writes to the VIP, or to the address of `node`.
 
-        With `accounts`, each write also updates one of that many rows of pgbench_accounts.
+        With `row_count`, each write also updates one of that many rows of pgbench_accounts.
         """
         record = self.lab.directory / f"writer-{next(self._numbers)}"
-        command = Writer.command(address(node, 1) if node else VIP, record, per_second, accounts)
+        command = Writer.command(address(node, 1) if node else VIP, record, per_second, row_count)
         writer = Writer(self.lab.command_on(host, command), record)
         self._stack.callback(writer.stop)
         self.writers.append(writer)

@@ -29,8 +29,8 @@ def database() -> Iterator[Postgresql]:
 
 @pytest.fixture
 def writer(database: Postgresql) -> Iterator[Writer]:
-    """A client. Afterwards, all members must have its commits without having been cloned."""
-    clones = [database.clones(node) for node in database.nodes]
+    """A client. Afterwards, all members must have its commits without having been copied."""
+    copies = [database.copies(node) for node in database.nodes]
     writer = database.write()
     # A primary moves only after the previous move has proved useful.
     wait_for(lambda: len(writer.commits()) >= 90, "commits")
@@ -44,7 +44,7 @@ def writer(database: Postgresql) -> Iterator[Writer]:
     log.info("longest gap between commits: %.1f s", writer.longest_gap_s())
     wait_replicated(database, writer.commits())
     assert by_former_primaries(writer.commits()) == []
-    assert [database.clones(node) for node in database.nodes] == clones
+    assert [database.copies(node) for node in database.nodes] == copies
 
 
 def disk(node: Node) -> Disk:

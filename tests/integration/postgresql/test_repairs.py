@@ -1,4 +1,4 @@
-"""Tests when members are rewound or cloned, and what these repairs preserve."""
+"""Tests when members are rewound or copied, and what these repairs preserve."""
 
 import os
 import shutil
@@ -99,18 +99,16 @@ def make_primary(cluster: Cluster, node: str) -> None:
 
 
 def reinitialize(cluster: Cluster, node: str) -> None:
-    clones = count(cluster, node, "copying")
+    copies = count(cluster, node, "copying")
     cluster.hamgr(node, "database", "reinit", GROUP, node, "--yes")
-    cluster.wait(lambda: count(cluster, node, "copying") > clones, "the clone")
+    cluster.wait(lambda: count(cluster, node, "copying") > copies, "the copy")
     cluster.wait_replicating()
 
 
 @pytest.mark.parametrize("old", ["n1", "n3"], ids=["linked", "plain"])
-def test_unarchived_wal_and_volumes_survive_a_rewind_and_a_clone(
-    cluster: Cluster, old: str
-) -> None:
+def test_unarchived_wal_and_volumes_survive_a_rewind_and_a_copy(cluster: Cluster, old: str) -> None:
     make_primary(cluster, old)
-    clones, rewinds = count(cluster, old, "copying"), count(cluster, old, "rewinding")
+    copies, rewinds = count(cluster, old, "copying"), count(cluster, old, "rewinding")
     cluster.path(old, HOLD).touch()
     names = complete_files(cluster, old, 3)
     cluster.wait(lambda: "archive_command" in error(cluster, old), "a report of the archiver")
@@ -123,7 +121,7 @@ def test_unarchived_wal_and_volumes_survive_a_rewind_and_a_clone(
     cluster.primary(other_than=old)
     cluster.wait_replicating()
     assert count(cluster, old, "rewinding") > rewinds
-    assert count(cluster, old, "copying") == clones, cluster.dump()
+    assert count(cluster, old, "copying") == copies, cluster.dump()
 
     reinitialize(cluster, old)
     assert cluster.sql(old, "TABLE spaced") == ["7"]
@@ -174,11 +172,11 @@ def test_new_primary_archives_the_files_of_a_lost_one(cluster: Cluster) -> None:
     cluster.wait(lambda: {*names} <= {*os.listdir(archive)}, "a complete archive")
 
 
-def test_replica_that_has_missed_removed_wal_is_cloned(cluster: Cluster) -> None:
+def test_replica_that_has_missed_removed_wal_is_copied(cluster: Cluster) -> None:
     primary, replica = cluster.primary(), cluster.replicas()[0]
     retention = "SELECT setting FROM pg_settings WHERE name = 'max_slot_wal_keep_size'"
     cluster.wait(lambda: int(cluster.sql("n3", retention)[0]) < DISK_MB / 2, "a fitting retention")
-    clones = count(cluster, replica, "copying")
+    copies = count(cluster, replica, "copying")
     cluster.lab.crash(replica)
     cluster.sql(primary, "ALTER SYSTEM SET max_slot_wal_keep_size = 2", "SELECT pg_reload_conf()")
     first = complete_files(cluster, primary, 1)[0]
@@ -191,7 +189,7 @@ def test_replica_that_has_missed_removed_wal_is_cloned(cluster: Cluster) -> None
     cluster.sql(primary, "ALTER SYSTEM RESET max_slot_wal_keep_size", "SELECT pg_reload_conf()")
     cluster.boot()
     cluster.wait_replicating()
-    assert count(cluster, replica, "copying") > clones
+    assert count(cluster, replica, "copying") > copies
 
 
 def test_absent_member_does_not_fill_the_disk_despite_unlimited_retention(cluster: Cluster) -> None:
@@ -208,9 +206,9 @@ def test_absent_member_does_not_fill_the_disk_despite_unlimited_retention(cluste
     cluster.boot()
 
 
-def test_replica_whose_replay_waits_for_a_query_is_not_cloned(cluster: Cluster) -> None:
+def test_replica_whose_replay_waits_for_a_query_is_not_copied(cluster: Cluster) -> None:
     primary, replica = cluster.primary(), cluster.replicas()[0]
-    clones = count(cluster, replica, "copying")
+    copies = count(cluster, replica, "copying")
     psql = [*AS_POSTGRES, "psql", "-Xqc", "TABLE scratch; SELECT pg_sleep(300)"]
     waiting = "FROM pg_stat_activity WHERE wait_event = '{}'".format
     with subprocess.Popen(cluster.lab.command_on(replica, psql), cwd="/"):
@@ -223,18 +221,18 @@ def test_replica_whose_replay_waits_for_a_query_is_not_cloned(cluster: Cluster) 
         finally:
             cluster.sql(replica, f"SELECT pg_terminate_backend(pid) {waiting('PgSleep')}")
     cluster.wait_replicating()
-    assert count(cluster, replica, "copying") == clones
+    assert count(cluster, replica, "copying") == copies
 
 
-def test_full_disk_causes_no_clone_and_a_clone_that_does_not_fit_is_refused(
+def test_full_disk_causes_no_copy_and_a_copy_that_does_not_fit_is_refused(
     cluster: Cluster,
 ) -> None:
     old = "n3"
     make_primary(cluster, old)
-    clones, ballast = count(cluster, old, "copying"), cluster.fill_disk(old)
+    copies, ballast = count(cluster, old, "copying"), cluster.fill_disk(old)
     try:
         complete_files(cluster, cluster.primary(other_than=old), 3)
-        time.sleep(UNEXPLAINED_S + 2)  # No length of the fault justifies a clone.
+        time.sleep(UNEXPLAINED_S + 2)  # No length of the fault justifies a copy.
         os.truncate(ballast, ballast.stat().st_size - (120 << 20))
         cluster.wait_replicating()
         with open(ballast, "ab") as file:
@@ -242,6 +240,6 @@ def test_full_disk_causes_no_clone_and_a_clone_that_does_not_fit_is_refused(
         result = cluster.lab.hamgr(old, "database", "reinit", GROUP, old, "--yes")
         assert result.returncode and " MB" in result.stderr
         assert cluster.member(old)["state"] == "streaming"
-        assert count(cluster, old, "copying") == clones
+        assert count(cluster, old, "copying") == copies
     finally:
         ballast.unlink()

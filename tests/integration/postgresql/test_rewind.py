@@ -1,4 +1,4 @@
-"""Tests rewinds and clones between two real servers, without a worker or an agent."""
+"""Tests rewinds and copies between two real servers, without a worker or an agent."""
 
 import asyncio
 import multiprocessing
@@ -87,7 +87,7 @@ def rewind_without_a_checkpoint_on_the_last_timeline(source: Server, target: Ser
     assert target.sql("TABLE later", "TABLE t") == "1"
 
 
-def only_a_permanent_failure_justifies_a_clone(source: Server, target: Server) -> None:
+def only_a_permanent_failure_justifies_a_copy(source: Server, target: Server) -> None:
     target.start(source="")
     target.control("promote")
     target.sql("SELECT pg_switch_wal()", "CHECKPOINT")
@@ -95,7 +95,7 @@ def only_a_permanent_failure_justifies_a_clone(source: Server, target: Server) -
     (source.data / "lost+found").mkdir(0)
     with pytest.raises(ServerError, match="pg_rewind"):
         target.perform(Rewind("source", 0))
-    assert not target.repairs.clone_reason
+    assert not target.repairs.copy_reason
     assert is_changed_by_rewind(target.layout) is False
     assert not list(target.base.glob("*.kept-*"))
     (source.data / "lost+found").rmdir()
@@ -103,7 +103,7 @@ def only_a_permanent_failure_justifies_a_clone(source: Server, target: Server) -
         file.unlink()
     with pytest.raises(ServerError):
         target.perform(Rewind("source", None))
-    assert target.repairs.clone_reason
+    assert target.repairs.copy_reason
 
 
 def kept_data_includes_its_tablespace_and_wal(source: Server, target: Server) -> None:
@@ -119,7 +119,7 @@ def kept_data_includes_its_tablespace_and_wal(source: Server, target: Server) ->
     assert target.sql("SELECT sum(n) FROM t") == "3"
 
 
-def clone_from_a_hung_source_ends_and_leaves_nothing(source: Server, target: Server) -> None:
+def copy_from_a_hung_source_ends_and_leaves_nothing(source: Server, target: Server) -> None:
     pid = int(source.sql("SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'"))
     os.kill(pid, signal.SIGSTOP)
     try:
@@ -157,9 +157,9 @@ def run_as_postgres(scenario: Callable[[Server, Server], None], base: Path, path
     "scenario",
     [
         rewind_without_a_checkpoint_on_the_last_timeline,
-        only_a_permanent_failure_justifies_a_clone,
+        only_a_permanent_failure_justifies_a_copy,
         kept_data_includes_its_tablespace_and_wal,
-        clone_from_a_hung_source_ends_and_leaves_nothing,
+        copy_from_a_hung_source_ends_and_leaves_nothing,
     ],
 )
 def test_repair(scenario: Callable[[Server, Server], None], version: int) -> None:

@@ -17,7 +17,7 @@ SEGMENT = 1 << 20
 PAGE = 8192
 
 
-def cut_off(wal: Path, offset: int) -> None:
+def truncate_at(wal: Path, offset: int) -> None:
     """Leave the WAL as a replica has it that has received only the bytes before `offset`."""
     for file in wal.glob("0" * 7 + "1" + "?" * 16):
         kept = offset - int(file.name[16:], 16) * SEGMENT
@@ -54,7 +54,7 @@ def test_incomplete_record_is_not_part_of_the_wal(version: int) -> None:
         )
         finder = EndFinder(Mock(bin=programs(version), data=Path(data)))
         for received in (last, last - last % PAGE, last - last % SEGMENT, before + 8, before):
-            cut_off(Path(data, "pg_wal"), received)
+            truncate_at(Path(data, "pg_wal"), received)
             for known in (received, None):
                 end = asyncio.run(find_end(finder, replayed, known))
                 assert end == (last if received == last else before)

@@ -61,8 +61,10 @@ class Writer:
         self._process = subprocess.Popen(command, cwd=Path(__file__).parents[3])
 
     @staticmethod
-    def command(address: str, record: Path, per_second: float = 50, accounts: int = 0) -> list[str]:
-        arguments = (address, record, per_second, accounts)
+    def command(
+        address: str, record: Path, per_second: float = 50, row_count: int = 0
+    ) -> list[str]:
+        arguments = (address, record, per_second, row_count)
         return [sys.executable, "-m", __spec__.name, *map(str, arguments)]
 
     def commits(self) -> list[Commit]:
@@ -110,8 +112,8 @@ def by_former_primaries(commits: Iterable[Commit]) -> list[Commit]:
     return [commit for commit in commits if commit.sent > superseded[commit.timeline]]
 
 
-def main(address: str, record: Path, per_second: float, accounts: int) -> None:
-    statement = (_UPDATE.format(accounts) if accounts else "") + _INSERT
+def main(address: str, record: Path, per_second: float, row_count: int) -> None:
+    statement = (_UPDATE.format(row_count) if row_count else "") + _INSERT
     numbers = itertools.count(1)
     with open(record, "a", buffering=1) as output:
         while True:

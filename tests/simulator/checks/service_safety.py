@@ -72,7 +72,7 @@ class ServiceChecker:
         if effect.epoch:
             self._check_order(host, effect, group, at)
         elif group.clone:
-            self._check_clone_order(host, effect, names[:at], names[at + 1 :])
+            self._check_copy_order(host, effect, names[:at], names[at + 1 :])
         if (
             effect.action == "stop"
             and group.clone
@@ -115,7 +115,7 @@ class ServiceChecker:
                 if completed.get((group.name, later.name)) in _exclusive_actions(later):
                     self._violate("service order", f"{action} before {later.name} is down")
 
-    def _check_clone_order(
+    def _check_copy_order(
         self, host: Host, effect: RunService, before: list[ServiceName], after: list[ServiceName]
     ) -> None:
         """Check that a clone group's services start in order and stop in reverse order.

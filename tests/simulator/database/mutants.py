@@ -137,13 +137,13 @@ def interrupted_rewind_trusted(stack: ExitStack) -> None:
     stack.enter_context(patch.object(Follower, "observe", mutated))
 
 
-def cloned_without_diagnosis(stack: ExitStack) -> None:
-    """A replica is cloned only because it does not stream."""
+def copied_without_diagnosis(stack: ExitStack) -> None:
+    """A replica is copied only because it does not stream."""
     observe = LocalState.observe
 
     def mutated(self: LocalState, seen: Observation) -> None:
         is_stalled = self.source and self.position and not seen.streaming
-        observe(self, replace(seen, clone_reason="no streaming") if is_stalled else seen)
+        observe(self, replace(seen, copy_reason="no streaming") if is_stalled else seen)
 
     stack.enter_context(patch.object(LocalState, "observe", mutated))
 
@@ -274,7 +274,7 @@ MUTANTS: dict[str, Callable[[ExitStack], None]] = {
         sync_set_used_before_commit,
         ambiguous_timeline_rewound,
         interrupted_rewind_trusted,
-        cloned_without_diagnosis,
+        copied_without_diagnosis,
         own_position_forgotten,
         positions_of_peers_forgotten,
         positions_of_replicas_ignored,

@@ -108,7 +108,7 @@ class Server:
         self.refuses_streaming = False
         """Whether the server has no WAL sender left."""
         self.repair_error = ""
-        """Why rewinds and clones fail before they change anything."""
+        """Why rewinds and copies fail before they change anything."""
         self.repairs: list[model.Fetch | model.Rewind] = []
         self._can_rewind = False
         self._servers, self._ledger, self._rng = servers, ledger, rng
@@ -170,7 +170,7 @@ class Server:
             and self.running
             and self._replayed == len(data.log) >= data.consistent_at,
             streaming=self._streaming,
-            clone_reason=self._diagnose(data),
+            copy_reason=self._diagnose(data),
             is_changed_by_rewind=data.is_changed_by_rewind,
             unused=len(data.log) == 1,
             flushed=dict(self._flushed),

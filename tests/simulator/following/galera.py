@@ -46,7 +46,7 @@ class GaleraModel(Model):
 
     def _perform(self, node: str, step: Step) -> str:
         donors = self.working()
-        if step.action is Action.CLONE:
+        if step.action is Action.COPY:
             step = step._replace(action=Action.JOIN)
         error = super()._perform(node, step)
         if step.action is Action.BOOTSTRAP:

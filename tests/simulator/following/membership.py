@@ -1,7 +1,7 @@
 """A model of MySQL's group membership, for the decisions in `hamgr.replication.membership`.
 
 Reports are lost and delayed, actions take time and fail, and servers and workers crash. The model
-lets any server bootstrap or be cloned at any time, so only the members' decisions keep it safe.
+lets any server bootstrap or be copied at any time, so only the members' decisions keep it safe.
 """
 
 import heapq
@@ -148,9 +148,9 @@ class Model:
             server.group = self.bootstraps
         elif not working:
             return "there is no group"
-        elif step.action is Action.CLONE:
+        elif step.action is Action.COPY:
             if server.executed:
-                raise Violation(f"{node} is cloned although it has data")
+                raise Violation(f"{node} is copied although it has data")
             server.executed, server.is_running = self.acknowledged, False
         else:
             server.group = self.servers[working[0]].group

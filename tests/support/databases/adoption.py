@@ -168,7 +168,7 @@ class AdoptedMembers:
         cluster.holder(other_than=former)
         cluster.assert_nothing_lost()
 
-    def test_emptied_primary_is_replaced_and_cloned(self, cluster: Adopted) -> None:
+    def test_emptied_primary_is_replaced_and_copied(self, cluster: Adopted) -> None:
         former = cluster.holder()
         former.power_off()
         cluster.erase_data(former)

@@ -64,7 +64,7 @@ class Cluster(postgresql.Cluster):
         self.wait(create, "the client's table")
 
     def write(
-        self, node: str = "", host: str = CLIENT, per_second: float = 10, accounts: int = 0
+        self, node: str = "", host: str = CLIENT, per_second: float = 10, row_count: int = 0
     ) -> Writer:
         record = self.lab.directory / f"writer-{next(self._numbers)}"
         command = [sys.executable, "-m", "tests.support.databases.writer", self.database.driver]

@@ -66,8 +66,8 @@ class Mysql(Product):
 
     def prepare(self, data: Path) -> None:
         """Copy a database that was initialized once, which saves most of a member's first start."""
-        accounts = zlib.crc32(user_script(PASSWORD).encode())
-        template = INSTALLED / f"mysql-{self.version}-empty-{accounts:08x}"
+        checksum = zlib.crc32(user_script(PASSWORD).encode())
+        template = INSTALLED / f"mysql-{self.version}-empty-{checksum:08x}"
         if not template.exists():
             with tempfile.TemporaryDirectory(dir=INSTALLED) as name:
                 script, new = Path(name, "script"), Path(name, "data")

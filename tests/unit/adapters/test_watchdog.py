@@ -182,7 +182,7 @@ def test_abandoned_lease_ends_feeding_immediately(make_setup) -> None:
     assert made.watchdog.until == NOW
     made.now += SECOND
     made.watchdog.set_deadline(0)
-    assert made.watchdog.until == NOW, "said again it ends no later"
+    assert made.watchdog.until == NOW, "a repeated request does not extend it"
 
 
 def test_late_feed_is_skipped(armed) -> None:

@@ -60,10 +60,10 @@ def http():
     ],
 )
 def test_users_count_as_served_only_with_recent_evidence(scene, level):
-    assert view_of(scene).verdict.level == level
+    assert view_of(scene).headline.level == level
     assert view_of(scene).is_known == (scene is not SCENES["isolated"])
     outdated = view_of(scene, STALE_AFTER_S + 1)
-    assert {each.level for each in (outdated.verdict, *outdated.states.values())} == {"unknown"}
+    assert {each.level for each in (outdated.headline, *outdated.states.values())} == {"unknown"}
     assert not losses(outdated, scene.config)
 
 

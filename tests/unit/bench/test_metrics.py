@@ -188,9 +188,9 @@ def make_run(system: str, interval_ms: float, scenario: str, **changes: Any) -> 
 
 def missed(*runs: Run, systems: tuple[IdleUsage, ...] = ()) -> list[str]:
     return [
-        verdict.description
-        for verdict in check_limits(Results(runs=[*runs], systems=[*systems]))
-        if not verdict.reached
+        outcome.description
+        for outcome in check_limits(Results(runs=[*runs], systems=[*systems]))
+        if not outcome.reached
     ]
 
 

@@ -3,7 +3,7 @@
 import socket
 import threading
 
-from hamgr.checks.probe_batch import sweep
+from hamgr.checks.probe_batch import run_batch
 from hamgr.checks.settings import Question
 from hamgr.model.probes import ProbeKind, Target
 
@@ -11,7 +11,7 @@ from hamgr.model.probes import ProbeKind, Target
 def fails(server, must_accept=False):
     host, port = server.getsockname()
     target = Target(kind=ProbeKind.PORT, host=host, port=port, node="n1", must_accept=must_accept)
-    [answer] = sweep((Question(target, ""),))
+    [answer] = run_batch((Question(target, ""),))
     assert not answer.is_skipped, answer
     return answer.has_failed
 

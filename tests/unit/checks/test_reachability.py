@@ -40,7 +40,7 @@ def test_later_fault_moves_the_group_again():
 
 def test_inconclusive_failures_move_nothing():
     assert not moves(lambda node, holder, now: now % 9 == 0), "not sustained"
-    assert not moves(lambda node, holder, now: node == "n2"), "one observer is cut off"
+    assert not moves(lambda node, holder, now: node == "n2"), "one observer is partitioned"
     assert not moves(lambda *_: False, linked=lambda a, b: False), "the whole network is down"
     assert not moves(lambda *_: False, linked=lambda a, b: a < b), "a link works one way"
     assert not moves(lambda *_: False, probing=["n2"]), "a result is unknown"
@@ -56,7 +56,9 @@ def test_inconclusive_failures_move_nothing():
         (ProbeKind.PING, NODES, False, ()),
     ],
 )
-def test_observer_that_alone_is_cut_off_cannot_take_over(kind, members, peer_complains, excluded):
+def test_observer_that_alone_is_partitioned_cannot_take_over(
+    kind, members, peer_complains, excluded
+):
     own, target = Reachability("n2"), Target(kind=kind, group="app", host="10.0.0.100")
     placement = Placement("n1", 1, ("n2", "n3"))
     for now in range(60):

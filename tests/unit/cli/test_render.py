@@ -85,9 +85,9 @@ RECORDS = cluster.records(
     ids=["healthy", "degraded", "from-zookeeper", "no-source"],
 )
 def test_status_text(status: ClusterStatus, text: str) -> None:
-    verdict, _, details = render.text(status, verbose=True).partition("\n\n")
-    assert details.startswith(text) and verdict.startswith(f"{status.health}: ")
-    assert all(each.text in verdict and each.remedy in verdict for each in status.problems)
+    headline, _, details = render.text(status, verbose=True).partition("\n\n")
+    assert details.startswith(text) and headline.startswith(f"{status.health}: ")
+    assert all(each.text in headline and each.remedy in headline for each in status.problems)
 
 
 @pytest.mark.parametrize(

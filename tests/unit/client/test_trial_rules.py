@@ -50,7 +50,7 @@ def status(*problems, dead="", moving=()):
     )
 
 
-def verdict(before, *after):
+def outcome(before, *after):
     """Judge one status per second, and healthy ones after those."""
     assessment = Assessment(OLD, NEW, new_trial(before, NODES))
     for second, each in enumerate((*after, *[status()] * 20)):
@@ -76,12 +76,12 @@ def verdict(before, *after):
     ],
 )
 def test_problem_that_lasts_twenty_seconds(before, after, expected):
-    assert verdict(before, *[after] * 20) == expected
+    assert outcome(before, *[after] * 20) == expected
 
 
 def test_intermittent_and_endless_problems_fail():
-    assert verdict(status(), *[status(DOWN), status(), status()] * 15) == "failed"
-    assert verdict(status(), *[status(DOWN, moving=("n2",))] * 100) == "failed"
+    assert outcome(status(), *[status(DOWN), status(), status()] * 15) == "failed"
+    assert outcome(status(), *[status(DOWN, moving=("n2",))] * 100) == "failed"
 
 
 def test_probe_from_before_the_change_confirms_nothing():
@@ -89,7 +89,7 @@ def test_probe_from_before_the_change_confirms_nothing():
         replace(status(), met=(met(ProblemCode.END_TO_END_FAILING, "web/users", age),))
         for age in range(30)
     )
-    assert verdict(status(), *stale, *[status(DOWN)] * 15) == "failed"
+    assert outcome(status(), *stale, *[status(DOWN)] * 15) == "failed"
 
 
 def test_rollback_never_changes_the_members_of_a_database():

@@ -31,7 +31,7 @@ delay_max = "2s"
 """
 PDU = """
 [fence.pdu]
-command = ["/usr/local/sbin/cut-off", "--now"]
+command = ["/usr/local/sbin/power-off", "--now"]
 nodes = { n1 = "3", n2 = "4" }
 level = 2
 retries = 0
@@ -77,7 +77,7 @@ def test_devices_are_given_to_the_adapter_without_their_secrets() -> None:
     ipmi, pdu = configured_devices(document(REQUIRED + IPMI + PDU))
     assert (ipmi.argv, pdu.argv) == (
         ("/usr/sbin/fence_ipmilan",),
-        ("/usr/local/sbin/cut-off", "--now"),
+        ("/usr/local/sbin/power-off", "--now"),
     )
     assert (ipmi.plugs, pdu.plugs) == ({"n1": ""}, {"n1": "3", "n2": "4"})
     assert ipmi.secrets == {"password": SecretFile("/etc/hamgr/ipmi.password")}

@@ -29,7 +29,7 @@ from hamgr.doctor.facts import (
 )
 from hamgr.doctor.finding import Finding, Severity, ok, unknown, warning
 from hamgr.doctor.network import UNROUTED_ADDRESS
-from hamgr.doctor.registry import CHECKS, examine, name_of, verdict
+from hamgr.doctor.registry import CHECKS, examine, highest_severity, name_of
 from hamgr.model.records import Voters
 from hamgr.model.types import SECOND
 from tests.unit.doctor.healthy_facts import (
@@ -737,7 +737,7 @@ def test_problem_is_reported_with_location_and_remedy(
     ]
     assert matching, f"not among {bad}"
     assert matching[0].remedy or severity is NOTE
-    assert verdict(bad) is severity, "no finding may be more severe"
+    assert highest_severity(bad) is severity, "no finding may be more severe"
 
 
 @pytest.mark.parametrize(
@@ -759,7 +759,7 @@ def test_defective_zookeeper_is_a_warning_unless_it_sends_only_snapshots(
         "mntr": {"zk_snap_count": str(snapshots), "zk_diff_count": str(differences)},
     }
     changes = {"ensemble": ensemble(server(mode="leader", answers=answers))}
-    assert verdict(found(changes, "server versions")) is severity
+    assert highest_severity(found(changes, "server versions")) is severity
 
 
 def test_on_a_healthy_node_everything_is_ok() -> None:
@@ -898,7 +898,7 @@ def test_missing_fact_is_reported_and_other_checks_still_run(
         "not checked: nobody answers"
     }
     assert {item.severity for item in findings if item.check not in checks} == {OK}
-    assert verdict(findings) is UNKNOWN
+    assert highest_severity(findings) is UNKNOWN
 
 
 def test_missing_informational_fact_is_only_a_note() -> None:
@@ -906,14 +906,16 @@ def test_missing_informational_fact_is_only_a_note() -> None:
     assert [(item.check, item.what) for item in findings if item.severity is NOTE] == [
         ("units enabled", "not checked: no systemd")
     ]
-    assert verdict(findings) is NOTE
+    assert highest_severity(findings) is NOTE
 
 
-def test_verdict_is_the_highest_severity_and_unknown_outranks_warning() -> None:
-    assert verdict([]) is OK
-    assert verdict([ok("a", "b"), warning("a", "b", "c"), unknown("a", "b")]) is UNKNOWN
+def test_result_is_the_highest_severity_and_unknown_outranks_warning() -> None:
+    assert highest_severity([]) is OK
+    assert highest_severity([ok("a", "b"), warning("a", "b", "c"), unknown("a", "b")]) is UNKNOWN
     assert (
-        verdict([unknown("a", "b"), found({"disk": Disk(path="S", free=0)}, "state directory")[0]])
+        highest_severity(
+            [unknown("a", "b"), found({"disk": Disk(path="S", free=0)}, "state directory")[0]]
+        )
         is FAULT
     )
 

@@ -11,16 +11,16 @@ from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
 from hamgr.drivers.mysql.driver import MysqlDriver
 from hamgr.drivers.replicated.adoption import examine, unit_obstacles
-from hamgr.drivers.replicated.survey import Essential, Survey, Verdict, judge
+from hamgr.drivers.replicated.inspection import Assessment, Essential, Inspection, assess
 
 
 def test_only_an_essential_difference_refuses_and_no_secret_is_shown():
     running = {"port": "1", "cache": "2", "same": "3", "keyFilePassword": "hidden"}
     running |= dict.fromkeys(("file_key_management_filekey", "vault_token"), "hidden")
     rules = dict.fromkeys(("port", "same"), Essential("port", "", ""))
-    verdict = judge(Survey(running, {"port": "4", "cache": "5", "same": "3"}, rules))
-    assert [obstacle.key for obstacle in verdict.obstacles] == ["port"]
-    assert len(verdict.changes) == 4 and "hidden" not in repr(verdict)
+    assessment = assess(Inspection(running, {"port": "4", "cache": "5", "same": "3"}, rules))
+    assert [obstacle.key for obstacle in assessment.obstacles] == ["port"]
+    assert len(assessment.changes) == 4 and "hidden" not in repr(assessment)
 
 
 @pytest.mark.parametrize(
@@ -43,11 +43,11 @@ def test_server_of_another_directory_on_the_port_is_refused():
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         assert examine(stopped, port).obstacles
-    assert examine(stopped, port) == Verdict()
+    assert examine(stopped, port) == Assessment()
 
 
-def test_server_that_cannot_be_surveyed_is_refused():
-    server = Mock(outside_pid=os.getpid, survey=Mock(side_effect=OSError("unreadable")))
+def test_server_that_cannot_be_inspected_is_refused():
+    server = Mock(outside_pid=os.getpid, inspect=Mock(side_effect=OSError("unreadable")))
     assert examine(server, 1).obstacles
 
 

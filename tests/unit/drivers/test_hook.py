@@ -211,8 +211,8 @@ def test_score_is_posted_before_the_monitor_result() -> None:
 
 
 def test_long_output_is_truncated_to_its_end() -> None:
-    result = once("yes noise | head -100000; echo last words; exit 1")
-    assert result.reason.endswith("noise / last words") and len(result.reason) < 400
+    result = once("yes noise | head -100000; echo last line; exit 1")
+    assert result.reason.endswith("noise / last line") and len(result.reason) < 400
 
 
 def test_concurrent_actions_each_get_one_result() -> None:

@@ -61,7 +61,7 @@ def test_missing_or_diverged_member_needs_an_operator(third):
 
 
 @pytest.mark.parametrize(
-    ("has", "action"), [("", Action.CLONE), ("g:1-3", Action.JOIN), ("g:1-3,own:1", None)]
+    ("has", "action"), [("", Action.COPY), ("g:1-3", Action.JOIN), ("g:1-3,own:1", None)]
 )
 def test_member_joins_unless_it_has_errant_transactions(has, action):
     result = choice(report("n1", has=has), report("n2", Phase.PRIMARY, "g:1-9"))
@@ -161,9 +161,9 @@ def test_running_server_is_left_alone_until_the_agent_wants_it():
     assert new.decide(60 * SECOND) is None
 
 
-def test_restart_interrupts_a_clone():
+def test_restart_interrupts_a_copy():
     empty = member(report("n1"), report("n2", Phase.PRIMARY, "g:1"))
-    assert empty.decide(0).action is Action.CLONE and not empty.must_interrupt
+    assert empty.decide(0).action is Action.COPY and not empty.must_interrupt
     empty.operation = Action.STOP
     assert empty.must_interrupt
 

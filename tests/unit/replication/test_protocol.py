@@ -71,8 +71,8 @@ def summary(run: Adversary, name: str) -> Summary:
     return summarize(run.site.policy, reports, {})
 
 
-def clones(run: Adversary, name: str) -> int:
-    """Return the number of clones that a member has begun since the last call."""
+def copies(run: Adversary, name: str) -> int:
+    """Return the number of copies that a member has begun since the last call."""
     repairs, run.site.servers[name].repairs = run.site.servers[name].repairs, []
     return sum(isinstance(each, Fetch) for each in repairs)
 
@@ -96,18 +96,18 @@ def cut_power_during_rewind() -> None:
     run = rewinding()
     run.site.power_off("n1")
     assert run.recover() == ""
-    assert clones(run, "n1") == 1
+    assert copies(run, "n1") == 1
 
 
 def refuse_streaming_for_a_while() -> None:
     run = started()
-    clones(run, "n2")
+    copies(run, "n2")
     run.site.servers["n1"].refuses_streaming = True
     run.wait(40)
     run.site.servers["n1"].refuses_streaming = False
     assert run.recover() == ""
-    if clones(run, "n2"):
-        raise Violation("needless clone", "n2 could have streamed")
+    if copies(run, "n2"):
+        raise Violation("needless copy", "n2 could have streamed")
 
 
 @pytest.mark.parametrize("loses_power", [False, True])
@@ -121,13 +121,13 @@ def test_rewind_that_changed_nothing_is_repeated_with_growing_pauses(loses_power
     assert member(run, "n1").local.position
     run.site.servers["n1"].repair_error = ""
     assert run.recover() == ""
-    assert clones(run, "n1") == 0
+    assert copies(run, "n1") == 0
 
 
 @pytest.mark.parametrize("log_returns", [False, True])
-def test_replica_tries_streaming_between_failed_clones(log_returns: bool) -> None:
+def test_replica_tries_streaming_between_failed_copies(log_returns: bool) -> None:
     run = started()
-    clones(run, "n2")
+    copies(run, "n2")
     run.cut("log", "n1", "n2")
     run.wait(2)
     data, replica = run.site.servers["n1"].data, run.site.servers["n2"]
@@ -135,11 +135,11 @@ def test_replica_tries_streaming_between_failed_clones(log_returns: bool) -> Non
     data.first, replica.repair_error = len(data.log) - 10, "no space"
     run.heal()
     run.wait(45)
-    assert 3 <= clones(run, "n2") <= 5
+    assert 3 <= copies(run, "n2") <= 5
     data.first, replica.repair_error = 0 if log_returns else data.first, ""
     assert run.recover() == ""
     run.wait(1)
-    assert clones(run, "n2") == (not log_returns)
+    assert copies(run, "n2") == (not log_returns)
     assert member(run, "n2").problem(run.now) == ""
 
 
@@ -965,7 +965,7 @@ SCENARIOS: dict[str, Callable[[], object]] = {
     "kill-trusted-during-start": demote_while_restart_hangs,
     "barrier-skipped": lose_primary_while_replica_joins,
     "interrupted-rewind-trusted": cut_power_during_rewind,
-    "cloned-without-diagnosis": refuse_streaming_for_a_while,
+    "copied-without-diagnosis": refuse_streaming_for_a_while,
     "sync-set-read-from-minority": promote_replica_that_missed_a_change,
 }
 
@@ -1213,7 +1213,7 @@ def test_remote_replica_is_promoted_only_by_an_operator() -> None:
     assert commits_during(run, 8)
 
 
-def test_promotion_cancels_a_requested_clone() -> None:
+def test_promotion_cancels_a_requested_copy() -> None:
     run = started()
     assert member(run, "n2").reinitialize(run.now) == ""
     run.switch_off("n1")

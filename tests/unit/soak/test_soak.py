@@ -40,8 +40,10 @@ def test_only_a_commit_sent_after_a_later_primary_acknowledged_counts_as_a_secon
 )
 def test_healthy_is_false_only_within_a_long_outage(health, asked_s, now_s, is_false) -> None:
     acknowledged = [at * SECOND for at in (0, 1, 30, 31) if at <= now_s]
-    said = [Statement(node, "API", health, asked_s * SECOND, asked_s * SECOND) for node in "ab"]
-    assert false_healthy(said, acknowledged, now_s * SECOND) == ({SECOND: said} if is_false else {})
+    reports = [Statement(node, "API", health, asked_s * SECOND, asked_s * SECOND) for node in "ab"]
+    assert false_healthy(reports, acknowledged, now_s * SECOND) == (
+        {SECOND: reports} if is_false else {}
+    )
 
 
 def test_known_failures_name_existing_kinds() -> None:

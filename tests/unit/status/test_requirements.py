@@ -286,7 +286,7 @@ def test_disabled_probe_is_named_instead_of_required():
     assert parse(f'{SAMPLE}[probes]\ndisable = ["port 10.0.0.100:1"]').errors
 
 
-def test_incident_fits_one_screen_and_begins_with_the_verdict():
+def test_incident_fits_one_screen_and_begins_with_the_headline():
     move = Outage(
         group="crm",
         cause=OutageCause.NODE_FAILURE,

@@ -61,8 +61,8 @@ function showStaleness() {
   setText("stale", `This page has received no data since ${time}. Open the dashboard of another node.`);
   setText("health", "Unknown");
   byId("health").className = "badge unknown";
-  byId("verdict")?.replaceChildren(element("h1", "It is not known whether users are served"));
-  byId("verdict")?.setAttribute("class", "unknown");
+  byId("headline")?.replaceChildren(element("h1", "It is not known whether users are served"));
+  byId("headline")?.setAttribute("class", "unknown");
   document.title = "Outdated · hamgr";
 }
 
@@ -72,7 +72,7 @@ async function refresh() {
   if (!live) return;
   observedAt = Date.now() - live.dataset.age * 1000;
   document.title = page.title;
-  setText("announcement", live.dataset.verdict);
+  setText("announcement", live.dataset.headline);
   patch(byId("live"), live);
   applyFilter();
   showStaleness();

@@ -50,7 +50,7 @@ async def execute(
 ) -> str:
     """Run a program, and return all of its standard output, unless `on_line` takes the output.
 
-    A cancellation kills it without waiting, because it may be stuck on a network file system.
+    A cancellation kills it without waiting, because it may be hung on a network file system.
     """
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(

@@ -29,7 +29,7 @@ class Essential(NamedTuple):
     remedy: str
 
 
-class Survey(NamedTuple):
+class Inspection(NamedTuple):
     """What a driver has found out about a server that hamgr did not start."""
 
     running: Mapping[str, str] = {}
@@ -41,7 +41,7 @@ class Survey(NamedTuple):
     """Further sentences for the preview."""
 
 
-class Verdict(NamedTuple):
+class Assessment(NamedTuple):
     """The result of the check on one node."""
 
     obstacles: tuple[Obstacle, ...] = ()
@@ -49,21 +49,21 @@ class Verdict(NamedTuple):
     """The sentences of the preview."""
 
 
-def judge(survey: Survey) -> Verdict:
+def assess(inspection: Inspection) -> Assessment:
     """Return each difference as an obstacle if its setting is essential, or else as a change."""
-    obstacles, changes = list(survey.obstacles), list(survey.notes)
-    for name, difference in _differences(survey):
-        if rule := survey.essential.get(name):
+    obstacles, changes = list(inspection.obstacles), list(inspection.notes)
+    for name, difference in _differences(inspection):
+        if rule := inspection.essential.get(name):
             message = f"{name} would change{difference}, so {rule.consequence}"
             obstacles.append(Obstacle(rule.key, message, rule.remedy))
         else:
             changes.append(f"{name} changes{difference}")
-    return Verdict(tuple(obstacles), tuple(changes))
+    return Assessment(tuple(obstacles), tuple(changes))
 
 
-def _differences(survey: Survey) -> Iterator[tuple[str, str]]:
-    for name in sorted({*survey.running, *survey.intended}):
-        old, new = survey.running.get(name, ""), survey.intended.get(name, "")
+def _differences(inspection: Inspection) -> Iterator[tuple[str, str]]:
+    for name in sorted({*inspection.running, *inspection.intended}):
+        old, new = inspection.running.get(name, ""), inspection.intended.get(name, "")
         if old != new:
             yield name, "" if _SECRET.search(name) else f" from {_shown(old)} to {_shown(new)}"
 
