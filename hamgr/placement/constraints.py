@@ -205,6 +205,13 @@ class PlacementContext:
         """Keep anti-colocated groups from moving to nodes that the group is about to move to."""
         self._reserved[name] = nodes
 
+    def is_reserved_against(self, spec: GroupSpec, node: NodeName) -> bool:
+        """Return whether a group that is anti-colocated with this one has reserved the node."""
+        return any(
+            node in nodes and name in self.anti_colocated(spec.name)
+            for name, nodes in self._reserved.items()
+        )
+
     def begin_next_pass(self) -> bool:
         """Prepare another placement pass if a group did not end up on the nodes assumed for it.
 

@@ -3,7 +3,8 @@
 `place` is a pure function. Like Pacemaker, it places one group at a time (see `decision_order`)
 and does not backtrack, which keeps each decision explainable. A selection has to predict where
 later groups will go. If the prediction was wrong, the connected groups are placed again with the
-last result as the prediction. docs/explanation/placement.md lists the differences from Pacemaker.
+last result as the prediction. Only a group that then has no node causes a search for another
+arrangement. docs/explanation/placement.md lists the differences from Pacemaker.
 """
 
 from collections.abc import Collection
@@ -26,6 +27,7 @@ from hamgr.placement.model import (
     Placement,
     PlacementInput,
 )
+from hamgr.placement.rearrangement import Rearrangement
 from hamgr.placement.selection import NodeSelection
 
 EXTRA_PASSES_MAX = 5
@@ -44,6 +46,7 @@ def place(inputs: PlacementInput, explain: Collection[GroupName] = ()) -> Placem
         if not context.begin_next_pass():
             break
         scheduler.run_pass()
+    scheduler.rearrange()
     assignments: dict[GroupName, Assignment] = {}
     for name in context.order:
         assignments[name] = Assignment(
@@ -87,13 +90,32 @@ class _Scheduler:
             if name not in context.placed or name in immovable:
                 self._place_group(context.specs[name])
 
-    def _place_group(self, spec: GroupSpec) -> None:
+    def rearrange(self) -> None:
+        """Move groups if that gives a node to an anti-colocated group that has none."""
+        context = self._context
+        for name in context.order:
+            if context.placed[name] or not context.anti_colocated(name):
+                continue
+            moves = Rearrangement(context, context.specs[name]).find()
+            for moved, node in moves.items():
+                context.assign(moved, (node,))
+            for moved in moves:
+                reason = f"this leaves a node for {name} and the groups anti-colocated with it"
+                self._place_group(context.specs[moved], reason)
+            for other in context.order if moves else ():
+                if not context.placed[other] and not _immovable(context.state(other)):
+                    del context.placed[other]
+                    self._place_group(context.specs[other])
+
+    def _place_group(self, spec: GroupSpec, reason: str = "") -> None:
+        """Select the group's nodes. If it is already placed, only explain that with `reason`."""
         context = self._context
         selection = NodeSelection(context, spec)
         is_explained = spec.name in self._explain
         bans = {node: context.ban(spec, node) for node in spec.nodes} if is_explained else {}
         if spec.name in context.placed:
-            nodes, reason = context.placed[spec.name], ""
+            nodes = context.placed[spec.name]
+            selection.rejections = {node: reason for node in spec.nodes if node not in nodes}
         elif spec.clone:
             nodes = self._clone_nodes(spec)
             reason = "a clone runs on every eligible node" if nodes else ""

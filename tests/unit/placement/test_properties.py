@@ -1,5 +1,6 @@
 """Properties of placement: constraints are satisfied, and no group moves without a cause."""
 
+import itertools
 import time
 from random import Random
 
@@ -92,6 +93,36 @@ def test_unplaced_group_is_banned_from_every_node(inputs: PlacementInput) -> Non
                 candidate.ban is not None and not candidate.ban.last_resort
                 for candidate in decision.candidates
             )
+
+
+def separated_groups(rng: Random) -> PlacementInput:
+    """Return mutually anti-colocated groups with few nodes each, some of which are running."""
+    nodes = [f"n{number}" for number in range(rng.randint(3, 6))]
+    names = [f"g{number}" for number in range(len(nodes))]
+    specs = tuple(
+        GroupSpec(
+            name=name,
+            nodes=tuple(rng.sample(nodes, rng.randint(1, 3))),
+            anti_colocate_with=tuple(Constraint(other) for other in names if other < name),
+        )
+        for name in names
+    )
+    running = {
+        spec.name: GroupState(holder=node, up=(node,))
+        for spec, node in zip(specs, nodes, strict=True)
+        if node in spec.nodes
+    }
+    return PlacementInput(now=0, specs=specs, groups=running)
+
+
+def test_mutually_anti_colocated_groups_use_every_node_that_they_can() -> None:
+    for seed in range(300):
+        inputs = separated_groups(Random(seed))
+        choices = itertools.product(*(spec.nodes for spec in inputs.specs))
+        placement = place(inputs)
+        used = [node for nodes in nodes_of(placement).values() for node in nodes]
+        assert len(used) == len(set(used)) == max(len(set(each)) for each in choices), seed
+        assert nodes_of(place(after_starting(inputs, placement))) == nodes_of(placement), seed
 
 
 @EXAMPLES
