@@ -5,6 +5,7 @@ from hamgr.engine.grants import own_grants
 from hamgr.engine.group import AddressState, LocalGroup
 from hamgr.engine.managed_group import Groups, ManagedGroup
 from hamgr.engine.service import LocalService
+from hamgr.engine.unexpected_instances import relayed_stray
 from hamgr.engine.view import ClusterView
 from hamgr.model.heartbeat import REASON_MAX, GroupReport
 from hamgr.model.reasons import Code, Reason, truncate
@@ -31,7 +32,7 @@ def build_report(
     ineligibility = eligibility.ineligibility(now)
     score = eligibility.promotion_score
     health = eligibility.dampener.score - (DISK_PENALTY if view.disk_failed else 0)
-    unexpected = unexpected_instance(local)
+    unexpected = unexpected_instance(local) or relayed_stray(group.name, view)
     probe_pending = plan.maintenance is Maintenance.ON and _is_probe_pending(local)
     stray = local.stray_state()
     draining = _draining(local) if view.is_standby() else None

@@ -1,6 +1,6 @@
 """Finds the nodes on which a group's services may run without a grant (rules 31.5 and 31.6)."""
 
-from hamgr.engine.view import ClusterView
+from hamgr.engine.view import ClusterView, is_confirmed_down
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import UNPLANNED
@@ -12,8 +12,8 @@ def stray_nodes(
 ) -> dict[NodeName, LeaseId]:
     """Return the unfenced nodes with a stray instance, and their lease IDs.
 
-    A reachable node's report counts, and otherwise the plan. This node is considered only if its
-    heartbeat `own` is given.
+    A reachable node's report counts. For any other node, the plan counts, or a failed stop that has
+    not reached the plan. This node is considered only if its heartbeat `own` is given.
     """
     spec = view.spec.group(group)
     if spec is None or not any(spec.needs_confirmed_stop(each) for each in spec.services):
@@ -23,6 +23,8 @@ def stray_nodes(
     for node in spec.nodes:
         heartbeat = own if node == view.node else view.detector.last_heartbeat(node, now)
         if heartbeat is None:
+            if lease_id := _unrecorded_stray(group, node, view, now):
+                nodes.setdefault(node, lease_id)
             continue
         report = heartbeat.report(group)
         if report is not None and report.stray >= at_least:
@@ -30,6 +32,28 @@ def stray_nodes(
         else:
             nodes.pop(node, None)
     return {node: lease for node, lease in nodes.items() if not view.is_fenced(node, lease)}
+
+
+def _unrecorded_stray(
+    group: GroupName, node: NodeName, view: ClusterView, now: Instant
+) -> LeaseId | None:
+    """Return an unreachable node's lease ID if it told this node or a peer of a failed stop."""
+    peer = view.detector.peers.get(node)
+    if peer is None:
+        return None
+    for heartbeat in view.detector.reachable_heartbeats(now):
+        report = heartbeat.report(group)
+        if report is not None and report.reason and report.reason == Code.STRAY_ON(node=node):
+            return None if is_confirmed_down(node, peer.known, view, done=True) else peer.known
+    return view.unrecorded_strays.get((group, node))
+
+
+def relayed_stray(group: GroupName, view: ClusterView) -> Reason | None:
+    """Return the reason with which heartbeats repeat a peer's unrecorded failed stop (31.6)."""
+    for (name, node), lease_id in view.unrecorded_strays.items():
+        if name == group and not view.is_fenced(node, lease_id):
+            return Code.STRAY_ON(node=node)
+    return None
 
 
 def stray_wait_reason(group: GroupName, view: ClusterView, now: Instant) -> Reason | None:

@@ -35,6 +35,7 @@ from hamgr.model.types import (
     NodeName,
     RequestKind,
     RequestState,
+    Stray,
 )
 
 PLAN_LAG_TIMEOUTS = 10
@@ -115,6 +116,8 @@ class ClusterView:
         self.plan_lag = PlanLag()
         self.deaths: dict[NodeName, tuple[LeaseId, Instant]] = {}
         """Each node's last lease ID that was recorded as dead, and when that was first read."""
+        self.unrecorded_strays: dict[tuple[GroupName, NodeName], LeaseId] = {}
+        """The failed stops of stray instances that peers have reported and the plan lacks."""
         self._acks_known_since: Instant = now
         """Since when no replaced machine can have received a majority of acks (rule 26.7)."""
 
@@ -145,7 +148,28 @@ class ClusterView:
                 self._acks_known_since = max(self._acks_known_since, now)
         elif isinstance(accepted, rec.Leader) and accepted.node:
             self.detector.learn(accepted.node, LeaseId(accepted.incarnation, 0), now)
+        self._drop_superseded_strays()
         return changed
+
+    def _drop_superseded_strays(self) -> None:
+        """Forget the reports of stray instances that the leader has dealt with (rule 31.6)."""
+        for (group, node), lease_id in tuple(self.unrecorded_strays.items()):
+            peer, member = self.detector.peers.get(node), self.members.get(node)
+            report = peer.heartbeat.report(group) if peer and peer.heartbeat else None
+            # A node is online only if the voters receive its reports. A ZooKeeper lease needs none.
+            has_rejoined = (
+                member is not None
+                and member.record.state is MemberState.ONLINE
+                and member.record.lease_id > lease_id
+            )
+            if (
+                report is None
+                or report.stray < Stray.UNKNOWN
+                or node in self.planned.get(group, UNPLANNED).strays
+                or has_rejoined
+                or is_confirmed_down(node, lease_id, self, done=True)
+            ):
+                del self.unrecorded_strays[group, node]
 
     def _learn_member(self, node: NodeName, record: rec.MemberRecord, now: Instant) -> None:
         joined = JoinedBoot(record.boot, record.incarnation, record.unconfirmed)
@@ -170,6 +194,10 @@ class ClusterView:
         unconfirmed = peer.joined.unconfirmed if peer.joined is not None else incarnation - 1
         for report in heartbeat.groups:
             groups.add_report(sender, incarnation, report, unconfirmed)
+            if report.stray >= Stray.UNKNOWN and self.spec.group(report.group) is not None:
+                self.unrecorded_strays[report.group, sender] = heartbeat.lease_id
+        if self.unrecorded_strays:
+            self._drop_superseded_strays()
         for group, epoch in heartbeat.epochs:
             groups.observe_epoch(group, epoch)
         if heartbeat.fences or self.fenced.operations:

@@ -324,7 +324,8 @@ def _manual_start(context: FaultContext, fault: Fault, target: NodeName, peer: N
     planned = plan.groups.get(group.name, UNPLANNED) if plan is not None else UNPLANNED
     # Outside maintenance, hamgr learns of the instance only if the driver can report it.
     is_detectable = service.has_status or planned.maintenance is Maintenance.ON
-    if host.agent is not None and is_detectable and not host.active(group.name):
+    is_idle_member = target in group.nodes and not host.active(group.name)
+    if host.agent is not None and is_detectable and is_idle_member:
         host.services.manual[key] = context.world.now
         if service.has_status:
             event = ServiceChanged(

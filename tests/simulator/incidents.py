@@ -808,6 +808,20 @@ INCIDENTS: dict[str, Incident] = {
         groups=("units",),
         inside=False,
     ),
+    # The same, but the leader cannot write the plan until that node is unreachable.
+    "stray-instance-is-partitioned-unrecorded": Incident(
+        (
+            BIND_ROLES,
+            Step(5, "stop_fails", VOTER, "", 7000, 1),
+            Step(5, "zk_leaderless", "", "", 2000),
+            Step(300, "manual_start", VOTER, "", 6700),
+            Step(1200, "isolate", VOTER, "", 5000),
+            Step(4000, "restart_agent", HOLDER),
+            Step(7000, "bind_roles"),
+        ),
+        groups=("units",),
+        inside=False,
+    ),
     # An operator leaves an instance running after maintenance, and no probe reveals it.
     **{
         f"manual-start-{name}": Incident(

@@ -106,6 +106,7 @@ SAFETY = (
     Mutant(mutants_stop.silent_node_confirms_stop, ("manual-start-on-isolated-node",)),
     Mutant(mutants_stop.stray_instance_ignored, ("stray-instance-does-not-stop",)),
     Mutant(mutants_stop.stray_instance_not_recorded, ("stray-instance-is-partitioned",)),
+    Mutant(mutants_stop.unrecorded_stray_forgotten, ("stray-instance-is-partitioned-unrecorded",)),
     Mutant(mutants_stop.stop_order_drops_grants, ("holder-misses-stop-order",)),
     Mutant(mutants_stop.stopped_group_fails_over, ("stop-orders",), detected_by=("stop order",)),
     Mutant(

@@ -61,6 +61,13 @@ def stray_instance_not_recorded(stack: ExitStack) -> None:
     patch_attribute(stack, planner, "_record_strays", lambda draft, spec, group: group)
 
 
+def unrecorded_stray_forgotten(stack: ExitStack) -> None:
+    """A stray instance on an unreachable node counts only if the plan has it (rule 31.6)."""
+    patch_attribute(
+        stack, ClusterView, "_drop_superseded_strays", lambda view: view.unrecorded_strays.clear()
+    )
+
+
 def stop_order_drops_grants(stack: ExitStack) -> None:
     """A stop order ends the grants without waiting for their release (rule 34.2)."""
 

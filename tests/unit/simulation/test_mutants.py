@@ -37,6 +37,7 @@ QUICK = (
     "silent-node-confirms-stop",
     "stray-instance-ignored",
     "stray-instance-not-recorded",
+    "unrecorded-stray-forgotten",
     "stop-order-drops-grants",
     "stopped-group-fails-over",
     "replicas-stop-before-primary",
