@@ -1,6 +1,6 @@
 """The layout, the accessibility and the script of the dashboard, with a scripted agent.
 
-Screenshots are saved in build/screenshots. docs/images/dashboard.png is a copy of failover.png.
+Screenshots are saved in build/screenshots.
 """
 
 import dataclasses
