@@ -23,7 +23,6 @@ from hamgr.engine.service import (
     advance_services,
     merge_services,
 )
-from hamgr.engine.transitions import next_state
 from hamgr.model import effects as fx
 from hamgr.model.events import (
     AddressesAdded,
@@ -34,6 +33,7 @@ from hamgr.model.events import (
 )
 from hamgr.model.reasons import Code, Reason, text
 from hamgr.model.spec import GroupSpec
+from hamgr.model.transitions import next_state
 from hamgr.model.types import (
     ADDRESS_RETRY,
     NEVER,

@@ -5,13 +5,13 @@ from enum import Enum, auto
 from hamgr.engine.grants import GrantState
 from hamgr.engine.group import Lifecycle, LocalGroup
 from hamgr.engine.lease import LeaseManager
-from hamgr.engine.transitions import next_state
 from hamgr.engine.view import ClusterView
 from hamgr.model.effects import Effect, Log, PinAddresses, SaveMaintenance, UnpinAddresses
 from hamgr.model.events import AddressesAdded, MaintenanceSaved
 from hamgr.model.reasons import Code
 from hamgr.model.records import GroupPlan
 from hamgr.model.spec import GroupSpec
+from hamgr.model.transitions import next_state
 from hamgr.model.types import Instant, Maintenance, RequestKind, RequestState
 
 

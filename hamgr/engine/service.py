@@ -13,8 +13,8 @@ has been probed and monitored) and `Requirement` (whether its group depends on i
 from collections.abc import Callable, Iterable
 from enum import Enum, auto
 
-from hamgr.engine.transitions import next_state
 from hamgr.model.spec import GroupSpec, ServiceSpec
+from hamgr.model.transitions import next_state
 from hamgr.model.types import (
     CRASHES_MAX,
     NEVER,

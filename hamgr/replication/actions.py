@@ -4,8 +4,9 @@ from typing import NamedTuple
 
 from hamgr.model.effects import RunService
 from hamgr.model.types import Instant, ObservedState, ServiceAction
-from hamgr.replication.member import Goal, Member
+from hamgr.replication.member import Member
 from hamgr.replication.model import Data
+from hamgr.replication.stages import Goal
 
 
 class Result(NamedTuple):

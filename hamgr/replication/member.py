@@ -7,12 +7,12 @@ it sends `Member.report` or performs an action. It should also save `LocalState.
 SAVE_INTERVAL, without waiting for the disk, and pass it to `LocalState.recall` after a restart.
 """
 
-from enum import Enum, auto
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from hamgr.model.retry import RetryPolicy
+from hamgr.model.transitions import next_state
 from hamgr.model.types import SECOND, Duration, Epoch, Instant, NodeName
 from hamgr.replication import election, restore
 from hamgr.replication.flush import FlushMonitor
@@ -42,6 +42,7 @@ from hamgr.replication.model import (
 )
 from hamgr.replication.promotion import Promotion
 from hamgr.replication.restore import Restore
+from hamgr.replication.stages import GOALS, STAGE_TRANSITIONS, Goal, Stage, StageEvent
 from hamgr.replication.suspension import SUSPENDED, Suspension
 from hamgr.replication.sync_set import SyncSetManager
 
@@ -65,16 +66,6 @@ _NOT_PROMOTED = (
 FULL_SCORE = 100
 
 
-class Goal(Enum):
-    """The role that the engine wants the server to have."""
-
-    UNKNOWN = auto()
-    """No action has been requested since this process started. The server is left as it is."""
-    STOPPED = auto()
-    REPLICA = auto()
-    PRIMARY = auto()
-
-
 class Score(NamedTuple):
     """A promotion score. If it is negative, `reason` says why."""
 
@@ -87,7 +78,7 @@ class Member:
 
     def __init__(self, node: NodeName, policy: Policy, stored: Stored) -> None:
         self.local = LocalState(node, policy, stored)
-        self.goal = Goal.UNKNOWN
+        self._stage = Stage.UNKNOWN
         self.paused = False
         """The group is in maintenance, so only the sync set is maintained."""
         self.disk_error = ""
@@ -137,6 +128,11 @@ class Member:
     # Queries
 
     @property
+    def goal(self) -> Goal:
+        """The role that the server should have."""
+        return GOALS[self._stage]
+
+    @property
     def stored(self) -> Stored:
         """The state that must be on disk."""
         return self.local.stored
@@ -144,7 +140,7 @@ class Member:
     @property
     def is_primary(self) -> bool:
         """Whether the server has been promoted under the current ballot."""
-        return self._manager is not None
+        return self._stage in (Stage.PRIMARY, Stage.SUSPENDED)
 
     @property
     def is_restarting(self) -> bool:
@@ -183,17 +179,17 @@ class Member:
     def is_serving(self) -> bool:
         """Whether clients may be admitted. Their commits wait until a replica has connected."""
         seen = self.local.seen
-        return self.is_primary and not self.is_suspended and seen.ready and seen.primary
+        return self._stage is Stage.PRIMARY and seen.ready and seen.primary
 
     @property
     def is_suspended(self) -> bool:
         """Whether the server is a primary that waits for a new grant or the voters (rule R11)."""
-        return self._suspension is not None
+        return self._stage is Stage.SUSPENDED
 
     @property
     def admits_clients(self) -> bool:
         """Whether the driver may end a hold of the clients."""
-        return (self.is_primary and not self.is_suspended) or self.is_demoted
+        return self._stage is Stage.PRIMARY or self.is_demoted
 
     def is_obsolete(self, action: Action, now: Instant) -> bool:
         """Return whether the action in progress should be aborted."""
@@ -209,7 +205,7 @@ class Member:
         local = self.local
         if local.node not in local.policy.members:
             return State.WITNESS
-        if self._manager is not None:
+        if self.is_primary:
             return State.PRIMARY
         if self.is_restoring:
             return State.PROMOTING
@@ -217,7 +213,7 @@ class Member:
             return State.COPYING
         if isinstance(self.action, Rewind):
             return State.REWINDING
-        if self._promotion is not None:
+        if self._stage is Stage.PROMOTING:
             return State.PROMOTING
         if self._is_killed:
             return State.STOPPED
@@ -320,13 +316,14 @@ class Member:
     def run_as_replica(self, *, clean: bool = False) -> None:
         """Start the server as a replica, or demote it. `clean` is for a planned demotion."""
         self.failure = ""
-        self._step_down(Goal.REPLICA, clean)
+        self._step_down(StageEvent.DEMOTE, clean)
 
     def suspend(self, now: Instant) -> None:
         """Keep a working primary whose clients the driver holds. Demote any other server."""
         if self._suspension is None and (not self.is_serving or self._restart):
             self.run_as_replica()
             return
+        self._apply(StageEvent.SUSPEND)
         self._suspension = self._suspension or Suspension(self.local, now)
         self._suspension.is_resuming, self._is_held, self.suspension_failure = False, True, ""
         self._review_suspension(now)
@@ -340,7 +337,7 @@ class Member:
 
     def stop(self) -> None:
         """Stop the server."""
-        self._step_down(Goal.STOPPED, clean=False)
+        self._step_down(StageEvent.STOP, clean=False)
 
     def promote(self, epoch: Epoch, now: Instant) -> None:
         """Begin a promotion. It ends when `is_serving` is true or `failure` is set."""
@@ -349,7 +346,7 @@ class Member:
         if self._suspension is not None and epoch > promised.epoch:
             self._suspension.resume()
             return
-        self._step_down(Goal.REPLICA, clean=False)
+        self._step_down(StageEvent.DEMOTE, clean=False)
         if epoch < promised.epoch:
             self.failure = (
                 f"epoch {epoch} has been superseded by epoch {promised.epoch}; if the cluster was "
@@ -365,10 +362,12 @@ class Member:
         promised = self.stored.promised
         self._ballot = Ballot(epoch, promised.attempt + 1 if epoch == promised.epoch else 1)
         self.local.store(promised=self._ballot)
-        self.goal, self.failure, self._retry_at = Goal.PRIMARY, "", 0
+        self.failure, self._retry_at = "", 0
         if now < self._restore_until:
+            self._apply(StageEvent.BEGIN_RESTORE)
             self._restore, self._restore_until = Restore(self.local, self._ballot), 0
             return
+        self._apply(StageEvent.BEGIN_PROMOTION)
         self._promotion = Promotion(self.local, self._ballot, now)
         self._unusable = self._promotion.unusable
 
@@ -385,7 +384,7 @@ class Member:
             return refusal
         self._restore_until = now + FORCE_LIFETIME
         if self.goal is Goal.PRIMARY:
-            self._step_down(Goal.REPLICA, clean=True)
+            self._step_down(StageEvent.DEMOTE, clean=True)
             self._begin_ballot(self._ballot.epoch, now)
         return ""
 
@@ -400,7 +399,8 @@ class Member:
             and (record.primary, record.ballot) == (self.local.node, stored.promised)
             and position.ballot == stored.promised
         ):
-            self.goal, self._ballot, self._may_be_primary = Goal.PRIMARY, stored.promised, True
+            self._apply(StageEvent.FOUND_PRIMARY)
+            self._ballot, self._may_be_primary = stored.promised, True
             self._manager = SyncSetManager(None)
         else:
             self._fail(_NOT_PROMOTED)
@@ -556,6 +556,7 @@ class Member:
             case Detach():
                 local.source, local.detached = None, True
             case Promote() if self._promotion is not None and self._promotion.is_complete:
+                self._apply(StageEvent.PROMOTED)
                 self._promotion, self._manager = None, SyncSetManager(action.sync_replicas)
                 self._forced_until, self._restore = 0, None
                 self._follower = Follower(local)  # A primary's data must not be replaced later.
@@ -594,6 +595,7 @@ class Member:
             if obstacle := suspension.obstacle(now):
                 self._fail(obstacle)
             elif suspension.is_confirmed(now) and not self.disk_error:
+                self._apply(StageEvent.RESUMED)
                 # With a new manager, the interruption does not count towards `replica_timeout`.
                 self._suspension, self._manager = None, SyncSetManager(manager.sync_replicas)
         self._is_held &= not self.admits_clients
@@ -712,10 +714,13 @@ class Member:
         self._failures += 1
         self._retry_at = now + RETRY.pause(self._failures - 1)
 
-    def _step_down(self, goal: Goal, clean: bool) -> None:
-        self._stop_cleanly = clean
-        self._suspension = self._restore = None
-        self.goal, self._promotion, self._manager, self._restart = goal, None, None, False
+    def _apply(self, event: StageEvent) -> None:
+        self._stage = next_state(STAGE_TRANSITIONS, self._stage, event)
+
+    def _step_down(self, event: StageEvent, clean: bool) -> None:
+        self._apply(event)
+        self._stop_cleanly, self._restart = clean, False
+        self._suspension = self._restore = self._promotion = self._manager = None
 
     def _fail(self, reason: str) -> None:
         self.failure = reason
@@ -724,4 +729,4 @@ class Member:
             if not self._suspension.is_resuming:
                 self.failure = ""  # For the engine, the service is already a replica.
         if self.goal is not Goal.STOPPED:
-            self._step_down(Goal.REPLICA, clean=False)
+            self._step_down(StageEvent.DEMOTE, clean=False)

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from hamgr.model.types import NEVER, SECOND, NodeName
 from hamgr.replication import restore
-from hamgr.replication.member import Goal
 from hamgr.replication.model import Mode, Policy
+from hamgr.replication.stages import Goal
 from tests.simulator.database.server import Data, Violation
 from tests.simulator.database.site import TICK, Site, Snapshot
 

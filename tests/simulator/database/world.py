@@ -21,8 +21,9 @@ from hamgr.model.types import (
 )
 from hamgr.replication import actions
 from hamgr.replication.actions import Result
-from hamgr.replication.member import Goal, Member
+from hamgr.replication.member import Member
 from hamgr.replication.model import Mode, Policy
+from hamgr.replication.stages import Goal
 from hamgr.simulation.host import Host
 from hamgr.simulation.services import Answer, Services
 from tests.simulator.checks.invariants import InvariantChecker

@@ -31,8 +31,8 @@ from hamgr.engine.service import (
     ServiceEvent,
     ServiceState,
 )
-from hamgr.engine.transitions import next_state
 from hamgr.model.spec import GroupSpec, ServiceSpec
+from hamgr.model.transitions import next_state
 from hamgr.model.types import ObservedState, Role, ServiceAction
 
 Table = Mapping[Any, Mapping[Any, Any]]

@@ -1,4 +1,4 @@
-"""Table-driven state transitions, shared by the service, group and maintenance state machines."""
+"""Table-driven state transitions, shared by the engine and the replication protocol."""
 
 from collections.abc import Mapping
 from enum import Enum
@@ -11,7 +11,7 @@ Event = TypeVar("Event", bound=Enum)
 def next_state(table: Mapping[State, Mapping[Event, State]], state: State, event: Event) -> State:
     """Return the state that `event` leads to from `state`.
 
-    Raises AssertionError if the table has no such transition, which indicates a bug in the engine.
+    Raises AssertionError if the table has no such transition, which indicates a bug.
     """
     target = table[state].get(event)
     if target is None:
