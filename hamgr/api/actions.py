@@ -22,7 +22,7 @@ from hamgr.api.login import RefusalLog
 from hamgr.api.operations import operation_handlers
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.operator_requests import GRACE_S, OperationResult, new_request_id
+from hamgr.client.operator_requests import GRACE_S, RESULT_STATES, OperationResult, new_request_id
 from hamgr.control import ActionCommand, ErrorCode
 from hamgr.model import records
 from hamgr.model.types import RequestKind
@@ -150,7 +150,9 @@ def _response(answer: records.Request | None) -> Response[OperationResult]:
     result = OperationResult(state="unknown", reason=f"no result within {TIMEOUT_S:g} s")
     if answer is not None:
         result = OperationResult(
-            state=answer.state, reason=answer.reason, remaining_groups=answer.remaining_groups
+            state=RESULT_STATES[answer.state],
+            reason=answer.reason,
+            remaining_groups=answer.remaining_groups,
         )
     return Response(result, status_code=_STATUS_CODES[result.state])
 

@@ -155,7 +155,7 @@ def run_change(
             changes = _tested(client, changes)
     if not as_json:
         screen.echo("\n".join(_lines(changes)))
-    outcome = OperationResult(state="done" if changes.result == "same" else "unusable")
+    outcome = OperationResult(state="done" if changes.result == "same" else "refused")
     if changes.result == "differs":
         how = ApplyOptions(
             test=not options.no_test,
@@ -175,7 +175,7 @@ def run_change(
     if as_json:
         screen.echo_json(
             **_fields(changes),
-            state=outcome.state,
+            state="unusable" if changes.result == "unusable" else outcome.state,
             reason=outcome.reason,
             seconds=elapsed_s(started),
         )

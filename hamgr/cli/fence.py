@@ -13,7 +13,7 @@ from hamgr.cli import completion, screen
 from hamgr.cli.layout import styled_table
 from hamgr.cli.options import EXIT_OK, EXIT_REFUSED, EXIT_UNKNOWN
 from hamgr.cli.requests import echo_outcome, elapsed_s, request_options, run_request
-from hamgr.client.operator_requests import OperationResult, new_request_id, run_fence_test
+from hamgr.client.operator_requests import new_request_id, run_fence_test
 from hamgr.control import FenceCycle, FenceTestResult
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind
@@ -100,7 +100,7 @@ def _test_devices(
     else:
         if result.cycle is not None:
             _echo_timeline(node, result.cycle)
-        echo_outcome(title, OperationResult(state=result.state, reason=_remarks(result)), started)
+        echo_outcome(title, msgspec.structs.replace(result, reason=_remarks(result)), started)
     sys.exit(TEST_EXIT[result.state])
 
 

@@ -21,6 +21,7 @@ from hamgr.cli.options import (
 )
 from hamgr.client import operator_requests
 from hamgr.client.operator_requests import OperationResult
+from hamgr.control import FenceTestResult
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind
 
@@ -98,7 +99,7 @@ def elapsed_s(started: float) -> float:
     return round(time.monotonic() - started, 3)
 
 
-def echo_outcome(title: str, outcome: OperationResult, started: float) -> None:
+def echo_outcome(title: str, outcome: OperationResult | FenceTestResult, started: float) -> None:
     """Print the final line of an operation: its title, state, reason and duration."""
     summary = ": ".join(filter(None, (title, outcome.state, outcome.reason)))
     screen.echo(f"{summary} ({elapsed_s(started):.1f} s)")

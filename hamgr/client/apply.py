@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -47,8 +47,8 @@ class ConfigDiff(Struct, frozen=True, kw_only=True):
     file: Path
     proposed: ParseResult
     applied: AppliedConfig
-    result: str
-    """same, differs or unusable. An unfinished rollout of the same content counts as differs."""
+    result: Literal["same", "differs", "unusable"]
+    """An unfinished rollout of the same content counts as differs."""
     differences: tuple[Difference, ...] = ()
     consequences: tuple[Consequence, ...] = ()
     errors: tuple[str, ...] = ()

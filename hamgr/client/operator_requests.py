@@ -6,7 +6,7 @@ import secrets
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
@@ -16,7 +16,7 @@ from hamgr.config.load import load
 from hamgr.config.schema import Config
 from hamgr.control import ErrorCode, FenceTestResult
 from hamgr.model.records import Request
-from hamgr.model.types import GroupName, NodeName, RequestKind
+from hamgr.model.types import GroupName, NodeName, RequestKind, RequestState
 from hamgr.options.issues import ConfigError
 from hamgr.status.formatting import format_duration
 
@@ -27,15 +27,23 @@ REBUILD_TIMEOUT_S = 15.0
 GRACE_S = 5.0
 """Extra time for the socket, so that the agent can report that an operation has timed out."""
 
+ResultState = Literal["done", "refused", "unknown"]
+Route = Literal["agent", "zookeeper", "nothing"]
+RESULT_STATES: dict[RequestState, ResultState] = {
+    RequestState.OPEN: "unknown",
+    RequestState.DONE: "done",
+    RequestState.REFUSED: "refused",
+}
+
 
 class OperationResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of an operation."""
 
-    state: str
-    """done, refused or unknown. With unknown, the operation may still take effect."""
+    state: ResultState
+    """With unknown, the operation may still take effect."""
     reason: str = ""
-    source: str = "agent"
-    """The route that the request took: agent, zookeeper, or nothing if it was not delivered."""
+    source: Route = "agent"
+    """The route that the request took, or nothing if it was not delivered."""
     remaining_groups: tuple[GroupName, ...] = ()
     """After `standby`, the groups that are still running on the node."""
 
@@ -64,8 +72,9 @@ def submit(
     If the agent is down or fails meanwhile, the request is written directly to the ZooKeeper
     servers listed in `config_file`. It keeps its ID, so the leader does not execute it twice.
     """
+    source: Route = "agent"
     try:
-        source, result = "agent", submit_to_agent(request, run_dir, timeout_s, progress)
+        result = submit_to_agent(request, run_dir, timeout_s, progress)
     except AgentAccessDenied as error:
         return OperationResult(state="refused", reason=str(error), source="nothing")
     except AgentRefused as error:
@@ -93,7 +102,7 @@ def submit(
         )
         return OperationResult(state="unknown", reason=reason, source=source)
     return OperationResult(
-        state=result.state,
+        state=RESULT_STATES[result.state],
         reason=result.reason,
         source=source,
         remaining_groups=result.remaining_groups,
@@ -172,7 +181,7 @@ def rebuild(down: tuple[NodeName, ...], run_dir: Path, progress: Progress) -> Op
     except AgentAccessDenied as error:
         return OperationResult(state="refused", reason=str(error), source="nothing")
     except AgentRefused as error:
-        state = "unknown" if error.code == ErrorCode.OUTCOME_UNKNOWN else "refused"
+        state: ResultState = "unknown" if error.code == ErrorCode.OUTCOME_UNKNOWN else "refused"
         return OperationResult(state=state, reason=str(error))
     except AgentDown as error:
         return OperationResult(state="unknown", reason=str(error), source="nothing")
