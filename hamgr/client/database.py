@@ -8,7 +8,7 @@ from pathlib import Path
 from hamgr.client import agent
 from hamgr.model.types import GroupName, NodeName
 from hamgr.replication.model import State
-from hamgr.replication.summary import OPERATION, MemberSummary, Summary
+from hamgr.replication.summary import MemberSummary, Summary
 
 Progress = Callable[[str], None]
 _POLL_S = 0.2
@@ -75,7 +75,7 @@ class Database:
             if text != shown:
                 progress(f"{node}: {text}")
                 shown = text
-            is_done = member and member.state in states and OPERATION not in member.details
+            is_done = member and member.state in states and not member.parsed.operation
             if is_done and elapsed > SETTLE_S:
                 return
             if elapsed > max(within_s, 2 * SETTLE_S):

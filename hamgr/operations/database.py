@@ -10,7 +10,7 @@ from hamgr.operations.execution import Execution, OperationError
 from hamgr.operations.procedure import Procedure, require_no_trial, started_group
 from hamgr.ports import SERVER_START
 from hamgr.replication.model import State
-from hamgr.replication.summary import OPERATION, PENDING_RESTART, MemberSummary
+from hamgr.replication.summary import OPERATION, MemberSummary
 from hamgr.status.inputs import StatusInputs
 
 
@@ -74,7 +74,7 @@ class RestartDatabase(Procedure, frozen=True):
     def _is_pending(self, inputs: StatusInputs, member: MemberSummary) -> bool:
         (group, service), agent = self._find(inputs), inputs.agents.get(member.node)
         own = agent.service_details.get(group, {}).get(service) if agent else None
-        return PENDING_RESTART in member.details or bool(own and SERVER_START in own.untried)
+        return bool(member.parsed.pending_restart or (own and SERVER_START in own.untried))
 
     def _restart(self, run: Execution, node: NodeName, text: str) -> None:
         def order() -> str:
@@ -101,7 +101,7 @@ class RestartDatabase(Procedure, frozen=True):
         members = self._members(inputs)
         for name, member in members.items():
             works = member.state in (State.PRIMARY, State.STREAMING, tolerated)
-            if node in ("", name) and (not works or OPERATION in member.details):
+            if node in ("", name) and (not works or member.parsed.operation):
                 return f"{name} is {describe(member)}"
         return "" if members else "the state of the members is not known"
 

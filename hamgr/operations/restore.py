@@ -11,14 +11,12 @@ from hamgr.operations.execution import Execution, Obstacle, OperationError
 from hamgr.operations.procedure import Procedure, standby_nodes, started_group
 from hamgr.options.times import format_time
 from hamgr.replication.backups import (
-    BACKUP_ERROR,
     BACKUP_JOB,
-    BACKUP_NEEDED,
-    RECOVERABLE_UNTIL,
     Task,
     TaskKind,
     TaskState,
 )
+from hamgr.replication.details import Details
 from hamgr.replication.model import NO_BALLOT, Ballot, State
 from hamgr.replication.summary import MemberSummary
 from hamgr.status.inputs import StatusInputs
@@ -149,22 +147,22 @@ class RestoreDatabase(Procedure, frozen=True):
         for member in self._members(inputs):
             is_done = member.state in (None, State.PRIMARY, State.STREAMING)
             if not is_done and member.node not in standby_nodes(inputs):
-                detail = member.details.get("copy_progress") or member.problem
+                detail = member.parsed.copy_progress or member.problem
                 return f"{member.node} is {member.state}: {detail}".removesuffix(": ")
         return ""
 
     def _missing_backup(self, inputs: StatusInputs) -> str:
-        details = primary.details if (primary := self._primary(inputs)) else {}
-        if RECOVERABLE_UNTIL in details and BACKUP_ERROR not in details:
+        details = primary.parsed if (primary := self._primary(inputs)) else Details()
+        if details.recoverable_until and not details.backup_error:
             return ""
         for job in job_rows(inputs):
             if (job.group, job.name) == (self.group, BACKUP_JOB.format(self.service)):
                 for run in job.runs[-1:]:
                     if run != job.last_success and run.message:
                         return run.message
-        if BACKUP_NEEDED in details or BACKUP_ERROR not in details:
+        if details.backup_needed or not details.backup_error:
             return "the backup is about to begin"
-        return details[BACKUP_ERROR]
+        return details.backup_error
 
     def _primary(self, inputs: StatusInputs) -> MemberSummary | None:
         return next((m for m in self._members(inputs) if m.state is State.PRIMARY), None)

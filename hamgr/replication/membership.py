@@ -17,6 +17,7 @@ from hamgr.model.retry import RetryPolicy
 from hamgr.model.types import SECOND, Duration, Instant, NodeName, majority
 from hamgr.replication import transactions
 from hamgr.replication.data_record import Comparison, DataRecord, RecordKeeper
+from hamgr.replication.details import Details
 from hamgr.replication.model import State
 from hamgr.replication.stall import StallMonitor
 from hamgr.replication.summary import ANY_NODE, MemberSummary, Summary
@@ -657,28 +658,27 @@ def display_state(report: Report) -> State:
     }.get(report.server.phase, State.WAITING)
 
 
-def _has_no_lag(report: Report, details: Mapping[str, str]) -> bool:
+def _has_no_lag(report: Report, details: Details) -> bool:
     """Return whether a replica is current. These databases do not measure their lag in bytes."""
-    lags = [value for name, value in details.items() if name.startswith("lag_")]
-    return report.server.phase is Phase.REPLICA and lags == ["0"]
+    return report.server.phase is Phase.REPLICA and 0 in (details.lag_s, details.lag_transactions)
 
 
-def _lags_far(details: Mapping[str, str]) -> bool:
+def _lags_far(details: Details) -> bool:
     """Return whether the lag is twice the default at which the database throttles its primary."""
-    limits = {"lag_s": 20, "lag_transactions": 50000}
-    return any(int(details.get(name, 0)) > limit for name, limit in limits.items())
+    return (details.lag_s or 0) > 20 or (details.lag_transactions or 0) > 50000
 
 
 def summarize(member: Member, details: Mapping[NodeName, dict[str, str]], now: Instant) -> Summary:
     """Describe all members, as `member` sees them."""
     reports = {**member.peers(now), member.report.node: member.report}
+    parsed = {node: Details.parse(details.get(node, {})) for node in reports}
     members = tuple(
         MemberSummary(
             node=node,
             state=display_state(report),
             timeline=report.server.term,
-            lag=0 if _has_no_lag(report, details.get(node, {})) else None,
-            is_candidate=not _lags_far(details.get(node, {})),
+            lag=0 if _has_no_lag(report, parsed[node]) else None,
+            is_candidate=not _lags_far(parsed[node]),
             in_sync_set=report.server.phase in WORKING,
             problem=report.problem,
             details=details.get(node, {}),

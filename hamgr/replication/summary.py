@@ -1,12 +1,14 @@
 """Describes the members of a replicated database for operators."""
 
 from collections.abc import Mapping
+from functools import cached_property
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from hamgr.model.types import NodeName
 from hamgr.replication import election, history
+from hamgr.replication.details import Details
 from hamgr.replication.model import NO_BALLOT, NO_POSITION, Mode, Policy, Position, Report, State
 
 ANY_NODE = "NODE"
@@ -35,7 +37,7 @@ OPERATION = "operation"
 _INCOMPATIBLE = "its worker runs an incompatible version of hamgr; upgrade all nodes"
 
 
-class MemberSummary(Struct, frozen=True, kw_only=True):
+class MemberSummary(Struct, frozen=True, kw_only=True, dict=True):
     """One member, as another node sees it."""
 
     node: NodeName
@@ -53,6 +55,11 @@ class MemberSummary(Struct, frozen=True, kw_only=True):
     """Why the member does not work or does not replicate, or ""."""
     details: dict[str, str] = {}
     """Values that are specific to the driver, such as the progress of a copy."""
+
+    @cached_property
+    def parsed(self) -> Details:
+        """The typed form of `details`."""
+        return Details.parse(self.details)
 
 
 class Traffic(Struct, frozen=True, kw_only=True):

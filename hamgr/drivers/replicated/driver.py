@@ -30,13 +30,12 @@ from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
 from hamgr.options.values import TimeSpan
 from hamgr.ports import DetailValue, ServiceDetails
 from hamgr.replication.actions import Result
-from hamgr.replication.backups import UNARCHIVED_BYTES, Task, TaskState
+from hamgr.replication.backups import Task, TaskState
 from hamgr.replication.model import Policy, State
 from hamgr.replication.summary import (
     ARCHIVE_ERROR,
     ERROR,
     LAST_FLUSH,
-    TRANSACTIONS,
     WARNING,
     MemberSummary,
     Summary,
@@ -347,14 +346,11 @@ def member_details(member: MemberSummary, status: Status) -> ServiceDetails:
     values: dict[str, DetailValue] = {"timeline": member.timeline, "sync": member.in_sync_set}
     if member.state is not State.PRIMARY:
         values |= {"replication": str(member.state), "lag_bytes": member.lag}
-    for name in (TRANSACTIONS, UNARCHIVED_BYTES):
-        if name in details:
-            values[name] = int(details.pop(name))
     if status.last_flush:
         values[LAST_FLUSH] = status.last_flush
     archive_error, warning = details.pop(ARCHIVE_ERROR, ""), details.pop(WARNING, "")
     return ServiceDetails(
-        values={**values, **details},
+        values={**values, **details, **member.parsed.numbers()},
         crash_times=status.crash_times,
         certificates=status.certificates,
         archive_error=archive_error,

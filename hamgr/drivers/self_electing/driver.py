@@ -15,7 +15,7 @@ from hamgr.drivers.settings import Diagnosis, ServiceConfig, ServiceKey, Setting
 from hamgr.drivers.units.definition import missing_systemd
 from hamgr.model.effects import RunService
 from hamgr.model.types import Duration, GroupName, ServiceAction
-from hamgr.ports import SERVER_START, ServiceDetails
+from hamgr.ports import SERVER_START
 from hamgr.replication.model import Policy
 
 
@@ -118,19 +118,10 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
         before, self._statuses[key] = self._statuses.get(key), status
         for member in status.summary.members:
             if member.node == self.context.node:
-                self.report_details(key, _with_numbers(member_details(member, status)))
+                self.report_details(key, member_details(member, status))
         if before is None or _score(before) != _score(status):
             self.report_score(key, *_score(status))
 
 
 def _score(status: Status) -> tuple[int, str, int]:
     return status.score, status.score_reason, status.primary_term
-
-
-def _with_numbers(details: ServiceDetails) -> ServiceDetails:
-    """Convert the numeric details, which travel as text."""
-    values = {
-        name: int(value) if isinstance(value, str) and value.isdecimal() else value
-        for name, value in details.values.items()
-    }
-    return replace(details, values=values)
