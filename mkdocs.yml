@@ -70,6 +70,8 @@ nav:
       - reference/import.md
       - reference/http-api.md
       - reference/metrics.md
+      - reference/report.md
+      - reference/network.md
       - Drivers:
           - reference/drivers/hook.md
           - reference/drivers/systemd.md

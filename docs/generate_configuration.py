@@ -5,6 +5,7 @@ import inspect
 import json
 import re
 import textwrap
+from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
@@ -22,6 +23,8 @@ from hamgr.options import schedule, values
 from hamgr.options.constraints import TakesEffect, constraints, declared
 
 PAGE = Path(__file__).parent / "reference" / "configuration.md"
+SHARED_KEYS_MIN = 4
+"""A driver that has this many keys in common with an earlier one only refers to them."""
 
 INTRODUCTION = """\
 # Configuration reference
@@ -153,17 +156,31 @@ def key_table(struct: type[Struct]) -> Iterator[str]:
             yield f"| `{field.encode_name}` | {' | '.join(cells)} |"
 
 
+def driver_table(name: str, struct: type[Struct], described: dict[str, str]) -> Iterator[str]:
+    """Yield a driver's keys. `described` maps each row to the first driver that has it."""
+    header, rule, *rows = key_table(struct)
+    origins = {row: described.setdefault(row, name) for row in rows}
+    counts = Counter(origins.values())
+    others = [other for other in counts if other != name and counts[other] >= SHARED_KEYS_MIN]
+    yield from (header, rule, *(row for row in rows if origins[row] not in others))
+    for other in others:
+        keys = ", ".join(row.split()[1] for row in rows if origins[row] == other)
+        yield f"\nIt also has these keys of [{other}](#driver-{other}): {keys}."
+
+
 def render() -> str:
     """Return the text of the page."""
     lines = [INTRODUCTION]
     for heading, syntax, struct in SECTIONS:
         summary = " ".join((struct.__doc__ or "").partition("\n\n")[0].split())
         lines += [f"## {heading}", "", f"`{syntax}`: {summary}", "", *key_table(struct), ""]
+    described: dict[str, str] = {}
     for name in registry.BUILTIN:
         settings = registry.load(name).settings_type
         page = "balancers" if issubclass(settings, balancer.BalancerSettings) else name
         summary = f'Additional keys of a service with [`driver = "{name}"`](drivers/{page}.md).'
-        lines += [f"## Driver {name}", "", summary, "", *key_table(settings), ""]
+        keys = driver_table(name, settings, described)
+        lines += [f"## Driver {name}", "", summary, "", *keys, ""]
         for key in ("tls", "backup"):
             for table in get_args(get_type_hints(settings).get(key)):
                 if isinstance(table, type) and issubclass(table, Struct):
