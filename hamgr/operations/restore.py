@@ -2,10 +2,12 @@
 
 import math
 import time
+from collections.abc import Callable
 
 from hamgr.client import backups
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.database import Database, DatabaseError
+from hamgr.model.jobs import Run, RunState
 from hamgr.model.types import GroupName, NodeName
 from hamgr.operations.execution import Execution, Obstacle, OperationError
 from hamgr.operations.procedure import Procedure, standby_nodes, started_group
@@ -68,7 +70,10 @@ class RestoreDatabase(Procedure, frozen=True):
         )
         run.step("promoting the restored database", lambda: self._require_replaced(run))
         run.step("rebuilding the replicas", lambda: self._wait(run, self._missing_replica))
-        run.step("taking a new backup", lambda: self._wait(run, self._missing_backup))
+        run.step(
+            "taking a new backup",
+            lambda: self._wait(run, self._missing_backup, self._is_backing_up),
+        )
         self._require_replaced(run)  # The first check may have asked an outdated primary.
         point = "the last archived commit" if self.target is None else format_time(self.target)
         text = f"{self.group}/{self.service} is at {point}; `hamgr doctor` lists the replaced data"
@@ -135,11 +140,16 @@ class RestoreDatabase(Procedure, frozen=True):
         run.poll(obstacle, math.inf)
         return state
 
-    def _wait(self, run: Execution, obstacle: Obstacle) -> None:
+    def _wait(
+        self,
+        run: Execution,
+        obstacle: Obstacle,
+        is_working: Callable[[StatusInputs], bool] = lambda _: False,
+    ) -> None:
         """Wait for work of any length. The operation's timeout limits the time without progress."""
         seen: set[str] = set()
         while remaining := run.poll(obstacle, run.timeout_s):
-            if remaining in seen:
+            if remaining in seen and not is_working(run.inputs()):
                 raise OperationError(f"no progress for {run.timeout_s:g} s: {remaining}")
             seen.add(remaining)
 
@@ -155,14 +165,21 @@ class RestoreDatabase(Procedure, frozen=True):
         details = primary.parsed if (primary := self._primary(inputs)) else Details()
         if details.recoverable_until and not details.backup_error:
             return ""
-        for job in job_rows(inputs):
-            if (job.group, job.name) == (self.group, BACKUP_JOB.format(self.service)):
-                for run in job.runs[-1:]:
-                    if run != job.last_success and run.message:
-                        return run.message
+        for run in self._backup_runs(inputs)[-1:]:
+            if run.state is not RunState.SUCCEEDED and run.message:
+                return run.message
         if details.backup_needed or not details.backup_error:
             return "the backup is about to begin"
         return details.backup_error
+
+    def _is_backing_up(self, inputs: StatusInputs) -> bool:
+        """A backup reports its progress only in large steps, and has a timeout of its own."""
+        nodes = [run.node for run in self._backup_runs(inputs) if run.state is RunState.RUNNING]
+        return (primary := self._primary(inputs)) is not None and primary.node in nodes
+
+    def _backup_runs(self, inputs: StatusInputs) -> tuple[Run, ...]:
+        key = self.group, BACKUP_JOB.format(self.service)
+        return next((job.runs for job in job_rows(inputs) if (job.group, job.name) == key), ())
 
     def _primary(self, inputs: StatusInputs) -> MemberSummary | None:
         return next((m for m in self._members(inputs) if m.state is State.PRIMARY), None)

@@ -103,6 +103,13 @@ class BackedUp(Machine):
         argv = (sys.executable, "-c", _AS_JOB, str(self.base / "hamgr-db"), *arguments)
         return not await (await asyncio.create_subprocess_exec(*argv)).wait()
 
+    def advance_clock_of_jobs(self, days: int, monkeypatch: pytest.MonkeyPatch) -> None:
+        [library] = glob("/usr/lib/*/faketime/libfaketime.so.1")
+        wrapper, program = self.base / "pgbackrest", shutil.which("pgbackrest", path=os.defpath)
+        wrapper.write_text(f'#!/bin/sh\nLD_PRELOAD={library} FAKETIME=+{days}d exec {program} "$@"')
+        wrapper.chmod(0o755)
+        monkeypatch.setenv("PATH", str(self.base), prepend=":")
+
     async def task(self, kind: TaskKind, **fields: Any) -> TaskState:
         return await self.finish(new_task(kind, **fields))
 
@@ -305,17 +312,13 @@ async def test_backups_and_wal_expire_after_the_retention(
     machine: BackedUp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine.backup["retention"] = 2 * DAY
-    [library] = glob("/usr/lib/*/faketime/libfaketime.so.1")
-    wrapper, program = machine.directory("bin") / "pgbackrest", shutil.which("pgbackrest")
 
     async def back_up_after(days: int) -> int:
-        wrapper.write_text(f'#!/bin/sh\nLD_PRELOAD={library} FAKETIME=+{days}d exec {program} "$@"')
-        wrapper.chmod(0o755)
+        machine.advance_clock_of_jobs(days, monkeypatch)
         assert await machine.job("backup", "full")
         return len((await machine.result(TaskKind.LIST)).backups)
 
     async with machine.backed_up():
-        monkeypatch.setenv("PATH", str(wrapper.parent), prepend=":")
         expired, [file] = machine.insert(1), machine.fill_wal(1)
         assert [await back_up_after(1), await back_up_after(3)] == [2, 1]
         await machine.wait_recoverable()
@@ -539,6 +542,7 @@ async def test_new_database_leaves_s3_alone_until_it_is_restored(
             "s3_endpoint": f"localhost:{s3.PORT}",
             "ca_file": str(ca_file),
         }
+        (machine.data / "postgresql.auto.conf").write_text("work_mem = '7MB'\n")
         async with machine.backed_up():
             await machine.result(TaskKind.LIST, target=machine.insert(1))
         machine.crash()
@@ -552,6 +556,65 @@ async def test_new_database_leaves_s3_alone_until_it_is_restored(
             assert BACKUP_NEEDED not in machine.own.details
             assert await machine.restore(None)
             assert await machine.restore(None, is_old_site_down=True) == ""
+            assert machine.query("SHOW work_mem") == ["7MB"]
             assert machine.rows() == [1]
             await machine.take_needed_backup()
             assert await machine.job("drill")
+
+
+@in_event_loop
+async def test_expiry_frees_a_full_repository(
+    machine: BackedUp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine.backup["retention"] = DAY
+    await run("mount", "-t", "tmpfs", "-o", "size=32m,uid=postgres", "tmpfs", machine.repository)
+    try:
+        async with machine.backed_up():
+            [oldest] = machine.repository.glob("backup/*/*F")
+            assert await machine.job("backup", "full")
+            await run("sh", "-c", '! cat /dev/zero >"$0"', machine.repository / "ballast")
+            machine.advance_clock_of_jobs(2, monkeypatch)
+            assert await machine.job("backup")
+            assert not oldest.exists()
+    finally:
+        await run("umount", "--lazy", machine.repository)
+
+
+@in_event_loop
+async def test_deleted_archive_info_is_put_back(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        target, _ = machine.insert(1), machine.insert(2)
+        files = list(machine.repository.glob("archive/*/archive.info*"))
+        await run("rm", *files)
+        await machine.wait(lambda _: all(map(Path.exists, files)))
+        await machine.wait_recoverable()
+        assert await machine.restore(target) == ""
+        assert machine.rows() == [1]
+
+
+@in_event_loop
+async def test_new_site_knows_when_a_tablespace_was_created(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        machine.query(f"CREATE TABLESPACE s LOCATION '{machine.directory('space')}'")
+        after = machine.insert(1)
+        await machine.take_needed_backup()
+    machine.crash()
+    (machine.base / "main.hamgr-archive").unlink()
+    async with machine.running():
+        await machine.act("probe")
+        periods = (await machine.result(TaskKind.LIST)).periods
+        assert periods and not any(each.start <= after <= each.end for each in periods)
+
+
+@in_event_loop
+async def test_recovery_preloads_the_libraries_that_are_installed(machine: BackedUp) -> None:
+    name, place = "shared_preload_libraries", machine.base / "copy"
+    machine.parameters[name] = "pg_stat_statements"
+    async with machine.backed_up():
+        machine.query(f"ALTER SYSTEM SET {name} = removed, pg_prewarm")
+        assert await machine.job("backup")
+        assert (await machine.act("stop")).ok
+        shutil.rmtree(machine.data)
+        await machine.result(TaskKind.COPY, directory=str(place), port=5433)
+        loaded = machine.program("postgres", "-C", name, "-D", place)
+        assert loaded.split(",") == ["pg_stat_statements", "pg_prewarm"]

@@ -5,6 +5,8 @@ from msgspec import json
 from msgspec.structs import replace
 
 from hamgr.client import agent
+from hamgr.model.jobs import JobStatus, Run, RunState, Trigger
+from hamgr.model.types import SECOND
 from hamgr.operations.restore import RestoreDatabase
 from hamgr.replication.backups import RECOVERABLE_UNTIL, Task, TaskKind, TaskResult, TaskState
 from hamgr.replication.model import Ballot, State
@@ -44,3 +46,27 @@ def test_result_of_an_interrupted_restore(start, monkeypatch, origin, replies, p
     monkeypatch.setattr(agent, "run", command)
     assert cluster.operate(RestoreDatabase(group, "db", "n1", "id", origin=OLD)).state == expected
     assert origins["n1"] == NEW
+
+
+@pytest.mark.parametrize(
+    ("state", "expected"), [(RunState.RUNNING, "done"), (RunState.FAILED, "failed")]
+)
+def test_timeout_does_not_apply_to_a_running_backup(start, monkeypatch, state, expected):
+    cluster, replies = start(), iter([TaskState(error="unknown", origin=OLD)])
+    group, end = cluster.spec.groups[0].name, cluster.now + 45 * SECOND
+    run = Run(id=1, node="n1", trigger=Trigger.REQUEST, state=state, message="5%")
+
+    def amend(status):
+        details = {RECOVERABLE_UNTIL: "now"} if cluster.now > end else {}
+        member = MemberSummary(node="n1", state=State.PRIMARY, details=details)
+        jobs = (JobStatus(group=group, name="db-backup", runs=(run,)),)
+        return replace(status, databases={group: {"db": Summary(members=(member,))}}, jobs=jobs)
+
+    def command(run_dir, request, *rest):
+        if request["do"] != "database":
+            return cluster.command(run_dir, request, *rest)
+        return json.encode(next(replies, RESTORED)).decode()
+
+    cluster.amend_status = amend
+    monkeypatch.setattr(agent, "run", command)
+    assert cluster.operate(RestoreDatabase(group, "db", "n1", "id", origin=OLD)).state == expected

@@ -15,9 +15,17 @@ from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec import DecodeError, json
+
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.postgresql.archive_state import CONFLICT, CREATION, ArchiveState
-from hamgr.drivers.postgresql.pgbackrest.repository import BackupInfo, Repository, Stanza, execute
+from hamgr.drivers.postgresql.pgbackrest.repository import (
+    BackupInfo,
+    ProgramError,
+    Repository,
+    Stanza,
+    execute,
+)
 from hamgr.drivers.postgresql.programs import format_lsn, parse_lsn
 from hamgr.drivers.postgresql.timelines import Lineage, history_name, timeline_of
 from hamgr.drivers.replicated.system import ServerError
@@ -116,6 +124,9 @@ class Catalog:
         self._lineages = {1: Lineage.parse(1, "")}
         self._commits: dict[str, Commit | None] = {}
         self._segment_bytes = 0
+        self._creations: dict[int, int] = {}
+        """The repository's copy of the values of CREATION, for a site that lacks the state."""
+        self._creations_path = f"hamgr/{repository.stanza}.tablespaces"
         self._damaged: set[str] = set()
         self._deleted: set[str] = set()
         """The labels that pgBackRest still lists, although some of their files are missing."""
@@ -153,6 +164,10 @@ class Catalog:
         repository, stanza = self.repository, self.stanza
         if stanza.backup and not since:
             self._deleted = await repository.incomplete_backups(stanza.backup)
+        if not since:
+            with suppress(ProgramError, DecodeError):  # A restore must work without this file.
+                text = await repository.read_plain(self._creations_path)
+                self._creations = json.decode(text or "{}", type=dict[int, int])
         text = await repository.list_archive(stanza, recurse=not since)
         self.timelines = {1, *(int(name, 16) for name in _HISTORY.findall(text))}
         self._lineages = {1: self._lineages[1]}  # A history file can be overwritten.
@@ -165,6 +180,15 @@ class Catalog:
             return kept | {match[1]: match[0] for match in _SEGMENT.finditer(text)}
 
         self.segments = await run_blocking(parse)
+
+    async def store_creations(self, state: ArchiveState) -> None:
+        """Record in the repository when tablespaces were created."""
+        if (creations := self._all_creations(state)) != self._creations:
+            await self.repository.write_plain(self._creations_path, json.encode(creations))
+            self._creations = creations
+
+    def _all_creations(self, state: ArchiveState) -> dict[int, int]:
+        return self._creations | state.by_timeline(CREATION)
 
     async def lineage(self, timeline: int) -> Lineage:
         """Return the archived history of one of `timelines`."""
@@ -241,7 +265,7 @@ class Catalog:
         return name in self.segments and name not in self._damaged
 
     async def _chains(self, state: ArchiveState, along: Lineage | None) -> list[Chain]:
-        conflicts, creations = state.by_timeline(CONFLICT), state.by_timeline(CREATION)
+        conflicts, creations = state.by_timeline(CONFLICT), self._all_creations(state)
         chains: list[Chain] = []
         known: dict[tuple[int, int], int] = {}
         for backup in reversed(self.backups):

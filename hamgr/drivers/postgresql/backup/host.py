@@ -23,7 +23,9 @@ START_S = 60.0
 _POLL_S = 1.0
 
 
-async def request_backup(files: Configuration, kind: str, progress: Progress) -> None:
+async def request_backup(
+    files: Configuration, kind: str, progress: Progress, *, expire_first: bool
+) -> None:
     """Wait for a backup of the type "full" or "diff". Raises ServerError or OSError."""
     repository, layout, service = files.repository(), files.layout, files.service
     backup, path = repository.settings, f"hamgr/{repository.stanza}"
@@ -42,9 +44,10 @@ async def request_backup(files: Configuration, kind: str, progress: Progress) ->
     )
     name, began = secrets.token_hex(8), time.monotonic()
     fields = (name, kind, backup.retention_days, service.node, port, files.settings.port)
-    request = "".join(f"{each}\n" for each in (*fields, layout.sockets, layout.data)).encode()
+    lines = (*fields, layout.sockets, layout.data, "expire" if expire_first else "")
+    request = "".join(f"{each}\n" for each in lines).encode()
     try:
-        await execute(*repository.command, "repo-put", "--raw", f"{path}.request", stdin=request)
+        await repository.write_plain(f"{path}.request", request)
         while not (await asyncio.wait([server], timeout=_POLL_S))[0]:
             head, _, output = (await repository.read_plain(f"{path}.reply")).partition("\n")
             answered, _, status = head.partition(" ")

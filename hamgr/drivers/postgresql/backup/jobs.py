@@ -9,8 +9,8 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 
 from hamgr.drivers.postgresql.archive_state import GAP, ArchiveState
@@ -43,7 +43,9 @@ FULL_MARGIN_S = 600
 """A full backup is due this much early, so that the jitter of a schedule does not postpone it."""
 
 
-async def back_up(files: Configuration, state: ArchiveState, full: bool, progress: Progress) -> str:
+async def back_up(
+    files: Configuration, state: ArchiveState, arguments: Sequence[str], progress: Progress
+) -> str:
     """Take a backup, and return a line that describes it. Raises ServerError or OSError."""
     repository, gap = files.repository(), state[GAP]
     stanza = await repository.read_stanza()
@@ -55,7 +57,15 @@ async def back_up(files: Configuration, state: ArchiveState, full: bool, progres
     if not await _wait((files.directory / PERMIT_FILE).exists):
         raise ServerError("the primary does not archive its WAL; see `hamgr status`")
     fulls = [each for each in (stanza.backup if stanza else ()) if each.type == "full"]
-    kind = "full" if full or not fulls or await _is_outdated(files, fulls[-1]) else "diff"
+    damaged = await repository.incomplete_backups(fulls) if fulls else set()
+    has_base = bool(fulls) and fulls[-1].label not in damaged and "full" not in arguments
+    kind = "diff" if has_base and not await _is_outdated(files, fulls[-1]) else "full"
+    # pgBackRest expires only after a backup, for which a full repository has no room. It would
+    # also remove an intact backup in favour of a damaged one.
+    expire_first = len(fulls) > 1 and not damaged and not any(each.error for each in fulls)
+    if expire_first:
+        with suppress(ProgramError):
+            await execute(*repository.command, "expire", timeout_s=None)
     try:
         await execute(
             # File times differ between the members, so only checksums show what has changed.
@@ -67,7 +77,7 @@ async def back_up(files: Configuration, state: ArchiveState, full: bool, progres
     except ProgramError as error:
         if error.status != WRONG_HOST:
             raise
-        await host.request_backup(files, kind, progress)
+        await host.request_backup(files, kind, progress, expire_first=expire_first)
     stanza = await repository.read_stanza()
     if stanza is None or not stanza.backup:
         raise ServerError("the repository has lost the new backup; check its storage")
@@ -79,9 +89,7 @@ async def back_up(files: Configuration, state: ArchiveState, full: bool, progres
 
 
 async def _is_outdated(files: Configuration, full: BackupInfo) -> bool:
-    """Return whether a full backup is incomplete, too old, or older than the last restore."""
-    if await files.repository().incomplete_backups([full]):
-        return True
+    """Return whether a full backup has page errors, is too old, or precedes the last restore."""
     with closing(Session(files.local_conninfo)) as session:
         [(name,)] = await session.query("SELECT pg_walfile_name(pg_current_wal_lsn())")
     restored = Lineage.read(files.layout.data / WAL, timeline_of(name)).last_restore
@@ -144,7 +152,7 @@ async def main(directory: str, command: str, *arguments: str) -> int:
         if command == "drill":
             show(await drill(files, state, show))
         else:
-            show(await back_up(files, state, "full" in arguments, show))
+            show(await back_up(files, state, arguments, show))
     except (ServerError, OSError, LayoutError, asyncio.CancelledError) as error:
         show(str(error) or "the job was interrupted")
         return 1

@@ -166,6 +166,8 @@ class BackupMonitor:
         has_copied = await self._copy_missing(catalog, primary)
         self._state.own[keys.HAS_COPIED] = 1
         await self._unblock_archiver(session, repository, primary)
+        await repository.save_archive_info()
+        await catalog.store_creations(self._state)
         await archive_commit(session, self._wal, ARCHIVE_WAIT_S)
         size = primary.segment_bytes
         waiting = filter(WAL_FILE.fullmatch, await run_blocking(self._spool.ready))
@@ -219,6 +221,9 @@ class BackupMonitor:
         return Primary(system % 2**64, lineage, int(offset), size)
 
     async def _read_catalog(self, repository: Repository) -> Catalog:
+        with suppress(ProgramError):  # The next command explains the failure better.
+            if self._error and await repository.restore_archive_info():
+                log.warning("restored the deleted archive.info; check the lifecycle rules")
         stanza, catalog = await repository.read_stanza(), self._catalog
         if stanza is None:
             self._period, self._last_backup = None, 0

@@ -3,6 +3,7 @@
 import sys
 import time
 from collections.abc import Iterator, Mapping
+from datetime import datetime
 
 from hamgr.drivers.base import DriverContext
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
@@ -66,6 +67,8 @@ class ExtraRuns:
             self._attempts = 0
             if drill.schedule and not drill.runs:
                 context.start_job(group, drill.name)
-        if drill.last_success is None:
+        # A drill from before the recoverable period has read none of that period's backups.
+        proof, start = drill.last_success, details.get(backups.RECOVERABLE_FROM)
+        if not (proof and start) or proof.started_at < datetime.fromisoformat(start).timestamp():
             return {}
-        return {backups.LAST_PROVEN_RESTORE: format_time(int(drill.last_success.ended_at))}
+        return {backups.LAST_PROVEN_RESTORE: format_time(int(proof.ended_at))}

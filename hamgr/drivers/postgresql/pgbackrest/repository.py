@@ -3,7 +3,9 @@
 import asyncio
 import os
 import re
+import shutil
 import signal
+import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -21,6 +23,13 @@ TIMEOUT_S = 300.0
 """The limit of every command but a backup and a restore."""
 INFO_TIMEOUT_S = 45.0
 """The limit of the first command of any work, which is how soon an outage is reported."""
+OUTPUT_BYTES_MAX = 512 << 20
+"""The limit of a program's output. It suffices for a list of five million WAL files."""
+FILE_BYTES_MAX = 1100 << 20
+"""The largest WAL file that PostgreSQL supports, with a margin for its compressed form."""
+_INFO_FILES = ("archive.info", "archive.info.copy")
+_TO_FILE, _FROM_FILE = ("sh", "-c", 'exec "$@" >"$0"'), ("sh", "-c", 'exec "$@" <"$0"')
+"""These are followed by a file and a command."""
 # Exit statuses (src/build/error/error.yaml in pgBackRest).
 OTHER_DATABASE, OTHER_CONTENT, WRONG_HOST = 44, 45, 72
 _UNDECRYPTABLE = 95
@@ -64,14 +73,17 @@ async def execute(
         start_new_session=True,
         limit=1 << 24,
     )
-    assert process.stdout is not None
+    assert process.stdin is not None and process.stdout is not None
+    process.stdin.write(stdin)
+    process.stdin.close()
     tail = b""
     try:
         async with asyncio.timeout(timeout_s):
             while on_line and (line := await process.stdout.readline()):
                 tail = (tail + line)[-16384:]
                 on_line(line.decode(errors="replace"))
-            output, errors = await process.communicate(stdin or b"\n")
+            output, errors = await asyncio.gather(_read(process.stdout), _read(process.stderr))
+            await process.wait()
     except TimeoutError:
         raise ServerError(f"the repository did not answer in {timeout_s:g} s") from None
     finally:
@@ -79,9 +91,29 @@ async def execute(
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
     if process.returncode:
-        text = (tail + output[-8192:] + (errors or b"")).decode(errors="replace")
+        text = (tail + output[-8192:] + errors).decode(errors="replace")
         raise ProgramError(text, process.returncode)
+    if len(output) > OUTPUT_BYTES_MAX:
+        raise ServerError(
+            f"the repository's answer exceeds {OUTPUT_BYTES_MAX >> 20} MB; remove the files that "
+            "pgBackRest did not write"
+        )
     return output.decode(errors="replace")
+
+
+async def _read(stream: asyncio.StreamReader | None) -> bytearray:
+    """Read to the end, so that the pipe closes, but keep little more than OUTPUT_BYTES_MAX."""
+    content = bytearray()
+    while stream and (part := await stream.read(1 << 20)):
+        if len(content) <= OUTPUT_BYTES_MAX:
+            content += part
+    return content
+
+
+def _size_limit(directory: Path) -> tuple[str, ...]:
+    """Return a prefix with which a command cannot fill a directory. A change of role needs room."""
+    blocks = min(FILE_BYTES_MAX, shutil.disk_usage(directory).free * 3 // 4) // 512
+    return "sh", "-c", 'trap "" XFSZ; ulimit -f "$0" && exec "$@"', str(blocks)
 
 
 def first_error(output: str) -> str:
@@ -197,6 +229,7 @@ class Repository:
     def __init__(self, backup: BackupSettings, directory: Path, stanza: str) -> None:
         self.settings, self.directory, self.stanza = backup, directory, stanza
         self.command = settings.command(directory, stanza)
+        self._saved_info = directory / f"archive.info-{backup.checksum}"
 
     async def read_stanza(self, label: str = "") -> Stanza | None:
         """Return the stanza, or None if it is missing. Only `label` gives tablespaces."""
@@ -223,6 +256,34 @@ class Repository:
             raise ServerError(f"the repository {url.path} does not exist; mount it") from None
         await execute(*self.command, "stanza-create")
 
+    async def save_archive_info(self) -> None:
+        """Keep a copy of archive.info, which has the key of the WAL files, in its encrypted form.
+
+        pgBackRest cannot recreate the file and never rewrites it, so lifecycle rules delete it.
+        """
+        with suppress(ProgramError), tempfile.TemporaryDirectory(dir=self.directory) as directory:
+            file = Path(directory, _INFO_FILES[0])
+            await self._download(file, "--raw", f"archive/{self.stanza}/{file.name}")
+            os.replace(file, self._saved_info)
+
+    async def restore_archive_info(self) -> bool:
+        """Put the saved archive.info back into a stanza that has lost it. Return whether it had."""
+
+        async def has_info(kind: str) -> bool:
+            names = await self._query("repo-ls", f"{kind}/{self.stanza}", timeout_s=INFO_TIMEOUT_S)
+            return f"{kind}.info" in names
+
+        if (
+            not self._saved_info.exists()
+            or await has_info("archive")
+            or not await has_info("backup")
+        ):
+            return False
+        for name in _INFO_FILES:
+            put = (*self.command, "repo-put", "--raw", f"archive/{self.stanza}/{name}")
+            await execute(*_FROM_FILE, self._saved_info, *put)
+        return True
+
     async def list_archive(self, stanza: Stanza, directory: str = "", *, recurse: bool) -> str:
         """Return the paths in a directory of the WAL archive, one on each line."""
         path = self.archive_path(stanza, directory)
@@ -247,6 +308,10 @@ class Repository:
                 raise
             return ""
 
+    async def write_plain(self, path: str, content: bytes) -> None:
+        """Store a file without encryption."""
+        await execute(*self.command, "repo-put", "--raw", path, stdin=content)
+
     def archive_path(self, stanza: Stanza, path: str) -> str:
         """Return the location in the repository of a path within the WAL archive."""
         current = stanza.db[-1]
@@ -257,23 +322,27 @@ class Repository:
 
         Unlike archive-get, this needs no data directory.
         """
-        program, packed = DECOMPRESSORS.get(Path(stored_name).suffix, "cat"), f"{target}.packed"
+        program = DECOMPRESSORS.get(Path(stored_name).suffix, "cat")
+        packed = target.with_suffix(".packed")
         path = self.archive_path(stanza, f"{stored_name[:16]}/{stored_name}")
         try:
-            await execute(
-                "sh", "-c", 'exec "$@" >"$0"', packed, *self.command, *_QUIET, "repo-get", path
-            )
+            await self._download(packed, path)
         except ProgramError as error:
             if error.status != _UNDECRYPTABLE or "info file" in error.output:
                 raise
             return False
         # A missing program or a full disk fails the script. Only damage changes the checksum.
         script = f'hash {program.split()[0]} && {program} <"$0" | cat >"$1" && sha1sum <"$1"'
-        return (await execute("sh", "-c", script, packed, target))[:40] in stored_name
+        checksum = await execute(*_size_limit(target.parent), "sh", "-c", script, packed, target)
+        return checksum[:40] in stored_name
 
     async def push(self, file: Path) -> None:
         """Archive a file. This succeeds if the archive has an identical one."""
         await execute(*settings.push_command(self.directory, self.stanza), file)
+
+    async def _download(self, target: Path, *arguments: str) -> None:
+        get = (*self.command, *_QUIET, "repo-get", *arguments)
+        await execute(*_size_limit(target.parent), *_TO_FILE, target, *get)
 
     async def _query(self, *arguments: str, timeout_s: float = TIMEOUT_S) -> str:
         return await execute(*self.command, *_QUIET, *arguments, timeout_s=timeout_s)
