@@ -122,12 +122,25 @@ class Server:
                 return remaining
 
     async def check_login(self, role: str, password: str) -> None:
-        """Run a query through the pooler, as a client would."""
+        """Run a query through the pooler as a client would, and log in as the pooler would.
+
+        The pooler's open connections would hide a changed password until the primary moves.
+        """
+        settings, (host, port) = self.configuration.settings, self.configuration.setup.server
 
         def query() -> None:
-            database = self.configuration.settings.check_database
-            with closing(self._connect(database, role, password)) as connection:
+            with closing(self._connect(settings.check_database, role, password)) as connection:
                 connection.execute("SELECT 1")
+            psycopg.connect(
+                host=host,
+                port=port,
+                dbname=settings.check_database,
+                user=role,
+                password=password,
+                connect_timeout=ANSWER_S,
+                sslmode="verify-ca" if settings.server_ca_file else "require",
+                sslrootcert=settings.server_ca_file or None,
+            ).close()
 
         await _limited(query)
 

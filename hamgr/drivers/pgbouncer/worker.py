@@ -148,8 +148,8 @@ class PgbouncerHandler(Handler):
                 await self._server.check_login(role, password)
             except OSError as error:
                 problem = (
-                    f"role {role} cannot query database {files.settings.check_database} through "
-                    f"the pooler: {error}; check its password, pg_hba and check_database"
+                    f"the pooler cannot log in to database {files.settings.check_database} as role "
+                    f"{role}: {error}; check its password, pg_hba and check_database"
                 )
                 break
         if not problem or self._paused_at < began:

@@ -7,6 +7,7 @@ import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import psycopg
@@ -95,6 +96,12 @@ def connect(**options):
     return psycopg.connect("host=127.0.0.1 port=6432 user=crm dbname=postgres", **options)
 
 
+def can_reconnect():
+    with suppress(psycopg.OperationalError), connect() as client:
+        return client.execute("SELECT true").fetchone()[0]
+    return False
+
+
 def wait_values(pooler, **wanted):
     wait_until(lambda: wanted.items() <= pooler.details.values.items(), str(wanted))
 
@@ -136,6 +143,18 @@ def test_failing_login_is_reported_until_it_is_corrected(pooler, keys, files, fa
     wait_until(lambda: "crm" in pooler.details.problem, "the role is reported")
     assert pooler.act("monitor").ok
     pooler.configure(keys())
+    wait_working(pooler)
+
+
+def test_changed_password_is_reported_while_the_pool_still_works(pooler, keys):
+    pooler.start(keys())
+    wait_working(pooler)
+    with connect() as client:
+        client.execute("ALTER ROLE crm PASSWORD 'new'")
+        try:
+            wait_until(lambda: "crm" in pooler.details.problem, "the role is reported")
+        finally:
+            client.execute(f"ALTER ROLE crm PASSWORD '{PASSWORD}'")
     wait_working(pooler)
 
 
@@ -217,6 +236,7 @@ def test_query_waits_for_a_login_that_follows_an_interrupted_one(pooler, keys, p
                 expect(False, "the query waits for the login")
         finally:
             pg_ctl("restart", "-m", "immediate", "-o", "-c pre_auth_delay=0")
+            wait_until(can_reconnect, "a new connection works")
 
 
 def test_pause_ends_without_hamgr(pooler, keys):
