@@ -364,6 +364,22 @@ def database_summaries(
     return summaries
 
 
+def file_copy_risk(status: AgentStatus, node: NodeName) -> str:
+    """Return why the replicated files that an agent has mounted may need a node, or "".
+
+    A file system does not say which copy is outdated, so any node may have a needed one.
+    """
+    up = {view.name for view in status.snapshot.groups if view.up} if status.snapshot else set()
+    for group, service in status.expected.replicated_files if status.expected else ():
+        details = status.service_details.get(group, {}).get(service)
+        if group in up and details and (cause := details.warning or details.problem):
+            return (
+                f"{group}/{service} may need the copy on {node}: {cause}; wait until all copies "
+                "are current"
+            )
+    return ""
+
+
 class _Command(Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):
     """Base class that sets the encoding options of all commands."""
 

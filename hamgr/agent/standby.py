@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from hamgr.control import AgentStatus, database_summaries, nodes_in_standby
+from hamgr.control import AgentStatus, database_summaries, file_copy_risk, nodes_in_standby
 from hamgr.model.records import Request
 from hamgr.model.types import NodeName, RequestKind, RequestState
 from hamgr.replication.departure import members_needed, standby_risk, working_members
@@ -28,6 +28,8 @@ async def checked_standby(
     standby = nodes_in_standby(status)
     if request.node in standby:
         return request
+    if risk := file_copy_risk(status, request.node):
+        return _refused(request, risk)
     members: set[NodeName] = set()
     for (group, service), summary in database_summaries(status, request.node).items():
         name = f"{group}/{service}"

@@ -17,7 +17,7 @@ from hamgr.client.apply import ConfigDiff
 from hamgr.client.configuration import AppliedConfig, ChangeRefused
 from hamgr.config.diff import voters
 from hamgr.config.schema import Config
-from hamgr.control import AgentStatus, database_summaries, nodes_in_standby
+from hamgr.control import AgentStatus, database_summaries, file_copy_risk, nodes_in_standby
 from hamgr.model.types import NodeName, majority
 from hamgr.nodes import ensemble
 from hamgr.provision import zookeeper
@@ -37,24 +37,10 @@ def of_stopping_agent(status: AgentStatus) -> Iterator[str]:
     for key, summary in database_summaries(status, node).items():
         if summary is None or node in working_members(summary):
             yield from _of_database("/".join(key), summary, [node], status)
-    yield from _of_replicated_files(status)
-
-
-def _of_replicated_files(status: AgentStatus) -> Iterator[str]:
-    """A file system does not say which copy is outdated, so any node may have a needed one."""
-    inputs = StatusInputs.from_agent(status)
-    for group, service in inputs.expected.replicated_files:
-        for node, each in inputs.agents.items():
-            view, details = (
-                inputs.group_view(group, node),
-                each.service_details.get(group, {}).get(service),
-            )
-            if view and view.up and details and (cause := details.warning or details.problem):
-                yield (
-                    f"{group}/{service} may need the copy on {status.node}: {cause}; wait until "
-                    "all copies are current"
-                )
-                break
+    for each in StatusInputs.from_agent(status).agents.values():
+        if risk := file_copy_risk(replace(each, expected=status.expected), node):
+            yield risk
+            break
 
 
 def of_stopping_server(

@@ -226,3 +226,6 @@ def test_node_does_not_leave_while_a_copy_of_the_files_is_outdated(warning):
         service_details={"crm": {"files": ServiceDetails(warning=warning)}},
     )
     assert any("crm/files" in risk for risk in risks.of_stopping_agent(status)) == bool(warning)
+    request = Request(id="r", kind="standby", node="n2")
+    answer = asyncio.run(checked_standby(lambda: status, None, request))
+    assert (answer.state == "refused") == bool(warning)
