@@ -1,5 +1,6 @@
 """The Tryton example's servers on Patroni. HAProxy takes the place and the port of PgBouncer."""
 
+import time
 from contextlib import suppress
 
 from hamgr.lab import netns
@@ -10,6 +11,8 @@ from tests.integration.postgresql.crm import load_dump
 from tests.integration.postgresql.tryton_cache import FILES
 from tests.integration.postgresql.writer import PASSWORD
 
+_CACHE_S = 6
+"""Until `clean_timeout` has passed, the other servers refuse the new company's records."""
 _HAPROXY = """
 global
     maxconn 1000
@@ -67,4 +70,5 @@ def start_tryton(patroni: Patroni) -> str:
     with netns.entered(namespace(lab.spec.name, CLIENT)):
         cluster.wait(log_in, "all Tryton servers")
         apis[0].create_company()
+    time.sleep(_CACHE_S)
     return address(cluster.nodes[0], 1)
