@@ -48,6 +48,22 @@ def capture(browser: Chrome, name: str, selector: str, text: str = "") -> None:
     assert page.page_size(browser) == page.DESKTOP
 
 
+def test_first_screen_follows_a_failover(crm, browser):
+    node = crm.nodes[0]
+    node.run(f"hamgr switchover crm --to {node} --yes")
+    crm.wait_healthy()
+    capture(browser, "healthy", "#headline.healthy")
+    node.power_off()
+    try:
+        crm.holder(other_than=node)
+        capture(browser, "failover", '#problems [data-problem^="node_offline"]', node.name)
+        crm.api()
+        capture(browser, "failover", "#headline.degraded")
+    finally:
+        crm.site.heal()
+        capture(browser, "after-failover", "#headline.healthy")
+
+
 def by_commands(inject: str, undo: str, _crm: Crm, node: Node) -> Undo:
     def repair() -> None:
         node.run(undo)
@@ -70,20 +86,22 @@ FAULTS = {
 
 
 @pytest.mark.parametrize(
-    ("fault", "number", "code", "subject"),
+    ("fault", "number", "key", "subject"),
     [
         ("hung-journal", 1, "journal_stalled", "n2"),
         ("stopped-zookeeper", 1, "zookeeper_server_stopped", "10.0.0.12"),
-        ("full-data-disk", 1, "service_problem", "/var/lib/postgresql"),
+        # The code depends on whether the member still replicates.
+        ("full-data-disk", 1, "/crm/db/n2", "/var/lib/postgresql"),
         ("users-network-down", 0, "vip_unreachable", "10.0.0.101"),
         ("frozen-applications", 0, "no_backend", "tryton"),
-        ("power-cut", 0, "node_offline", "n1"),
     ],
 )
-def test_first_screen_names_the_fault(crm, browser, fault, number, code, subject):
+def test_first_screen_names_the_fault(crm, browser, fault, number, key, subject):
     undo = FAULTS[fault](crm, crm.nodes[number])
     try:
-        capture(browser, fault, f'#problems [data-problem^="{code}"]', subject)
+        capture(browser, fault, f'#problems [data-problem*="{key}"]', subject)
+        if key == "vip_unreachable":
+            capture(browser, "down", "#headline.failed")
     finally:
         undo()
         capture(browser, "recovered", "#headline.healthy")
