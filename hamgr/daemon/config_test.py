@@ -56,7 +56,8 @@ def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findin
     """Test what `new` changes on `node`. Errors that `old` has too are omitted."""
     all_errors, notes = list(_network_errors(old, new, node)), list[str]()
     before = {each.key: each for each in service_configs(old) if node in each.nodes}
-    ports = {registry.resolve(each.driver).offer(each.settings).port for each in before.values()}
+    offers = (registry.resolve(each.driver).offer(each.settings) for each in before.values())
+    ports = {port for each in offers for port in (each.port, *each.other_ports)}
     for index, service in enumerate(service_configs(new)):
         former = before.get(service.key)
         if node not in service.nodes or (former and _tested(former) == _tested(service)):
@@ -174,15 +175,21 @@ def _listener_errors(service: Service, config: Config, own_ports: set[int]) -> I
         return
     address = ip_address(offer.address)
     is_vip = any(vip.address.ip == address for each in config.group.values() for vip in each.vips)
-    try:
-        with socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind((offer.address, 0 if offer.port in own_ports else offer.port))
-    except OSError as error:
-        if error.errno == errno.EADDRINUSE:
-            yield f"another program uses port {offer.port}; stop it, or choose another port"
-        elif error.errno == errno.EADDRNOTAVAIL and not is_vip:
-            yield f"cannot listen on {address}, which is neither a VIP nor an address of this node"
+    family = socket.AF_INET if address.version == 4 else socket.AF_INET6
+    for port in (offer.port, *offer.other_ports):
+        try:
+            with socket.socket(family) as probe:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                probe.bind((offer.address, 0 if port in own_ports else port))
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                yield f"another program uses port {port}; stop it, or choose another port"
+            elif error.errno == errno.EADDRNOTAVAIL and not is_vip:
+                yield (
+                    f"cannot listen on {address}, which is neither a VIP nor an address of this "
+                    "node"
+                )
+                return
 
 
 def _test_driver(

@@ -198,6 +198,8 @@ class Offer(Struct, frozen=True, kw_only=True):
 
     port: int = 0
     """The TCP port, which other nodes probe at the VIPs; 0 if it is not known."""
+    other_ports: tuple[int, ...] = ()
+    """Further TCP ports that the service opens. They are not probed."""
     address: str = "::"
     """The address on which the service listens. "::" includes all IPv4 addresses."""
     certificates: tuple[str, ...] = ()

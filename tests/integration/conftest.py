@@ -10,6 +10,7 @@ from hamgr.lab.lab import Lab
 
 if TYPE_CHECKING:
     from tests.integration.lab.harness import Harness
+    from tests.integration.systemd.systemd_node import SystemdNode
 
 pytest.register_assert_rewrite("tests.integration.lab.harness", "tests.integration.crm.scenarios")
 
@@ -27,12 +28,12 @@ def harness(lab: Lab) -> "Iterator[Harness]":
 
 
 @pytest.fixture(scope="module")
-def server_units() -> Iterator[None]:
+def server_units() -> "Iterator[SystemdNode]":
     """A systemd for the servers of drivers that run without an agent."""
     from tests.support.server_units import attached_systemd
 
-    with attached_systemd():
-        yield
+    with attached_systemd() as node:
+        yield node
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

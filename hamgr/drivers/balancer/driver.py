@@ -287,7 +287,11 @@ class ProxyDriver(BalancerDriver[ProxyT]):
         """Return the listener of a generated configuration."""
         address, port = parse_endpoint(settings.listen) if settings.listen else ("::", 0)
         return Offer(
-            port=port, address=address, certificates=(settings.cert_file,), is_balancer=True
+            port=port,
+            other_ports=settings.ports[1:] if port else (),
+            address=address,
+            certificates=(settings.cert_file,),
+            is_balancer=True,
         )
 
     @classmethod

@@ -7,10 +7,12 @@ import csv
 import grp
 import signal
 import socket
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from zlib import crc32
 
+from hamgr.drivers.balancer.messages import Setup
 from hamgr.drivers.balancer.pool import Backend, Desired, Pool
 from hamgr.drivers.balancer.provider import Health, ProviderError, Traffic
 from hamgr.drivers.balancer.proxy import (
@@ -19,7 +21,7 @@ from hamgr.drivers.balancer.proxy import (
 from hamgr.drivers.balancer.settings import Algorithm, HaproxySettings
 from hamgr.drivers.units import jobs
 from hamgr.drivers.units.processes import members, send_signal
-from hamgr.model.types import MILLISECOND
+from hamgr.model.types import MILLISECOND, SECOND
 
 API_TIMEOUT_S = 10.0
 _CLOSING = "proc.hamgr_closing"
@@ -37,6 +39,14 @@ class Haproxy(Proxy[HaproxySettings]):
     settings_type = HaproxySettings
     program = default_user = "haproxy"
     graceful_signal = signal.SIGUSR1
+
+    def __init__(self, setup: Setup) -> None:
+        super().__init__(setup)
+        self._joined_at: dict[str, float] = {}
+        """When each server was last added or left maintenance."""
+        self._unhealthy: set[str] = set()
+        """The backends that are not up while another one is. A new process would use them before
+        its first check, so they begin in maintenance and join again."""
 
     @property
     def _socket(self) -> str:
@@ -59,7 +69,8 @@ class Haproxy(Proxy[HaproxySettings]):
             f"stats socket {self._socket} mode 600 level admin expose-fd listeners",
         ]
         servers = (
-            f"server {_name(each)} {self._server(each)}{'' if each.is_active else ' disabled'}"
+            f"server {_name(each)} {self._server(each)}"
+            + ("" if each.is_active and each.name not in self._unhealthy else " disabled")
             for each in pool
         )
         section = [*self._proxy_lines(), *settings.directives, *servers]
@@ -139,24 +150,33 @@ class Haproxy(Proxy[HaproxySettings]):
         """Have HAProxy validate a configuration."""
         self.run("-c", "-f", file)
 
+    def start(self, pool: Pool) -> None:
+        """Start HAProxy without the check results of its predecessor."""
+        self._unhealthy = set()
+        super().start(pool)
+
     def launch(self) -> None:
         """Start HAProxy."""
         self._start_unit(takes_over=False)
 
+    def _arguments(self, takes_over: bool) -> list[str | Path]:
+        listeners = ("-x", self._socket) if takes_over else ()
+        return ["-D", "-p", self.pid_file, "-f", self.config_file, *listeners]
+
     def _start_unit(self, takes_over: bool) -> None:
-        first = self.command("-D", "-p", self.pid_file, "-f", self.config_file)
-        successor = [*first, "-x", self._socket]
-        self.run_job(jobs.start(self.unit, successor if takes_over else first, successor))
+        first = self.command(*self._arguments(takes_over))
+        self.run_job(jobs.start(self.unit, first, self.command(*self._arguments(takes_over=True))))
 
     def reload(self) -> None:
         """Start a new process that takes over the listeners. The old one finishes its sessions.
 
         With the option -sf, a process that cannot open a port would pause the old one's listeners.
         """
-        if members(self.unit.cgroup):
-            self.run_job(jobs.reload(self.unit))
-        else:  # Version 0.2 has started the running process.
+        if not members(self.unit.cgroup):  # Version 0.2 has started the running process.
             self._start_unit(takes_over=True)
+        elif not self.run_job(jobs.reload(self.unit)):
+            # The machine is shutting down, and only a reload lets the drain close idle connections.
+            self.run(*self._arguments(takes_over=True), in_unit=True)
         send_signal(self.old_processes(), self.graceful_signal)
 
     def old_processes(self) -> list[int]:
@@ -177,6 +197,7 @@ class Haproxy(Proxy[HaproxySettings]):
 
     def apply(self, pool: Pool) -> dict[str, Traffic]:
         """Change the servers that differ from the pool. Other servers are left alone."""
+        self._unhealthy = set()
         rows = self._servers()
         can_wait = any(_is_up(rows.get(_name(each))) for each in pool if each.is_active)
         # New backends come first, so that the pool is never empty in between.
@@ -195,6 +216,8 @@ class Haproxy(Proxy[HaproxySettings]):
         if errors:
             raise ProviderError(errors[0])
         rows = self._servers() if commands else rows
+        if up := {each.name for each in pool if each.is_active and _is_up(rows.get(_name(each)))}:
+            self._unhealthy = {each.name for each in pool} - up
         return {each.name: self._traffic(rows.get(_name(each))) for each in pool}
 
     def _changes(self, backend: Backend, row: Row | None, can_wait: bool) -> Iterator[str]:
@@ -205,6 +228,8 @@ class Haproxy(Proxy[HaproxySettings]):
         """
         server = f"{self._backend}/{_name(backend)}"
         join = f"set server {server} state {'drain' if can_wait else 'ready'}"
+        if row is None or row["status"].startswith("MAINT"):
+            self._joined_at[_name(backend)] = time.monotonic()
         if row is None:
             if backend.is_active:
                 yield f"add server {server} {self._server(backend)}"
@@ -218,7 +243,7 @@ class Haproxy(Proxy[HaproxySettings]):
                 yield f"set server {server} weight {backend.weight}"
             if row["status"].startswith("MAINT"):
                 yield join
-            elif row["status"].startswith("DRAIN") and not (can_wait and _is_unchecked(row)):
+            elif row["status"].startswith("DRAIN") and not (can_wait and self._is_unchecked(row)):
                 yield f"set server {server} state ready"
         else:
             # Unlike the state `drain`, maintenance also closes the idle connections.
@@ -226,6 +251,17 @@ class Haproxy(Proxy[HaproxySettings]):
                 yield f"set server {server} state maint"
             if backend.desired is Desired.CLOSE and row["scur"] != "0":
                 yield f"shutdown sessions server {server}"
+
+    def _is_unchecked(self, row: Row) -> bool:
+        """Return whether the status is like "DRAIN 1/3", which a successful check makes "DRAIN".
+
+        With `fall 1`, the status does not change, so wait for as long as a check can need to fail.
+        """
+        if row["check_fall"] != "1":
+            return "/" in row["status"]
+        now, check = time.monotonic(), self.settings.health_check
+        joined_at = self._joined_at.setdefault(row["svname"], now)
+        return now - joined_at < (2 * check.interval + check.timeout) / SECOND
 
     def _traffic(self, row: Row | None) -> Traffic:
         if row is None:
@@ -269,11 +305,6 @@ def _bind(endpoint: str) -> str:
 
 def _is_up(row: Row | None) -> bool:
     return row is not None and row["status"].startswith(("UP", "no check"))
-
-
-def _is_unchecked(row: Row) -> bool:
-    """Return whether the status is like "DRAIN 1/3", which a successful check makes "DRAIN"."""
-    return "/" in row["status"]
 
 
 def _name(backend: Backend) -> str:

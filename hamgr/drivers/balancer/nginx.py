@@ -137,7 +137,8 @@ class Nginx(Proxy[NginxSettings]):
             # Bodies are streamed, as in HAProxy, because the temporary directory is in memory.
             yield from ("proxy_request_buffering off;", "proxy_max_temp_file_size 0;")
             yield from ("client_max_body_size 0;", "server_tokens off;")
-            yield from ("proxy_buffering off;", "proxy_buffer_size 16k;", "proxy_buffers 8 16k;")
+            yield "large_client_header_buffers 4 16k;"
+            yield from ("proxy_buffering off;", *nginx_http.buffer_sizes(self.settings.directives))
             # The time permits three failed connections, but no repetition of a slow request.
             retry_ms = min(7000, self.settings.idle_time // MILLISECOND)
             yield f"proxy_next_upstream_timeout {retry_ms}ms;"

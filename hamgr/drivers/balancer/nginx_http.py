@@ -17,12 +17,13 @@ _HEADERS = {
     "X-Forwarded-For": "$proxy_add_x_forwarded_for",
     "X-Forwarded-Proto": "$scheme",
 }
-_LOCATIONS = {
+_LOCATIONS: dict[str, tuple[str, ...]] = {
     "@hamgr": (),
     "@hamgr_closing": ("keepalive_timeout 0",),
     "@hamgr_tunnel": ("proxy_read_timeout 1h",),
 }
 """These directives take no variable, so each case needs a location."""
+_BUFFER_LIMITS = {"proxy_buffers", "proxy_busy_buffers_size", "proxy_temp_file_write_size"}
 _TOKEN = re.compile(
     r"""#.*|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|[;{}]|(?:\$\{\w+\}|\\.|[^\s;{}])+"""
 )
@@ -41,6 +42,12 @@ def statements(directives: Iterable[str]) -> Iterator[list[str]]:
             arguments.append(token)
 
 
+def buffer_sizes(directives: Iterable[str]) -> Iterator[str]:
+    """Yield the sizes for long response headers, unless the user's sizes could contradict them."""
+    if _BUFFER_LIMITS.isdisjoint(_TOKEN.findall("\n".join(directives))):
+        yield from ("proxy_buffer_size 16k;", "proxy_buffers 8 16k;")
+
+
 def locations(upstream: str, directives: Iterable[str], closing_file: Path) -> Iterator[str]:
     """Yield the lines that pass requests on. While `closing_file` exists, none is kept alive."""
     # A location that sets any header inherits none, so it must repeat those of the user.
@@ -50,7 +57,8 @@ def locations(upstream: str, directives: Iterable[str], closing_file: Path) -> I
         f"proxy_set_header {k} {v}" for k, v in _HEADERS.items() if k.lower() not in replaced
     )
     common = (f"proxy_pass http://{upstream}", "proxy_http_version 1.1", *headers)
-    for name, lines in _LOCATIONS.items():
+    has_timeout = any(each[0] == "proxy_read_timeout" for each in statements(directives))
+    for name, lines in (_LOCATIONS | ({"@hamgr_tunnel": ()} if has_timeout else {})).items():
         yield f"location {name} {{"
         yield from (f"    {line};" for line in (*common, *map(" ".join, own), *lines))
         yield "}"

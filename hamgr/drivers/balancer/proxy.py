@@ -33,7 +33,9 @@ RETRY_S = 30.0
 each attempt delays the updates of the backends."""
 LAST_REQUEST_S = 0.3
 """How long a drain leaves idle connections open, so that busy clients are told to close theirs."""
+_ENTER_CGROUP = 'echo $$ >"$0/cgroup.procs" && exec "$@"'
 
+T = TypeVar("T")
 SettingsT = TypeVar("SettingsT", bound=ProxySettings)
 
 
@@ -163,7 +165,7 @@ class Proxy(Provider[SettingsT]):
                 return 0
             try:
                 replace_processes()
-            except (ProviderError, OSError) as error:  # systemd reloads no unit during a shutdown.
+            except (ProviderError, OSError) as error:
                 log.info("idle connections stay open until the VIP moves: %s", error)
             if wait_until(is_done, max(deadline - time.monotonic(), LAST_REQUEST_S)):
                 return 0
@@ -258,20 +260,22 @@ class Proxy(Provider[SettingsT]):
             raise ProviderError(f"{self.program} is not installed; install its package")
         return [path, *map(str, arguments)]
 
-    def run(self, *arguments: str | Path) -> None:
-        """Run the proxy's program for a task that ends, such as a test of its configuration."""
-        status, output = _run(self.command(*arguments))
+    def run(self, *arguments: str | Path, in_unit: bool = False) -> None:
+        """Run the proxy's program until it exits. `in_unit` selects the unit's control group."""
+        prefix = ["/bin/sh", "-c", _ENTER_CGROUP, self.unit.cgroup] if in_unit else []
+        status, output = _run([*prefix, *self.command(*arguments)])
         if status:
             raise ProviderError(output or f"{self.program} exited with status {status}")
 
-    def run_job(self, job: Coroutine[None, None, None]) -> None:
+    def run_job(self, job: Coroutine[None, None, T]) -> T:
         """Run a function of `units.jobs`. An error quotes what the proxy has logged meanwhile."""
         began = time.time()
         try:
-            asyncio.run(job)
+            return asyncio.run(job)
         except UnitError as error:
             time.sleep(jobs.JOURNAL_DELAY_S)
-            _, output = _run([*jobs.journal_command(self.unit, began), "-t", self.program])
+            matches = ("-t", self.program, "_TRANSPORT=stdout")  # The access log uses syslog.
+            _, output = _run([*jobs.journal_command(self.unit, began), *matches])
             raise ProviderError(output or str(error)) from None
 
 

@@ -200,6 +200,12 @@ def check_nginx(service: Service, issues: Issues) -> None:
             "NGINX cannot retry a failed connection without also repeating safe requests; remove "
             'the key, or use driver = "haproxy"',
         )
+    elif not issues.is_set((*path, "retry_requests")):
+        issues.warn(
+            (*path, "driver"),
+            "unlike HAProxy, NGINX also repeats a PUT or DELETE that got no response; write "
+            'retry_requests = true if the application tolerates that, or use driver = "haproxy"',
+        )
     if any(arguments[0] == "include" for arguments in statements(settings.directives)):
         issues.warn(
             (*path, "directives"),

@@ -23,6 +23,7 @@ JOURNAL_DELAY_S = 0.2
 _MODE = "ignore-dependencies"
 """While systemd stops the agent, any other job would wait for the agent, which waits for it."""
 _UNIT_EXISTS = "org.freedesktop.systemd1.UnitExists"
+_STOP_QUEUED = "org.freedesktop.systemd1.TransactionIsDestructive"
 _OPEN_FILES_HARD = 524288
 """systemd's default. MySQL and the proxies raise their soft limit as their settings require."""
 _RETRY_S = 0.01
@@ -58,10 +59,19 @@ async def start(unit: Unit, argv: Sequence[str], reload_argv: Sequence[str] = ()
         permit.unlink(missing_ok=True)  # noqa: ASYNC240
 
 
-async def reload(unit: Unit) -> None:
-    """Run the `reload_argv` of `start` in the unit. Raises UnitError."""
+async def reload(unit: Unit) -> bool:
+    """Run the `reload_argv` of `start` in the unit. Raises UnitError.
+
+    Return False if systemd refuses because it is about to stop the unit, as during a shutdown.
+    """
     async with _connected(unit, "reload") as client:
-        await _run(client, "ReloadUnit", unit)
+        try:
+            await _run(client, "ReloadUnit", unit)
+        except CallFailedError as error:
+            if error.name != _STOP_QUEUED:
+                raise
+            return False
+    return True
 
 
 def journal_command(unit: Unit, since: float) -> list[str]:

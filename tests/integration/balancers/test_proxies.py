@@ -181,7 +181,30 @@ def test_backend_that_fails_its_health_check_gets_no_requests(balancer, listen):
         assert "n3" in balancer.details.problem
 
 
-def test_joining_backend_gets_no_requests_before_it_passes_a_check(balancer, listen):
+def test_failed_backend_gets_no_requests_after_a_reload(balancer, listen):
+    def is_reloaded():
+        is_new = loaded.read_text() != before
+        assert set(spread(listen, 6)) == {"n1", "n2"}
+        return is_new
+
+    loaded = balancer.directory / "lb@app/loaded"
+    with running_backends(dict.fromkeys(NODES, 0)) as port:
+        request(f"{NODES['n3']}:{port}", "/fail")
+        text = keys(listen, port, 'health_check.path = "/"')
+        balancer.start(text)
+        balancer.wait_states(n1="up", n2="up", n3="down")
+        wait_until(lambda: set(spread(listen, 6)) == {"n1", "n2"}, "n3 is not used")
+        before = loaded.read_text()
+        balancer.configure(f'{text}idle_timeout = "2m"')
+        wait_until(is_reloaded, "the reload")
+        request(f"{NODES['n3']}:{port}", "/recover")
+        wait_until(lambda: "n3" in spread(listen, 6), "n3 is used")
+
+
+@pytest.mark.parametrize(
+    "more", ["fall = 3", 'fall = 1, rise = 1, interval = "4s"'], ids=["fall3", "fall1"]
+)
+def test_joining_backend_gets_no_requests_before_it_passes_a_check(balancer, listen, more):
     def is_down():
         assert balancer.backends["n2"].state != "up"
         assert set(spread(listen, 4)) == {"n1"}
@@ -189,7 +212,7 @@ def test_joining_backend_gets_no_requests_before_it_passes_a_check(balancer, lis
 
     with running_backends({"n1": 0, "n2": 0}) as port:
         balancer.up = {"n1": True, "n2": False}
-        balancer.start(keys(listen, port, 'health_check = { path = "/" }'))
+        balancer.start(keys(listen, port, f'health_check = {{ path = "/", {more} }}'))
         balancer.wait_states(n1="up", n2="out")
         request(f"{NODES['n2']}:{port}", "/fail")
         balancer.up["n2"] = True
@@ -197,6 +220,9 @@ def test_joining_backend_gets_no_requests_before_it_passes_a_check(balancer, lis
         request(f"{NODES['n2']}:{port}", "/recover")
         balancer.wait_states(n2="up")
         wait_until(lambda: set(spread(listen, 4)) == {"n1", "n2"}, "n2 is used")
+        for is_up, state in ((False, "out"), (True, "up")):
+            balancer.up["n2"] = is_up
+            balancer.wait_states(n2=state)
 
 
 def test_connections_to_a_former_primary_are_closed_even_after_a_reload(balancer, listen, port):
@@ -278,6 +304,16 @@ def test_bad_configuration_leaves_the_running_one(balancer, listen, port, fault)
     balancer.configure(keys(other, port))
     wait_until(lambda: not balancer.details.problem, "the problem is gone")
     assert set(spread(other)) == {"n2", "n3"}
+
+
+@pytest.mark.parametrize("balancer", ["haproxy"], indirect=True)
+def test_failed_reload_does_not_quote_the_access_log(balancer, listen, port):
+    balancer.start(keys(listen, port, "access_log = true"))
+    with socket.create_server(("127.0.0.1", 0)) as occupied:
+        other = f"127.0.0.1:{occupied.getsockname()[1]}"
+        balancer.configure(keys(other, port))
+        wait_until(lambda: request(listen, "/private") and balancer.details.problem, "the error")
+    assert "/private" not in balancer.details.problem
 
 
 def test_fixed_addresses_follow_the_configuration(balancer, listen, port):

@@ -191,12 +191,18 @@ def test_headers_in_directives_replace_the_generated_ones(balancer, listen, keys
     assert found == [[VIP], ["https"], [listen]]
 
 
+@pytest.mark.parametrize("balancer", ["nginx"], indirect=True)
+def test_buffers_and_timeout_in_directives_replace_the_generated_ones(balancer, listen, keys):
+    balancer.start(f'{keys}directives = ["proxy_buffers 4 4k;", "proxy_read_timeout 1s;"]')
+    assert get(listen, "/slow", Upgrade="echo")[0].status == 504
+
+
 @pytest.mark.parametrize("sticky", ["false", "true"])
 def test_requests_and_responses_pass_unchanged_and_at_once(balancer, listen, keys, sticky):
     balancer.start(f"{keys}sticky_sessions = {sticky}")
     get(listen, "/a%2Fb//c?d=%20", body := b"x" * 300000)
     assert (seen[0][1], seen[0][3]) == ("/a%2Fb//c?d=%20", body)
-    assert get(listen, "/large")[0].status == 200
+    assert get(listen, "/large", Cookie="x" * 10000)[0].status == 200
     with closing(HTTPConnection(listen, timeout=20)) as connection:
         connection.request("GET", "/events")
         assert connection.getresponse().read(1) == b"n"
@@ -231,6 +237,28 @@ def test_drain_finishes_requests_and_closes_idle_connections(balancer, listen, k
         balancer.up["n1"] = False  # The group has left.
         assert delayed.result().error == ""
     wait_until(lambda: not get(listen)[0].will_close, "connections are kept alive again")
+
+
+def test_drain_closes_idle_connections_during_a_shutdown(balancer, listen, keys, server_units):
+    def run(command):
+        server_units.do(*command.split())
+
+    balancer.start(keys)
+    # Like the agent, this unit makes the proxy's stop job wait.
+    proxy, blocker = balancer.unit.name, f"blocker-{free_port()}"
+    run(f"systemd-run -u {blocker} -p After={proxy} -p KillSignal=CONT sleep 300")
+    try:
+        run(f"systemctl stop --no-block --job-mode=replace-irreversibly {blocker} {proxy}")
+        with closing(HTTPConnection(listen, timeout=30)) as idle:
+            idle.request("GET", "/")
+            idle.getresponse().read()
+            assert quiesce(balancer, 6) == ""  # HAProxy itself would close it after 10 s.
+            assert idle.sock.recv(1) == b""
+        release(balancer)
+        assert balancer.act("monitor").ok and not request(listen).error
+        assert balancer.act("stop").ok and request(listen).error
+    finally:
+        run(f"systemctl kill {blocker}")
 
 
 def test_drain_tells_clients_to_close_although_the_reload_fails(balancer, listen, keys):

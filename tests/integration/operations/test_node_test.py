@@ -138,6 +138,20 @@ def test_proxy_whose_port_is_in_use_and_whose_address_is_elsewhere(
         assert "nonsense" in errors(f'{keys}directives = ["nonsense on;"]', directory)
 
 
+def test_redirect_port_must_be_free_unless_the_proxy_has_it(directory: Path) -> None:
+    def conflicts(old: str, new: str) -> bool:
+        found, _ = asyncio.run(run_test(directory, "n1", proxy + old, proxy + new))
+        return any(f"port {port}" in each for each in found)
+
+    shutil.chown(directory, "root")
+    proxy = f'{BASE}driver = "haproxy"\nbackends.addresses = ["10.0.0.1:80"]\n'
+    with socket.create_server(("127.0.0.1", 0)) as running:
+        port = running.getsockname()[1]
+        https = 'listen = "127.0.0.1:443"\ncert_file = "/web.pem"\n'
+        assert conflicts(https, f"{https}redirect_port = {port}")
+        assert not conflicts(f"{https}redirect_port = {port}", f'listen = "127.0.0.1:{port}"')
+
+
 def test_only_new_problems_count(directory: Path) -> None:
     shutil.chown(directory, "root")
     old = f'{BASE}start = "/opt/missing"\nstop = "/bin/true"\n'

@@ -116,6 +116,15 @@ def test_agent_imports_no_cloud_library():
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
+def test_nginx_warns_about_repeated_writes_until_they_are_accepted():
+    def warns(driver, **keys):
+        return any("DELETE" in str(each) for each in parse(text(driver, **keys)).warnings)
+
+    assert warns("nginx")
+    assert not warns("nginx", retry_requests=True)
+    assert not warns("nginx", protocol="tcp") and not warns("haproxy")
+
+
 def test_nginx_warns_that_included_headers_have_no_effect():
     def warns(directive):
         warnings = parse(text("nginx", directives=[directive])).warnings
