@@ -298,7 +298,7 @@ class Member:
         """The data of that server has worked in hamgr's unit before."""
         self.joins_in_turn = False
         """The database can lose its majority if two members connect at the same moment."""
-        self._turn_since = self._joinable_since = now
+        self._started_at = self._turn_since = self._joinable_since = now
         self._verified_at = now - ABSTAIN_AFTER
         self.wanted: bool | None = None
         """Whether the server should run. None until the agent has set it."""
@@ -328,12 +328,19 @@ class Member:
         is_stop_due = self.wanted is False or self.operation is not None
         return is_stop_due and not self.paused and self.report.action in _INTERRUPTIBLE
 
-    def must_abstain(self, now: Instant) -> bool:
-        """Return whether the database must be kept from having this member as its primary (M11)."""
-        has_primary = self.report.server.phase is Phase.PRIMARY or self._has_primary(now)
+    def must_abstain(self, now: Instant) -> bool | None:
+        """Return whether the database must be kept from having this member as its primary (M11).
+
+        With None, the last decision stays in force, even if an earlier worker has made it.
+        """
+        keeper, server = self.keeper, self.report.server
+        is_primary = server.phase is Phase.PRIMARY
         # An election can be over before the reports of a failed primary have expired.
-        lags = self.keeper.lacks_data and now - self._verified_at >= ABSTAIN_AFTER
-        return lags or self._is_behind(now) or (self.keeper.is_unverified and not has_primary)
+        lags = keeper.lacks_data and now - self._verified_at >= ABSTAIN_AFTER
+        if lags or self._is_behind(now) or (keeper.is_unverified and not is_primary):
+            return None if self.paused and (is_primary or server.is_outside_unit) else True
+        # The saved record may have been restored with the data, so a new worker hears its peers.
+        return False if keeper.is_verified and now - self._started_at >= REPORT_TTL else None
 
     def is_waiting_for_data(self, now: Instant) -> bool:
         """Return whether the servers run, but none that is reachable has the recorded position."""

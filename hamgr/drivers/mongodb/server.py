@@ -48,8 +48,8 @@ Client = pymongo.MongoClient[Document]
 NODE_TAG = "hamgrNode"
 """The tag of the members that hamgr has added, and may therefore remove."""
 AUTHENTICATION_FAILED = 18
-ABSTAIN_S = 30
-"""How long a member stays out of elections if its worker stops renewing that."""
+ABSTAIN_S = 10 * 365 * 86400
+"""A freeze needs a duration. This one ends only when a worker lifts it or the server exits."""
 SET_DATA = "replica-set:1"
 """Stands for the data of a replica set, whose members reconcile their logs by themselves."""
 _SYSTEM_DATABASES = {"admin", "config", "local"}
@@ -545,12 +545,13 @@ class MongodbServer(OnlineJoinServer):
             raise ServerError("this member has priority 0; raise it with rs.reconfig()")
         status = command(local, "replSetGetStatus")
         others = [m["name"] for m in status["members"] if m["health"] and not m.get("self")]
+        committed = oplog.position_at("", status["optimes"]["lastCommittedOpTime"])
         with ExitStack() as stack:
             clients = {host: stack.enter_context(self._remote(host)) for host in others}
             if hello["primary"] not in clients:
                 raise ServerError("the primary is unreachable; the replica set is electing one")
             for host, client in clients.items():
-                stack.callback(_freeze, client, 0)
+                stack.callback(_unfreeze_if_current, client, committed)
                 if host != hello["primary"]:
                     _freeze(client, int(SWITCHOVER_S))
             _freeze(local, 0)
@@ -668,6 +669,13 @@ def _freeze(client: Client, seconds: int) -> None:
     """Keep a secondary from being elected, or with 0 allow it again. Errors do no harm."""
     with suppress(ServerError):
         command(client, "replSetFreeze", seconds)
+
+
+def _unfreeze_if_current(client: Client, committed: DataPosition) -> None:
+    """End a freeze, unless the member is outdated. It may have no worker to freeze it again."""
+    with suppress(ServerError):
+        if oplog.position("", command(client, "hello")) >= committed:
+            _freeze(client, 0)
 
 
 def _step_up(client: Client) -> None:

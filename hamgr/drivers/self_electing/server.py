@@ -73,7 +73,8 @@ class Server(ABC):
     def abstain(self, must_abstain: bool) -> None:  # noqa: B027 - optional
         """Keep the member from being the primary, or end that. Called after each observation.
 
-        A database needs this if it can elect a primary without a bootstrap (rule M11).
+        A database needs this if it can elect a primary without a bootstrap (rule M11). The effect
+        must last until it is ended or the server exits, because the worker can fail.
         """
 
     @abstractmethod

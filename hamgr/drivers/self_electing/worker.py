@@ -241,12 +241,12 @@ class Runtime(BaseRuntime[Report, Server]):
         return refusal
 
     async def _watch(self, server: Server) -> None:
-        member, may_be_abstaining = self._member, False
+        member, may_be_abstaining = self._member, True
         while True:
             await self._observe(server)
-            must_abstain = member.must_abstain(time.monotonic_ns()) and not member.paused
+            must_abstain = member.must_abstain(time.monotonic_ns())
             is_in_group = member.report.server.phase in (*WORKING, Phase.RECOVERING)
-            if is_in_group and (must_abstain or may_be_abstaining):
+            if is_in_group and must_abstain is not None and (must_abstain or may_be_abstaining):
                 may_be_abstaining = True
                 with contextlib.suppress(ServerError, OSError):  # The next round tries again.
                     await run_blocking(partial(server.abstain, must_abstain))

@@ -5,7 +5,7 @@ import resource
 import shutil
 import socket
 import subprocess
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 
 import pymongo
@@ -13,7 +13,10 @@ import pytest
 
 from hamgr.drivers.mongodb.adoption import NO_AUTHENTICATION
 from hamgr.drivers.replicated.messages import Operate, Operation
+from hamgr.drivers.replicated.store import SlotFile
+from hamgr.drivers.self_electing.worker import RECORD_BYTES
 from hamgr.drivers.units.jobs import journal_command
+from hamgr.replication.data_record import DataPosition, DataRecord
 from hamgr.replication.summary import TRANSACTIONS
 from tests.support.databases.mongodb import Mongodb
 from tests.support.databases.product import PASSWORD, SYSTEM_USER
@@ -101,6 +104,38 @@ def test_server_gets_the_vendors_limit_of_open_files_or_the_configured_one(machi
             assert limit() == 2000
 
     asyncio.run(scenario())
+
+
+@pytest.mark.timeout(900)
+def test_outdated_member_is_not_elected_until_a_worker_finds_it_current(machine: Machine):
+    def record(position: DataPosition):
+        with closing(SlotFile(machine.data.with_name("state"), DataRecord(), RECORD_BYTES)) as file:
+            file.write(DataRecord(0, position))
+
+    def is_primary():
+        with machine.database.connect("127.0.0.1", machine.port) as client:
+            return client.admin.command("hello")["isWritablePrimary"]
+
+    async def work(number):
+        async with machine.running():
+            await machine.act("start")
+            await machine.insert(number)
+
+    async def step_down():
+        async with machine.running():
+            await machine.act("start")
+            await machine.wait(lambda: machine.member.state == "streaming")
+            machine.paused = True
+            await machine.act("monitor")
+            await asyncio.sleep(1)
+        await asyncio.sleep(35)  # A set of one member elects as soon as its freeze ends.
+
+    asyncio.run(work(1))
+    record(DataPosition((9, 1, 1), "other 9 1 1"))
+    asyncio.run(step_down())
+    assert not is_primary()
+    record(DataPosition())
+    asyncio.run(work(2))
 
 
 @asynccontextmanager

@@ -271,8 +271,31 @@ def test_lagging_replica_abstains_before_the_primary_is_missed(was_current):
     for is_contained in (was_current, False):
         replica.observe(Observation(phase=Phase.REPLICA), Comparison(RECORD, is_contained))
         replica.decide(0)
-    assert replica.must_abstain(0) != was_current and replica.accept_loss(0)
+    assert bool(replica.must_abstain(0)) != was_current and replica.accept_loss(0)
     assert replica.must_abstain(membership.REPORT_TTL // 2)
+
+
+def test_started_replica_abstains_before_its_first_comparison():
+    replica = member(report("n1", Phase.STOPPED), report("n2", Phase.PRIMARY))
+    replica.keeper.recall(RECORD)
+    replica.observe(Observation(phase=Phase.RECOVERING))
+    assert replica.must_abstain(0)
+
+
+@pytest.mark.parametrize(("phase", "expected"), [(Phase.REPLICA, True), (Phase.PRIMARY, None)])
+def test_outdated_replica_also_abstains_in_maintenance(phase, expected):
+    outdated = member(report("n1"))
+    outdated.paused = True
+    outdated.observe(Observation(phase=phase), Comparison(RECORD, False))
+    assert outdated.must_abstain(0) is expected
+
+
+def test_new_worker_ends_an_abstention_only_after_a_comparison_and_the_peers_reports():
+    new, later = Member("n1", NODES, "run", 0), membership.REPORT_TTL
+    new.observe(Observation(phase=Phase.RECOVERING))
+    assert new.must_abstain(later) is None
+    new.observe(Observation(phase=Phase.REPLICA), Comparison(RECORD, True))
+    assert (new.must_abstain(0), new.must_abstain(later)) == (None, False)
 
 
 @pytest.mark.parametrize("before", [Phase.STOPPED, Phase.PRIMARY])
