@@ -151,6 +151,8 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     """The server was the primary, and has been killed because of its disk (M12)."""
     may_restart: bool = True
     """False while a server outside hamgr's unit has not passed the adoption check (M14)."""
+    is_blocked: bool = False
+    """The server is a primary whose test commit is blocked (M12)."""
 
     @property
     def is_valid_primary(self) -> bool:
@@ -389,6 +391,8 @@ class Member:
         if server.phase is Phase.STOPPED and self.report.is_entering:
             server = replace(server, phase=Phase.UNKNOWN)  # It restarts, and is not absent.
         is_stopped = server.phase is Phase.STOPPED and self.report.action is not Action.ADMIT
+        if comparison is not None and comparison.position != self.keeper.position:
+            self.stall.committed()
         self.keeper.observe(comparison, is_stopped=is_stopped)
         self.stall.is_silent = server.is_silent
         self._has_committed = comparison is not None and server.phase is Phase.PRIMARY
@@ -416,6 +420,7 @@ class Member:
             progress=keeper.position.progress,
             is_verified=keeper.is_verified,
             is_disk_suspect=self.stall.flush.is_suspect,
+            is_blocked=self.stall.is_blocked and self.stall.is_primary,
             may_restart=self.is_adoptable or not self.report.server.is_outside_unit,
         )
         if not (self._is_next_to_restart(peers) or self._is_vote_needed(peers)):
@@ -636,8 +641,8 @@ class Member:
 
 def _is_healthy(report: Report) -> bool:
     """Return whether a member works, can write, and is not being stopped."""
-    has_disk = not (report.is_disk_suspect or report.server.is_disk_full)
-    return report.server.phase in WORKING and has_disk and report.action is None
+    can_write = not (report.is_disk_suspect or report.server.is_disk_full or report.is_blocked)
+    return report.server.phase in WORKING and can_write and report.action is None
 
 
 def _intact(peers: Mapping[NodeName, Report]) -> int:

@@ -34,6 +34,8 @@ class Policy(Struct, frozen=True, kw_only=True):
     """How long a replica may fail to replicate before it leaves the sync set."""
     flush_timeout: Duration = 8 * SECOND
     """How long a primary may be unable to flush its log before it moves."""
+    commit_timeout: Duration = 60 * SECOND
+    """How long all commits of a self-electing database's primary may be blocked."""
 
 
 class Ballot(NamedTuple):

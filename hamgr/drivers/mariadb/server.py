@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
-from pymysql.constants import CR
+from pymysql.constants import CR, ER
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.mariadb import adoption, checks, options, state
@@ -32,6 +32,7 @@ from hamgr.drivers.replicated.inspection import Inspection
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.system import ServerError, last_lines, run
 from hamgr.drivers.replicated.unit_client import UnitClient
+from hamgr.drivers.self_electing.evidence import CommitBlockedError
 from hamgr.drivers.self_electing.server import Server
 from hamgr.files import write_file
 from hamgr.replication import transactions
@@ -76,6 +77,7 @@ class MariadbServer(Server):
     settings: MariadbSettings
     lock_file = "aria_log_control"
     log_name = ""
+    pauses_for_schema_changes = True
 
     def __init__(self, configure: Configure, unit: UnitClient) -> None:
         super().__init__(configure, unit)
@@ -95,6 +97,8 @@ class MariadbServer(Server):
         self._seen = Observation()
         self._position = self._durable = Position()
         """The end of the data, and a position that this member has flushed as the writer."""
+        self._refused_at = Position()
+        """The end of the data when a test commit last failed."""
         self._ancestors: defaultdict[str, str] = defaultdict(str)
         self._certificate = ""
         self._source_mb = self._pid_with_data = 0
@@ -251,7 +255,14 @@ class MariadbServer(Server):
     def prove_commit(self) -> None:
         """Commit a write. That also flushes all transactions that were visible before it."""
         before = self._position
-        state.write(self._committer, _HEARTBEAT)
+        try:
+            state.write(self._committer, _HEARTBEAT)
+        except StatementError as error:
+            # Clients can still commit if only hamgr's table is locked.
+            is_unchanged, self._refused_at = before == self._refused_at, before
+            if is_unchanged and error.number == ER.LOCK_WAIT_TIMEOUT:
+                raise CommitBlockedError(str(error)) from None
+            raise
         self._durable = before
 
     async def start(self) -> None:

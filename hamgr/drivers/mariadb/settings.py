@@ -34,6 +34,9 @@ class MariadbSettings(Struct, frozen=True, kw_only=True):
     fails. It applies when a server starts."""
     flush_timeout: Annotated[TimeSpan, Range(TimeSpan(6 * SECOND))] = TimeSpan(8 * SECOND)
     """How long a member's disk may hang or fail before hamgr kills its server."""
+    commit_timeout: Annotated[TimeSpan, Range(TimeSpan(10 * SECOND))] = TimeSpan(60 * SECOND)
+    """Time after which a primary [whose commits are blocked](self-electing.md#hung-servers) is
+    killed. Raise it if a backup holds a global lock on the primary for longer."""
     limits: dict[str, int] = {}
     """[Limits of the server's unit](systemd-units.md#limits), such as `open_files`. They apply when
     the server starts."""

@@ -22,7 +22,7 @@ from typing import Any
 
 import pymongo
 from msgspec import convert
-from pymongo.errors import OperationFailure, PyMongoError
+from pymongo.errors import NetworkTimeout, OperationFailure, PyMongoError
 from pymongo.uri_parser import parse_host
 
 from hamgr.adapters.process.worker_server import run_blocking
@@ -34,6 +34,7 @@ from hamgr.drivers.replicated.inspection import Inspection
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.replicated.unit_client import UnitClient
+from hamgr.drivers.self_electing.evidence import CommitBlockedError
 from hamgr.drivers.self_electing.server import QUERY_S, SWITCHOVER_S, OnlineJoinServer
 from hamgr.drivers.self_electing.settings import DATABASE_USER
 from hamgr.files import make_directory, write_file
@@ -48,6 +49,8 @@ Client = pymongo.MongoClient[Document]
 NODE_TAG = "hamgrNode"
 """The tag of the members that hamgr has added, and may therefore remove."""
 AUTHENTICATION_FAILED = 18
+LOCK_ERRORS = (24, 107)
+"""LockTimeout and LockFailed."""
 ABSTAIN_S = 10 * 365 * 86400
 """A freeze needs a duration. This one ends only when a worker lifts it or the server exits."""
 SET_DATA = "replica-set:1"
@@ -309,9 +312,17 @@ class MongodbServer(OnlineJoinServer):
         """Have a majority flush an entry of the oplog that changes no data."""
         concern = {"w": "majority", "j": True, "wtimeout": int(QUERY_S * 800)}
         note = {"hamgr": self.config.node}
-        reply = command(self._privileged(), "appendOplogNote", data=note, writeConcern=concern)
-        if error := reply.get("writeConcernError"):
-            raise ServerError(f"{error.get('errmsg')}; check the other members")
+        admin = self._privileged().admin
+        with _translated("appendOplogNote"):
+            try:
+                reply = admin.command("appendOplogNote", data=note, writeConcern=concern)
+            except (NetworkTimeout, OperationFailure) as error:
+                # A wait for the replicas ends with `wtimeout`, before the socket's timeout.
+                if isinstance(error, NetworkTimeout) or error.code in LOCK_ERRORS:
+                    raise CommitBlockedError("writes are blocked; check db.currentOp()") from None
+                raise
+        if failure := reply.get("writeConcernError"):
+            raise ServerError(f"{failure.get('errmsg')}; check the other members")
 
     def volumes(self) -> list[Path]:
         """Return the data directory and the journal, which may be a link to another volume."""

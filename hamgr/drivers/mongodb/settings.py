@@ -53,6 +53,9 @@ class MongodbSettings(Struct, frozen=True, kw_only=True):
     flush_timeout: Annotated[TimeSpan, Range(TimeSpan(6 * SECOND))] = TimeSpan(8 * SECOND)
     """Time after which a server that [cannot write to its disk](self-electing.md#hung-servers) is
     killed. Raise it if your storage pauses for longer, as in a path failover."""
+    commit_timeout: Annotated[TimeSpan, Range(TimeSpan(10 * SECOND))] = TimeSpan(60 * SECOND)
+    """Time after which a primary [whose commits are blocked](self-electing.md#hung-servers) is
+    killed. Raise it if a backup holds a global lock on the primary for longer."""
     parameters: dict[str, Scalar] = {}
     """Command-line options of the server, such as `wiredTigerCacheSizeGB`. Write `true` for an
     option without a value. They apply when a server starts."""

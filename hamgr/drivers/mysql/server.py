@@ -25,6 +25,7 @@ from hamgr.drivers.mysql.tls import GroupTls
 from hamgr.drivers.replicated.inspection import Inspection
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.replicated.system import ServerError, run
+from hamgr.drivers.self_electing.evidence import CommitBlockedError
 from hamgr.drivers.self_electing.server import QUERY_S, STOP_S, SWITCHOVER_S, OnlineJoinServer
 from hamgr.drivers.self_electing.settings import DATABASE_USER
 from hamgr.files import sync_directory, sync_tree
@@ -32,7 +33,13 @@ from hamgr.model.types import NodeName
 from hamgr.replication import transactions
 from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
 from hamgr.replication.membership import Action, Observation, Phase, Report, Step
-from hamgr.replication.summary import CONNECTIONS_EXHAUSTED, ERROR, TRANSACTIONS, WARNING
+from hamgr.replication.summary import (
+    CONNECTIONS_EXHAUSTED,
+    ERROR,
+    TRANSACTIONS,
+    WARNING,
+    WRITE_ERROR,
+)
 
 JOIN_S = 180.0
 """The timeout of statements that wait for the group. The server gives up a join after a minute."""
@@ -69,6 +76,11 @@ SELECT @@gtid_executed, @@server_uuid, @@super_read_only,
 _IS_FULL = """
 SELECT variable_value > @@max_connections FROM performance_schema.global_status
 WHERE variable_name = 'Threads_connected'
+"""
+# These variables do not apply to hamgr's account, so its test commits still succeed.
+_REFUSING_VARIABLE = """
+SELECT CASE WHEN @@super_read_only THEN NULL WHEN @@read_only THEN 'read_only'
+  WHEN @@offline_mode THEN 'offline_mode' END
 """
 _MEMBERS = """
 SELECT member_id, member_state, member_role, member_host, member_port
@@ -335,6 +347,8 @@ class MysqlServer(OnlineJoinServer):
             try:
                 session.query(_HEARTBEAT, self.config.node)
             except StatementError as error:
+                if error.number == ER.LOCK_WAIT_TIMEOUT:
+                    raise CommitBlockedError(str(error)) from None
                 if error.number not in (ER.BAD_DB_ERROR, ER.NO_SUCH_TABLE):
                     raise
                 session.query("CREATE DATABASE IF NOT EXISTS hamgr")
@@ -532,6 +546,8 @@ class MysqlServer(OnlineJoinServer):
             details = {ERROR: "; ".join(filter(None, problems))} if any(problems) else {}
             if session.value(_IS_FULL):
                 details[WARNING] = CONNECTIONS_EXHAUSTED
+            if name := session.value(_REFUSING_VARIABLE):
+                details[WRITE_ERROR] = f"{name} is on; run SET GLOBAL {name} = OFF"
             for lag, proposed in session.query(_QUEUE):
                 details |= {"lag_transactions": str(lag), TRANSACTIONS: str(proposed)}
         return details

@@ -75,6 +75,7 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
             members=service.nodes,
             voters=service.voters,
             flush_timeout=int(service.settings.flush_timeout),
+            commit_timeout=int(service.settings.commit_timeout),
         )
 
     @classmethod

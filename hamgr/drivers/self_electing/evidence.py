@@ -13,6 +13,10 @@ COMMIT_INTERVAL_S = 1.0
 STALLED_AFTER_S = 4.0
 
 
+class CommitBlockedError(ServerError):
+    """A test commit has failed because of a lock or another wait in the local server."""
+
+
 class Evidence:
     """Counts a server's crashes, and proves that a primary can commit (rule M13)."""
 
@@ -21,6 +25,8 @@ class Evidence:
         self._has_worked = False
         self.last_flush = 0
         """See `Status.last_flush`."""
+        self.was_blocked = False
+        """The last test commit has raised CommitBlockedError."""
         self._committing_since: float | None = None
         self._error = ""
 
@@ -36,15 +42,16 @@ class Evidence:
         """Call the blocking `commit` until cancelled. Calls that wait do not accumulate."""
         while True:
             if not may_write():
-                self.last_flush, self._error = 0, ""
+                self.last_flush, self._error, self.was_blocked = 0, "", False
                 await asyncio.sleep(COMMIT_INTERVAL_S / 5)
                 continue
             self._committing_since = time.monotonic()
             try:
                 await run_blocking(commit)
-                self.last_flush, self._error = int(time.time()), ""
+                self.last_flush, self._error, self.was_blocked = int(time.time()), "", False
             except (ServerError, OSError) as error:
                 self._error = f"a test commit has failed: {error}"
+                self.was_blocked = isinstance(error, CommitBlockedError)
             self._committing_since = None
             await asyncio.sleep(COMMIT_INTERVAL_S)
 
@@ -52,9 +59,13 @@ class Evidence:
         """Return the latest crashes within CRASH_WINDOW."""
         return tuple(at for at in self._crashes if time.monotonic_ns() - at < CRASH_WINDOW)
 
+    def is_waiting(self) -> bool:
+        """Return whether the test commit in progress is overdue."""
+        since = self._committing_since
+        return since is not None and time.monotonic() - since > STALLED_AFTER_S
+
     def error(self) -> str:
         """Return why the primary cannot commit, or ""."""
-        since = self._committing_since
-        if since is not None and time.monotonic() - since > STALLED_AFTER_S:
+        if self.is_waiting():
             return "a test commit does not complete; check the locks, the replicas and the storage"
         return self._error

@@ -50,6 +50,8 @@ class Server(ABC):
     """A file in the data directory that always exists, and that a running server locks."""
     log_name: ClassVar[str]
     """The file in the data directory to which version 0.2 sent the server's output."""
+    pauses_for_schema_changes: ClassVar[bool] = False
+    """All commits wait for a schema change, so a test commit that waits is no reason to kill."""
 
     def __init__(self, configure: Configure, unit: UnitClient) -> None:
         self._unit = unit
@@ -91,7 +93,10 @@ class Server(ABC):
 
     @abstractmethod
     def prove_commit(self) -> None:
-        """Commit a replicated write on the primary, as a client would (rule M13)."""
+        """Commit a replicated write on the primary, as a client would (rule M13).
+
+        Raises CommitBlockedError if the cause is one that a failover would remove (rule M12).
+        """
 
     def volumes(self) -> list[Path]:
         """Return the directories to which a commit writes (rule M12)."""

@@ -126,6 +126,7 @@ class Runtime(BaseRuntime[Report, Server]):
         self._member.members, self._member.paused = configure.policy.members, configure.paused
         self._member.voters = configure.policy.voters
         self._member.stall.timeout = configure.policy.flush_timeout
+        self._member.stall.commit_timeout = configure.policy.commit_timeout
         if configure.should_run and self._member.wanted is None:
             self._member.wanted = True
         super().configure(configure)
@@ -262,6 +263,10 @@ class Runtime(BaseRuntime[Report, Server]):
         check = DiskCheck(lambda: [path / DISK_CHECK_FILE for path in server.volumes()])
         self._spawn(check.repeat(stall.flush, lambda: stall.is_in_group))
         while True:
+            is_waiting = self._evidence.is_waiting()
+            stall.is_blocked = (
+                not server.pauses_for_schema_changes if is_waiting else self._evidence.was_blocked
+            )
             if reason := self._member.supervise(time.monotonic_ns()):
                 log.warning("%s: killing the server, because %s", self._config.name, reason)
                 server.kill()

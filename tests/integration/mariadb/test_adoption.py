@@ -1,5 +1,8 @@
 """Adopts a standalone server under Debian's unit. The other nodes also run a server."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import pytest
 
 from tests.integration.install.nodes import CLIENT_ADDRESS, Node, wait_for
@@ -23,6 +26,12 @@ class Standalone(adoption.Adopted, Mariadb):
         self.prepare_backups(node)
         node.write("/etc/mysql/mariadb.conf.d/70-crm.cnf", OPTIONS)
         node.run(f"echo {CLIENT_ADDRESS} web1 >>/etc/hosts; systemctl restart mariadb")
+
+    @contextmanager
+    def writes_blocked(self, node: Node) -> Iterator[None]:
+        with self.session(node) as cursor:
+            cursor.execute("FLUSH TABLES WITH READ LOCK")
+            yield
 
     def set_up_by_hand(self) -> None:
         owner = self.nodes[1]  # Among members with equal data, the first would be the founder.

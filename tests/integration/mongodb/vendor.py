@@ -91,6 +91,12 @@ class VendorMongodb(adoption.Adopted, Mongodb):
             wait_for(lambda: next(filter(is_elected, self.nodes), None), "a primary")
         )
 
+    @contextmanager
+    def writes_blocked(self, node: Node) -> Iterator[None]:
+        data = node.file(self.data_volume)
+        with self.on(node), self.product.writes_blocked(data, self.product.port):
+            yield
+
     def create_accounts(self, primary: Node) -> None:
         with self.client(primary, username=None, password=None) as c:
             c.admin.command("createUser", "hamgr", pwd=PASSWORD, roles=["root"])

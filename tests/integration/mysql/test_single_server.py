@@ -12,6 +12,7 @@ from hamgr.adapters import certificates
 from hamgr.drivers.mysql.settings import arguments
 from hamgr.drivers.replicated.messages import Operate, Operation
 from hamgr.model.types import ObservedState
+from hamgr.replication.summary import WRITE_ERROR
 from tests.support.databases.mysql import Mysql, as_root
 from tests.support.databases.product import SYSTEM_USER, Product
 from tests.support.databases.single import Machine, SingleMember, free_port, temporary_machine
@@ -181,6 +182,20 @@ def primary(machine: Machine):
 
     asyncio.run(bootstrap())
     return machine
+
+
+@pytest.mark.timeout(900)
+def test_primary_that_refuses_only_its_clients_is_reported(primary: Machine):
+    async def scenario():
+        async with primary.running():
+            await primary.act("start")
+            for name in ("read_only", "offline_mode"):
+                as_root(primary.data, f"SET GLOBAL {name} = ON")
+                await primary.wait(lambda: WRITE_ERROR in primary.member.details)
+                as_root(primary.data, f"SET GLOBAL {name} = OFF")
+                await primary.wait(lambda: WRITE_ERROR not in primary.member.details)
+
+    asyncio.run(scenario())
 
 
 @pytest.mark.timeout(900)

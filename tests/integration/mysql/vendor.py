@@ -1,5 +1,7 @@
 """MySQL on installed nodes. Its unit and files have the settings of Oracle's Debian package."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -78,6 +80,11 @@ class VendorMysql(adoption.Adopted, Mysql):
 
     def sql(self, node: Node, *statements: str) -> list[tuple[Any, ...]]:
         return as_root(self.sockets(node), *statements)
+
+    @contextmanager
+    def writes_blocked(self, node: Node) -> Iterator[None]:
+        with self.on(node), self.product.writes_blocked(self.sockets(node), self.product.port):
+            yield
 
     def sockets(self, node: Node) -> Path:
         """Return a directory with the socket under the name that `as_root` expects."""

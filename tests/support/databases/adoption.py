@@ -5,12 +5,13 @@ import subprocess
 import time
 from abc import abstractmethod
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import ClassVar
 
 import pytest
 
+from hamgr.lab.spec import LabError
 from tests.integration.install.cluster import NODES, VIP, install_package, problem_codes, status
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql.writer import Commit, Writer
@@ -40,6 +41,10 @@ class Adopted(SharedCluster):
     @abstractmethod
     def set_up_by_hand(self) -> None:
         """Start the database, with the writers' account and table."""
+
+    def writes_blocked(self, node: Node) -> AbstractContextManager[None]:
+        """Hold the global lock of a backup, if the database has one. Raises LabError."""
+        raise NotImplementedError
 
     def client_addresses(self) -> list[str]:
         """Return the addresses that the original client knows."""
@@ -141,7 +146,8 @@ def adopt_behind_balancer(cluster: Adopted, port: int) -> str:
     unit = cluster.vendor_unit
     cluster.site.each(lambda node: node.run(f"systemctl disable {unit}; systemctl mask {unit}"))
     cluster.site.each(Node.flush)
-    result = cluster.apply(cluster.configuration() + BALANCER.format(port=port))
+    database = f'{cluster.configuration()}commit_timeout = "20s"\n'
+    result = cluster.apply(database + BALANCER.format(port=port))
     assert not result.returncode, result.stdout
     cluster.clients.append([cluster.write(BALANCED, 5)])
     return result.stdout
@@ -167,6 +173,18 @@ class AdoptedMembers:
         former.signal(former.processes(cluster.server_pattern), signal.SIGSTOP)
         cluster.holder(other_than=former)
         cluster.assert_nothing_lost()
+
+    def test_locked_primary_is_replaced_unless_the_lock_is_short(self, cluster: Adopted) -> None:
+        former, servers = cluster.holder(), cluster.server_pids()
+        with cluster.writes_blocked(former):
+            time.sleep(10)  # Longer than flush_timeout.
+        cluster.wait_written()
+        assert (cluster.holder(), cluster.server_pids()) == (former, servers)
+        # The lock of the killed server cannot be released.
+        with suppress(LabError), cluster.writes_blocked(former):
+            wait_for(lambda: cluster.server_pids() != servers, "the end of the server", 60)
+        assert cluster.server_pids() != servers
+        cluster.wait_written()
 
     def test_emptied_primary_is_replaced_and_copied(self, cluster: Adopted) -> None:
         former = cluster.holder()

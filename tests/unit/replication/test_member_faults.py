@@ -96,6 +96,25 @@ def test_nothing_is_killed_in_maintenance():
     assert not group.run(20).killed
 
 
+def test_blocked_primary_is_killed_but_not_for_short_locks_or_while_clients_commit():
+    group = Group()
+    member = group.members["n1"]
+    for is_blocked, seconds in ((True, 50), (False, 1), (True, 50)):
+        member.stall.is_blocked = is_blocked
+        group.run(seconds)
+    member.observe(PRIMARY, Comparison(RECORD, True, DataPosition((6,), "6")))
+    assert not group.run(55).killed
+    assert group.run(6).killed == ["n1"]
+
+
+def blocked_primaries_are_not_all_killed(seed):
+    group = Group(seed)
+    group.servers = dict.fromkeys(NODES, PRIMARY)
+    for member in group.members.values():
+        member.stall.is_blocked, member.stall.commit_timeout = True, 10 * SECOND
+    return not group.run(15).killed
+
+
 def shared_disk_fault_kills_nothing(seed):
     group = Group(seed).run(5)
     group.hung_disks = set(NODES)
@@ -148,6 +167,7 @@ def test_restored_members_wait_for_each_others_reports():
     ("scenario", "rule"),
     [
         (shared_disk_fault_kills_nothing, "_can_spare"),
+        (blocked_primaries_are_not_all_killed, "_can_spare"),
         (adopted_members_restart_in_turn, "_is_next_to_restart"),
         (only_the_intact_member_is_elected, "_may_have_network"),
         (only_the_intact_member_is_elected, "_is_vote_needed"),
