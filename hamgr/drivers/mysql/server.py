@@ -222,6 +222,10 @@ class MysqlServer(OnlineJoinServer):
     _client_settings: tuple[Any, ...] = ()
     _executed = ""
     """`gtid_executed` at the last observation."""
+    _follows_keys = False
+    """The server was last seen in a group with hamgr's certificates and the stack MYSQL."""
+    _loaded = ""
+    """The version of those certificates that the server is known to use."""
 
     def configure(self, configure: Configure) -> None:
         """Use a new configuration."""
@@ -270,6 +274,7 @@ class MysqlServer(OnlineJoinServer):
         self._executed = transactions.union((executed,))
         known = transactions.union((executed, received or ""))
         if own is None or own.state in ("OFFLINE", "ERROR"):
+            self._follows_keys, self._loaded = False, ""
             if is_changing:
                 return Observation()
             if not known and session.value(_HAS_DATA):
@@ -280,6 +285,8 @@ class MysqlServer(OnlineJoinServer):
                 phase=Phase.OUTSIDE if is_ready else Phase.FAILED, transactions=known
             )
         phase, problem = _phase_in_group(own, members, bool(is_read_only))
+        credential, stack = self._tls(session).credential(), session.value(_STACK)
+        self._follows_keys = bool(credential) and stack == _MYSQL
         return Observation(
             phase=phase,
             transactions=known,
@@ -287,8 +294,8 @@ class MysqlServer(OnlineJoinServer):
             # A view's ID ends with a counter of the membership changes.
             term=int((view or "").partition(":")[2] or 1),
             problem=problem,
-            credential=self._tls(session).credential(),
-            transport=session.value(_STACK),
+            credential=credential,
+            transport=stack,
             donor_problem=self._donor_problem,
             client_settings={name: int(value) for name, value in self._client_settings},
         )
@@ -304,6 +311,16 @@ class MysqlServer(OnlineJoinServer):
 
     def _tls(self, session: Session) -> GroupTls:
         return GroupTls(self.data, self.config, session.query)
+
+    def _prepare_tls(self, session: Session, source: Report) -> bool:
+        follows_keys = source.server.transport == _MYSQL
+        return self._tls(session).prepare_join(source.server.credential, follows_keys=follows_keys)
+
+    def renew_certificates(self) -> None:
+        """Load new certificates after a change of the cluster keys."""
+        if self._follows_keys:
+            with self._session(QUERY_S) as session:
+                self._loaded = self._tls(session).renew(self._loaded)
 
     async def start(self) -> None:
         """Create the data directory if it is empty, and start the server read-only."""
@@ -448,8 +465,8 @@ class MysqlServer(OnlineJoinServer):
             [(executed, _, _, received, _, _)] = session.query(_STATE)
             if not transactions.subtract(received or "", executed):
                 _discard_relay_log(session)
-            self._tls(session).prepare_bootstrap()
             stack = _MYSQL if session.value(_MAY_STREAM) else _XCOM
+            self._tls(session).prepare_bootstrap(follows_keys=stack == _MYSQL)
             try:
                 self._start_replication(session, str(uuid4()), stack, bootstrap=True)
             finally:
@@ -459,7 +476,7 @@ class MysqlServer(OnlineJoinServer):
         """Join the group of `source`."""
         with self._session(JOIN_S) as session:
             _discard_relay_log(session)  # The group has its transactions (M5).
-            self._tls(session).prepare_join(source.server.credential)
+            self._prepare_tls(session, source)
             self._start_replication(
                 session, source.server.system, source.server.transport, bootstrap=False
             )
@@ -486,7 +503,7 @@ class MysqlServer(OnlineJoinServer):
         """Copy the data of `source`. The server then exits, and is started again."""
         host, port = self.config.addresses[source.node][0], self.settings.port
         with self._session(None) as session:
-            needs_tls = self._tls(session).prepare_join(source.server.credential)
+            needs_tls = self._prepare_tls(session, source)
             session.query("SET GLOBAL clone_valid_donor_list = %s", f"{host}:{port}")
             # read_only stays on, and this empty server has no accounts for clients.
             session.query("SET GLOBAL super_read_only = OFF")
@@ -542,7 +559,8 @@ class MysqlServer(OnlineJoinServer):
         with self._session(QUERY_S) as session:
             self._client_settings = tuple(session.query(_CLIENT_SETTINGS))
             is_open = session.value(_STACK) == _XCOM
-            problems = (self._tls(session).problem(), _OPEN_PORT if is_open else "")
+            tls_problem = self._tls(session).problem(follows_keys=not is_open)
+            problems = (tls_problem, _OPEN_PORT if is_open else "")
             details = {ERROR: "; ".join(filter(None, problems))} if any(problems) else {}
             if session.value(_IS_FULL):
                 details[WARNING] = CONNECTIONS_EXHAUSTED

@@ -1,12 +1,13 @@
 """How members verify each other without a `tls` table.
 
-Group Replication reads certificates only when a member joins, and all members must agree on using
-TLS. The CA is therefore chosen at the bootstrap and lasts as long as the group. Members report its
-secret, encrypted with the current key, so that others can join after a rotation of the cluster key.
+All members must agree on using TLS, so the bootstrap decides that. The communication stack MYSQL
+reads the files for each connection, so they follow the cluster keys. The stack XCOM reads them only
+when a member joins, so its CA lasts as long as the group. Members report the secret of that CA,
+encrypted with the current key, so that others can join after a rotation of the cluster key.
 """
 
 import hmac
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -44,12 +45,20 @@ class GroupTls:
             return _cipher(self._config.keys[0]).encrypt(self._secret_file.read_bytes(), None).hex()
         return "unreadable"  # "" would make a joining member connect without verification.
 
-    def prepare_bootstrap(self) -> None:
+    def renew(self, loaded: str) -> str:
+        """Follow the cluster keys. Return the files' version, which is `loaded` the next time."""
+        version = self._identity.renew(self._config, authority_secrets(self._config))
+        if version != loaded:
+            self._query("ALTER INSTANCE RELOAD TLS")
+        return version
+
+    def prepare_bootstrap(self, *, follows_keys: bool) -> None:
         """Use the CA of the current cluster key, unless the operator has set a certificate."""
         if not self.has_own_certificate():
-            self._install(authority_secrets(self._config)[0])
+            secrets = authority_secrets(self._config)
+            self._install(secrets if follows_keys else secrets[:1])
 
-    def prepare_join(self, credential: str) -> bool:
+    def prepare_join(self, credential: str, *, follows_keys: bool) -> bool:
         """Adopt the `credential` of a working member. Return whether TLS is required."""
         if not credential:
             if self._is_issued():
@@ -60,11 +69,18 @@ class GroupTls:
             raise ServerError(
                 f"the server has its own certificate, but the group uses hamgr's; {_MANUAL}"
             )
-        self._install(self._decrypt(credential))
+        secrets = authority_secrets(self._config) if follows_keys else [self._decrypt(credential)]
+        self._install(secrets)
         return True
 
-    def problem(self) -> str:
-        """Return why the members do not verify each other, or ""."""
+    def problem(self, *, follows_keys: bool) -> str:
+        """Return why others could pose as a member, or ""."""
+        is_fixed = not follows_keys and self._is_issued()
+        if is_fixed and self._secret_file.read_bytes() not in authority_secrets(self._config):
+            return (
+                "the rotation of the cluster key is incomplete, because the members still trust "
+                f"certificates from the old key; stop all servers and start them again ({_MANUAL})"
+            )
         [(is_verified,)] = self._query(
             "SELECT LEFT(@@group_replication_ssl_mode, 6) = 'VERIFY' AND "
             "@@group_replication_recovery_use_ssl AND @@group_replication_recovery_ssl_ca <> ''"
@@ -102,10 +118,10 @@ class GroupTls:
             return _GENERATED not in certificate.subject.rfc4514_string()
         return True
 
-    def _install(self, secret: bytes) -> None:
+    def _install(self, secrets: Sequence[bytes]) -> None:
         identity = self._identity
-        identity.renew(self._config, [secret])
-        write_file(self._secret_file, secret)
+        identity.renew(self._config, secrets)
+        write_file(self._secret_file, secrets[0])
         pem = str(identity.pem_file)
         files = Tls(ca_file=str(identity.ca_file), cert_file=pem, key_file=pem)
         for name, value in tls_options(files).items():

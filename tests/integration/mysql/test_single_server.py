@@ -233,6 +233,9 @@ def test_group_port_is_open_and_reported_only_until_the_account_may_stream(machi
             await machine.wait(lambda: "group_port" in machine.problem)
             await machine.wait_primary()
             assert is_open()
+            machine.key = b"n" * 32
+            await machine.act("monitor")
+            await machine.wait(lambda: "cluster key" in machine.problem)
             bootstrap_after("GRANT GROUP_REPLICATION_STREAM ON *.* TO")
             await machine.wait(lambda: machine.member.details and not machine.problem)
             assert not is_open()

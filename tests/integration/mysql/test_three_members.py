@@ -1,5 +1,6 @@
 """Tests the sample "etc/examples/mysql.toml" on three nodes."""
 
+import json
 import signal
 import socket
 import ssl
@@ -19,8 +20,24 @@ def cluster():
     yield from adopted(StandaloneMysql)
 
 
+def rotate_key(cluster: StandaloneMysql) -> None:
+    first, file = cluster.nodes[0], "/etc/hamgr/new.key"
+    first.run(f"hamgr config new-key {file}")
+    for node in cluster.others(first):
+        node.write(file, first.read(file), 0o600)
+    cluster.site.each(lambda node: node.run(f"hamgr key add {file}; rm {file}"))
+    old, new = json.loads(first.run("hamgr key show --json"))["in_file"]
+    for step in (f"use {new}", f"drop {old}"):
+        for node in cluster.nodes:
+            succeeds(node, f"hamgr key {step} --yes")
+
+
 class TestThreeMembers(ThreeMembers):
-    def test_members_do_not_log_in_to_an_impostor(self, cluster: StandaloneMysql):
+    def test_members_do_not_log_in_to_an_impostor_with_a_former_key(self, cluster: StandaloneMysql):
+        def authorities():
+            files = (node.read(f"{directory}/ca.pem") for node in cluster.nodes)
+            return {text.count("BEGIN CERTIFICATE") for text in files}
+
         def listen():
             victim.signal(victim.processes(cluster.server_pattern), signal.SIGKILL)
             with cluster.on(victim), suppress(OSError):
@@ -35,8 +52,12 @@ class TestThreeMembers(ThreeMembers):
                     return "ALERT" in str(error)
 
         victim, context = cluster.replicas()[0], ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        data = victim.file(cluster.data_volume)
-        context.load_cert_chain(data / "server-cert.pem", data / "server-key.pem")
+        directory, servers = f"{cluster.data_volume}/.hamgr-tls", cluster.server_pids()
+        context.load_cert_chain(victim.file(f"{directory}/member.pem"))
+        rotate_key(cluster)
+        wait_for(lambda: authorities() == {1}, "the removal of the old authority")
+        cluster.wait_written()
+        assert cluster.server_pids() == servers
         with wait_for(listen, "the port") as listener:
             listener.settimeout(60)
             wait_for(is_refused_by_tls, "a member's connection")

@@ -41,7 +41,7 @@ class Machine:
 
     def __init__(self, database: Product, base: Path, **settings: Any) -> None:
         self.database, self.data, self.port = database, base / "data", free_port()
-        self.password = PASSWORD
+        self.password, self.key = PASSWORD, b"k" * 32
         self.paused = False
         self.members: tuple[str, ...] = ("n1",)
         self.settings = {
@@ -80,7 +80,7 @@ class Machine:
             policy=Policy(members=self.members, voters=()),
             addresses={node: (f"127.0.0.{node[1:]}",) for node in self.members},
             port=self.port,
-            keys=(b"k" * 32,),
+            keys=(self.key,),
             state_file=str(self.data.parent / "state"),
             cgroup=self.unit().cgroup,
             paused=self.paused,
