@@ -10,7 +10,7 @@ from hamgr.lab.lab import Lab
 
 if TYPE_CHECKING:
     from tests.integration.lab.harness import Harness
-    from tests.integration.systemd.systemd_node import SystemdNode
+    from tests.support.server_units import ServerHost
 
 pytest.register_assert_rewrite("tests.integration.lab.harness", "tests.integration.crm.scenarios")
 
@@ -28,12 +28,20 @@ def harness(lab: Lab) -> "Iterator[Harness]":
 
 
 @pytest.fixture(scope="module")
-def server_units() -> "Iterator[SystemdNode]":
+def server_units() -> "Iterator[ServerHost]":
     """A systemd for the servers of drivers that run without an agent."""
-    from tests.support.server_units import attached_systemd
+    from tests.support.server_units import ServerHost
 
-    with attached_systemd() as node:
-        yield node
+    with ServerHost() as host:
+        host.boot()
+        yield host
+
+
+@pytest.fixture
+def server_host(server_units: "ServerHost") -> "Iterator[ServerHost]":
+    """`server_units` with power cuts. Request it before the fixtures that create the data."""
+    with server_units.on_disk():
+        yield server_units
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

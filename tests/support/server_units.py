@@ -14,6 +14,7 @@ from hamgr.drivers.settings import ServiceConfig
 from hamgr.drivers.units.definition import Unit
 from hamgr.drivers.units.driver import UnitDriver
 from hamgr.lab import netns
+from tests.integration.install.disks import Disk
 from tests.integration.systemd.systemd_node import SystemdNode
 from tests.support.drivers import driver_context
 
@@ -23,17 +24,18 @@ _libc = ctypes.CDLL(None)
 
 
 @contextmanager
-def attached_systemd() -> Iterator[SystemdNode]:
+def attached_systemd(files: Path | None = None) -> Iterator[SystemdNode]:
     """Boot a container, and give the calling thread its network, its systemd and its journal.
 
     New threads and processes inherit them, and the units see the files of `tempfile`. Process IDs
-    in the servers' files are those of the container; see `processes.find_member`.
+    in the servers' files are those of the container; see `processes.find_member`. `tempfile`
+    uses the directory `files`, or a new one.
     """
     with ExitStack() as stack:
         # The container would empty /tmp at its boot.
         base = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
         base.chmod(0o755)
-        files = base / "files"
+        files = files or base / "files"
         mounts = {base / path.name: path for path in _SHARED} | {files: files}
         for directory in (*mounts, *_SHARED):
             directory.mkdir(exist_ok=True)
@@ -46,6 +48,37 @@ def attached_systemd() -> Iterator[SystemdNode]:
             netns.run("mount", "--bind", str(base / path.name), str(path))
         stack.enter_context(patch.object(tempfile, "tempdir", str(files)))
         yield node
+
+
+class ServerHost(ExitStack):
+    """An `attached_systemd` that can boot again, and lose its power while it is `on_disk`."""
+
+    disk: Disk
+
+    def boot(self, files: Path | None = None) -> None:
+        """Start the container. `close` switches it off."""
+        self.node = self.enter_context(attached_systemd(files))
+
+    @contextmanager
+    def on_disk(self) -> Iterator[None]:
+        """Keep the files of `tempfile` on `disk` during the block."""
+        self.close()
+        with ExitStack() as stack:
+            stack.callback(self.boot)
+            self.disk = Disk(Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp"))))
+            self.disk.directory.chmod(0o755)
+            stack.callback(self.disk.remove)
+            self.disk.create(2048)
+            stack.callback(self.close)
+            self.boot(self.disk.path)
+            yield
+
+    def cut_power(self) -> None:
+        """Discard the unflushed data, kill all servers, and boot again."""
+        self.disk.cut_power()
+        self.close()
+        self.disk.restart()
+        self.boot(self.disk.path)
 
 
 def unit_of(driver: str, settings: Any, run_dir: Path) -> Unit:

@@ -150,7 +150,7 @@ class BackedUp(Machine):
 
 
 @pytest.fixture
-def machine(server_units: None) -> Iterator[BackedUp]:
+def machine(server_units: object) -> Iterator[BackedUp]:
     with tempfile.TemporaryDirectory() as base:
         shutil.chown(base, "postgres")
         found = BackedUp(Path(base))

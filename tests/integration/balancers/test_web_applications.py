@@ -241,7 +241,7 @@ def test_drain_finishes_requests_and_closes_idle_connections(balancer, listen, k
 
 def test_drain_closes_idle_connections_during_a_shutdown(balancer, listen, keys, server_units):
     def run(command):
-        server_units.do(*command.split())
+        server_units.node.do(*command.split())
 
     balancer.start(keys)
     # Like the agent, this unit makes the proxy's stop job wait.

@@ -34,7 +34,7 @@ class TestSingleMember(SingleMember):
 
 
 @pytest.mark.timeout(900)
-def test_adopts_standalone_data_and_refuses_another_replica_set(machine: Machine):
+def test_adopts_standalone_data_and_refuses_another_replica_set(server_host, machine: Machine):
     def insert():
         with machine.database.connect("127.0.0.1", machine.port) as c:
             return c.crm.ledger.insert_one({"writer": "test", "number": 7})
@@ -44,7 +44,8 @@ def test_adopts_standalone_data_and_refuses_another_replica_set(machine: Machine
             await machine.wait(
                 lambda: c.admin.command("createUser", "hamgr", pwd=PASSWORD, roles=["root"])
             )
-        await machine.wait(insert)
+        await machine.insert(7)
+        server_host.disk.flush()
         async with machine.running():
             await machine.act("monitor")
             await machine.wait(lambda: machine.statuses and "n2" in machine.problem)
@@ -80,6 +81,7 @@ def test_adopts_standalone_data_and_refuses_another_replica_set(machine: Machine
     finally:
         server.kill()
         server.wait()
+    machine.assert_survives_power_cut(server_host)
 
 
 @pytest.mark.timeout(900)
@@ -165,7 +167,7 @@ async def set_initiated_by_hand(machine: Machine):
 
 @pytest.mark.sample
 @pytest.mark.timeout(900)
-def test_adopted_member_is_not_examined_after_a_crash(machine: Machine):
+def test_adopted_member_is_not_examined_after_a_crash(server_host, machine: Machine):
     async def scenario():
         async with set_initiated_by_hand(machine), machine.running():
             await machine.act("start")
@@ -178,6 +180,7 @@ def test_adopted_member_is_not_examined_after_a_crash(machine: Machine):
     asyncio.run(scenario())
     log = subprocess.check_output(journal_command(machine.unit(), 1), text=True)
     assert "keyFile" in log and "examine.sock" not in log
+    machine.assert_survives_power_cut(server_host)
 
 
 @pytest.mark.timeout(900)

@@ -1,6 +1,7 @@
 """Tests the worker with one real server and no agent."""
 
 import asyncio
+import shutil
 import socket
 import subprocess
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 from hamgr.adapters import certificates
 from hamgr.drivers.mysql.settings import arguments
 from hamgr.drivers.replicated.messages import Operate, Operation
+from hamgr.files import sync_directory
 from hamgr.model.types import ObservedState
 from hamgr.replication.summary import WRITE_ERROR
 from tests.support.databases.mysql import Mysql, as_root
@@ -88,9 +90,12 @@ def test_leaves_a_directory_of_mariadb_alone(machine: Machine):
 
 
 @pytest.mark.timeout(900)
-def test_adopts_a_running_standalone_server_once_the_missing_member_is_given_up(machine: Machine):
+def test_adopts_a_running_standalone_server_once_the_missing_member_is_given_up(
+    server_host, machine: Machine
+):
     async def scenario():
-        await machine.wait(lambda: as_root(machine.data, "CREATE DATABASE old", "SELECT 1"))
+        await machine.insert(1)
+        server_host.disk.flush()
         async with machine.running():
             await machine.act("monitor")
             await machine.wait(lambda: machine.statuses and "n2" in machine.problem)
@@ -100,7 +105,7 @@ def test_adopts_a_running_standalone_server_once_the_missing_member_is_given_up(
             assert not await machine.worker.call(Operate(Operation.ACCEPT_LOSS, "n1"), str, 30)
             await machine.wait_primary()
             await machine.wait(lambda: as_root(machine.data, "SELECT @@gtid_executed") != [("",)])
-            assert as_root(machine.data, "SHOW DATABASES LIKE 'old'")
+            assert machine.rows() == {1}
 
             seen = len(machine.statuses)
             [(observer,)] = as_root(machine.data, f"{CONNECTIONS} ORDER BY id LIMIT 1")
@@ -121,15 +126,20 @@ def test_adopts_a_running_standalone_server_once_the_missing_member_is_given_up(
     finally:
         server.kill()
         server.wait()
+    machine.members = ("n1",)
+    machine.assert_survives_power_cut(server_host)
 
 
 @pytest.mark.timeout(900)
-def test_adopted_member_is_restarted_with_its_own_options_and_can_be_cloned(machine: Machine):
+def test_adopted_member_is_restarted_with_its_own_options_and_can_be_cloned(
+    server_host, machine: Machine
+):
     async def scenario():
         await machine.wait(lambda: as_root(machine.data, "SELECT 1"))
         bootstrap = "SET GLOBAL group_replication_bootstrap_group = ON"
         before = as_root(machine.data, bootstrap, "START GROUP_REPLICATION", kept)
         await machine.insert(1)
+        server_host.disk.flush()
         async with machine.running():
             await machine.act("start")
             await machine.wait(lambda: server.poll() is not None)
@@ -138,9 +148,17 @@ def test_adopted_member_is_restarted_with_its_own_options_and_can_be_cloned(mach
             assert as_root(machine.data, "SELECT @@clone_valid_donor_list")
 
             await machine.act("stop")
-            subprocess.run(["find", machine.data, "-mindepth", "1", "-delete"], check=True)  # noqa: ASYNC221
+            adopted = machine.data.rename(machine.data.with_name("adopted"))
+            Product.prepare(machine.database, machine.data)
             await machine.act("start")
             await machine.wait(lambda: as_root(machine.data, "SELECT @@gtid_executed") == [("",)])
+
+            await machine.act("stop")
+            shutil.rmtree(machine.data)
+            adopted.rename(machine.data)
+            sync_directory(machine.data.parent)
+            await machine.act("start")
+            await machine.wait_primary()
 
     kept = "SELECT @@log_bin_basename, @@relay_log_basename, @@skip_name_resolve"
     machine.data.rmdir()
@@ -169,6 +187,7 @@ def test_adopted_member_is_restarted_with_its_own_options_and_can_be_cloned(mach
     finally:
         server.kill()
         server.wait()
+    machine.assert_survives_power_cut(server_host)
 
 
 @pytest.fixture

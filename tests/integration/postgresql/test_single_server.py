@@ -27,6 +27,7 @@ from hamgr.drivers.replicated.store import StateFile
 from hamgr.drivers.replicated.transport import Envelope, Transport
 from hamgr.drivers.replicated.unit_worker import UnitWorker
 from hamgr.drivers.units.processes import main_process, members, send_signal
+from hamgr.files import sync_directory
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.replication.actions import Result
@@ -41,7 +42,7 @@ from hamgr.replication.summary import (
 )
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, WAIT_S, programs
 from tests.support.netns import eventually
-from tests.support.server_units import unit_of
+from tests.support.server_units import ServerHost, unit_of
 
 pytestmark = pytest.mark.timeout(600)
 KEY = b"k" * 32
@@ -187,13 +188,26 @@ class Machine:
     def sql(self, statement: str) -> str:
         return self.program("psql", "-XAtq", "-h", self.base, "-p", self.port, "-c", statement)
 
+    def assert_survives_power_cut(self, host: ServerHost, epoch: int) -> None:
+        """Cut the power. The client must then find all rows of the table t, and write to it."""
+
+        async def boot() -> None:
+            async with self.running():
+                await self.promote(epoch)
+                assert self.sql("INSERT INTO t TABLE t RETURNING n") == before
+
+        before = self.sql("TABLE t")
+        host.cut_power()
+        self.unit = unit_of("postgresql", PostgresqlSettings(port=self.port), self.base)
+        asyncio.run(boot())
+
     def start_by_hand(self) -> None:
         options = f"-k {self.base} -p {self.port} -h ''"
         self.program("pg_ctl", "-D", self.data, "-l", self.base / "log", "-o", options, "start")
 
 
 @pytest.fixture(params=[DEBIAN_VERSION, 18], ids=["debian", "v18"])
-def machine(request: pytest.FixtureRequest, server_units: None) -> Iterator[Machine]:
+def machine(request: pytest.FixtureRequest, server_units: object) -> Iterator[Machine]:
     base = Path(tempfile.mkdtemp(prefix="hamgr-postgresql-"))
     shutil.chown(base, "postgres", "postgres")
     machine = Machine(base, programs(request.param))
@@ -241,13 +255,16 @@ def test_database_is_created_promoted_restarted_and_never_starts_writable(machin
     asyncio.run(scenario())
 
 
-def test_running_database_is_adopted_and_overrides_are_removed(machine: Machine) -> None:
+def test_running_database_is_adopted_and_overrides_are_removed(
+    server_host: ServerHost, machine: Machine
+) -> None:
     machine.program("initdb", "--no-sync", "-D", machine.data)
     machine.start_by_hand()
     machine.sql("CREATE TABLE t AS SELECT 1 AS n")
     machine.sql("ALTER SYSTEM SET synchronous_standby_names = 'gone'")
     machine.sql("ALTER SYSTEM SET synchronous_commit = off")
     machine.append_setting("recovery_target_time = '2020-01-01'")
+    server_host.disk.flush()
 
     async def scenario() -> None:
         async with machine.running():
@@ -268,7 +285,14 @@ def test_running_database_is_adopted_and_overrides_are_removed(machine: Machine)
             assert not (await machine.act("promote", 2)).ok
             assert list(machine.data.iterdir()) == []
 
+            assert (await machine.act("stop")).ok
+            (machine.base / "unmounted").rename(machine.data)
+            sync_directory(machine.base)
+        async with machine.running():
+            await machine.promote(3)
+
     asyncio.run(scenario())
+    machine.assert_survives_power_cut(server_host, 4)
 
 
 def test_primary_is_demoted_without_the_state_disk(machine: Machine) -> None:
@@ -529,7 +553,9 @@ worker.PostgresqlHandler(print).open_server(SimpleNamespace(settings=settings))
     assert subprocess.check_output(argv, text=True).strip() == str(machine.data)
 
 
-def test_database_is_left_running_until_adoption_cannot_damage_it(machine: Machine) -> None:
+def test_database_is_left_running_until_adoption_cannot_damage_it(
+    server_host: ServerHost, machine: Machine
+) -> None:
     machine.program("initdb", "--no-sync", "-D", machine.data)
     machine.append_setting("wal_level = minimal\nmax_wal_senders = 0")
     machine.start_by_hand()
@@ -548,12 +574,14 @@ def test_database_is_left_running_until_adoption_cannot_damage_it(machine: Machi
             machine.start_by_hand()
             assert (await machine.act("start")).ok
             await machine.wait(lambda own: "unlogged" in own.problem)
+            server_host.disk.flush()
             machine.sql("ALTER TABLE t SET LOGGED")
             await machine.wait(lambda own: own.state == "waiting")
             await machine.promote(2)
             assert machine.sql("SELECT n FROM t") == "1"
 
     asyncio.run(scenario())
+    machine.assert_survives_power_cut(server_host, 3)
 
 
 def test_invalid_settings_do_not_prevent_a_change_of_role(machine: Machine) -> None:

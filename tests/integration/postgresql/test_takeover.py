@@ -7,8 +7,8 @@ import pytest
 
 from tests.bench.crm import patroni
 from tests.integration.install import guide
-from tests.integration.install.cluster import NODES, install_package
-from tests.integration.install.nodes import Node, fresh_nodes
+from tests.integration.install.cluster import NODES, install_package, status
+from tests.integration.install.nodes import Node, fresh_nodes, wait_for
 from tests.soak.database import example, running
 from tests.soak.postgresql import Postgresql
 from tests.support.databases import adoption
@@ -35,13 +35,19 @@ WantedBy=multi-user.target
 
 
 class DebianServer(adoption.Adopted, Postgresql):
+    owner = "n1"
+
     def set_up_by_hand(self) -> None:
-        self.nodes[0].run(
+        self.site[self.owner].run(
             f"cd /etc/postgresql/*/main; echo {CLIENT_RULE} >>pg_hba.conf; "
             "echo \"listen_addresses = '*'\" >>postgresql.conf"
         )
         self.site.each(lambda node: node.run("pg_ctlcluster $(ls /etc/postgresql) main start"))
-        self.create_schema(self.nodes[0])
+        self.create_schema(self.site[self.owner])
+
+
+class ServerOnLastNode(DebianServer):
+    owner = "n3"
 
 
 class PatroniCluster(adoption.Adopted, Postgresql):
@@ -112,6 +118,26 @@ def test_debians_server_is_adopted_once_no_client_would_be_locked_out():
         result = cluster.apply(cluster.configuration())
         assert not result.returncode and "wal_log_hints" in result.stdout, result.stdout
         cluster.wait_replicating()
+        cluster.assert_survives_power_cut()
+
+
+def test_database_of_another_node_than_the_holder_is_adopted_after_a_switchover():
+    def successor() -> object:
+        return next(each for each in status(first)["groups"] if each["name"] == "crm")["successor"]
+
+    with running(ServerOnLastNode) as cluster:
+        first, owner = cluster.nodes[0], cluster.site[cluster.owner]
+        group, header, service = cluster.configuration().partition("[[group.")
+        for part in (group, header + service):
+            first.write(adoption.FILE, first.read(adoption.FILE) + part, 0o600)
+            first.run("hamgr config apply --yes --no-rollback")
+            assert part != group or cluster.holder() != owner
+        # A new service never moves a working group, and the empty database must not be promoted.
+        wait_for(lambda: successor() == owner.name, "the node with the data to be the successor")
+        first.run(f"hamgr switchover crm --to {owner} --yes")
+        cluster.assert_recovered()
+        assert cluster.holder() == owner
+        cluster.wait_healthy()
         cluster.assert_survives_power_cut()
 
 

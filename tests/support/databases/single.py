@@ -28,7 +28,7 @@ from hamgr.replication.model import Policy
 from hamgr.replication.summary import ERROR, TRANSACTIONS, WARNING, MemberSummary
 from tests.integration.postgresql.cluster import WAIT_S
 from tests.support.databases.product import PASSWORD, SYSTEM_USER, Product
-from tests.support.server_units import unit_of
+from tests.support.server_units import ServerHost, unit_of
 
 
 def free_port() -> int:
@@ -127,6 +127,26 @@ class Machine:
 
     def rows(self) -> set[int]:
         return self.database.rows(self.data, self.port, "test", 0)
+
+    def assert_survives_power_cut(self, host: ServerHost) -> None:
+        """Cut the power. The client must then write with its old account, and miss no row."""
+
+        def write() -> bool:
+            with self.database.writing("127.0.0.1", self.port) as insert:
+                insert("test", 0)
+            return True
+
+        async def boot() -> None:
+            async with self.running():
+                await self.act("start")
+                await self.wait_primary()
+                await self.wait(write)
+
+        before = self.rows()
+        host.cut_power()
+        assert not self.pids()
+        asyncio.run(boot())
+        assert before and self.rows() == {0, *before}
 
     def pids(self) -> list[int]:
         found = []
