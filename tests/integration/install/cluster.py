@@ -1,6 +1,7 @@
 """Installs hamgr on fresh nodes, and observes the cluster from outside."""
 
 import json
+import secrets
 import socket
 import threading
 import time
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from hamgr.lab import netns
+from hamgr.model.codec import fingerprint
 from tests.integration.install import application
 from tests.integration.install.nodes import Node, Site, wait_for
 
@@ -68,6 +70,15 @@ class Cluster:
         for node in others:
             node.write("hamgr.bundle", first.read("hamgr.bundle"), 0o600)
         self.site.each(lambda node: node.run("hamgr join hamgr.bundle"), others)
+
+    def rotate_key(self) -> None:
+        """Replace the cluster key on all nodes."""
+        key = secrets.token_bytes(32)
+        old = fingerprint(bytes.fromhex(self.site.nodes[0].read("/etc/hamgr/cluster.key")))
+        self.site.each(lambda node: node.write("new.key", f"{key.hex()}\n", 0o600))
+        for step in ("add new.key", f"use {fingerprint(key)} --yes", f"drop {old} --yes"):
+            command = f"timeout 90 sh -c 'until hamgr key {step}; do sleep 1; done'"
+            self.site.each(lambda node: node.run(command))  # noqa: B023
 
     def wait_healthy(self, *tolerated: str) -> None:
         """Wait until no node reports a problem, other than those with the `tolerated` codes."""

@@ -1,6 +1,5 @@
 """Tests the sample "etc/examples/mysql.toml" on three nodes."""
 
-import json
 import signal
 import socket
 import ssl
@@ -18,18 +17,6 @@ from tests.support.databases.three_members import ThreeMembers, adopted
 @pytest.fixture(scope="module")
 def cluster():
     yield from adopted(StandaloneMysql)
-
-
-def rotate_key(cluster: StandaloneMysql) -> None:
-    first, file = cluster.nodes[0], "/etc/hamgr/new.key"
-    first.run(f"hamgr config new-key {file}")
-    for node in cluster.others(first):
-        node.write(file, first.read(file), 0o600)
-    cluster.site.each(lambda node: node.run(f"hamgr key add {file}; rm {file}"))
-    old, new = json.loads(first.run("hamgr key show --json"))["in_file"]
-    for step in (f"use {new}", f"drop {old}"):
-        for node in cluster.nodes:
-            succeeds(node, f"hamgr key {step} --yes")
 
 
 class TestThreeMembers(ThreeMembers):
@@ -54,7 +41,7 @@ class TestThreeMembers(ThreeMembers):
         victim, context = cluster.replicas()[0], ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         directory, servers = f"{cluster.data_volume}/.hamgr-tls", cluster.server_pids()
         context.load_cert_chain(victim.file(f"{directory}/member.pem"))
-        rotate_key(cluster)
+        cluster.rotate_key()
         wait_for(lambda: authorities() == {1}, "the removal of the old authority")
         cluster.wait_written()
         assert cluster.server_pids() == servers

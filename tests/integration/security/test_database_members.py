@@ -104,20 +104,11 @@ def assert_zookeeper_distrusts_members(database: Database) -> None:
     assert "issuer" in node.attempt(f"{verify} {file}").stderr
 
 
-def rotate_key(database: Database) -> None:
-    first, key = database.nodes[0], secrets.token_bytes(32)
-    old = bytes.fromhex(first.read("/etc/hamgr/cluster.key"))
-    database.site.each(lambda node: node.write("new.key", f"{key.hex()}\n", 0o600))
-    for step in ("add new.key", f"use {fingerprint(key)} --yes", f"drop {fingerprint(old)} --yes"):
-        command = f"timeout 90 sh -c 'until hamgr key {step}; do sleep 1; done'"
-        database.site.each(lambda node: node.run(command))  # noqa: B023
-
-
 @KINDS
 def test_new_cluster_refuses_an_impostor_after_a_key_rotation(kind: type[Database]) -> None:
     with running(kind) as database, client(database):
         assert_zookeeper_distrusts_members(database)
-        rotate_key(database)
+        database.rotate_key()
         wait_replicating(database)
         assert_impostor_is_refused(database)
         wait_replicating(database)
