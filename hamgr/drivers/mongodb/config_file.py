@@ -1,5 +1,6 @@
 """Reads the operator's mongod.conf. The command line cannot undo some of its options."""
 
+import zlib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,21 @@ _MANAGED = (
     "systemLog.path",
 )
 """How the names of the options begin that hamgr sets or must leave out."""
+_FOR_CLIENTS = (
+    "net.maxIncomingConnections",
+    "net.tls.allowConnectionsWithoutCertificates",
+    "net.tls.disabledProtocols",
+    "security.javascriptEnabled",
+    "setParameter.authenticationMechanisms",
+    "setParameter.notablescan",
+    "setParameter.transactionLifetimeLimitSeconds",
+)
+
+
+def client_settings(options: Mapping[str, Any]) -> dict[str, int]:
+    """Return a checksum of each of a server's parsed options on which clients depend."""
+    flat = flatten(options)
+    return {name: zlib.crc32(str(flat.get(name)).encode()) for name in _FOR_CLIENTS}
 
 
 def flatten(options: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

@@ -113,6 +113,7 @@ class MongodbServer(OnlineJoinServer):
         """The server's answer at the last observation."""
         self._contained: tuple[int, set[DataPosition]] = 0, set()
         """A server process, and positions that it is known to have."""
+        self._client_settings: dict[str, int] = {}
         self._tls = MemberTls(self._private)
         self._loaded = ""
         """The version of hamgr's certificates that the server is known to use."""
@@ -266,6 +267,7 @@ class MongodbServer(OnlineJoinServer):
             term=term,
             problem=problem,
             credential=self._tls.mode,
+            client_settings=self._client_settings,
         )
 
     def _awaits_vote(self, host: str) -> bool:
@@ -607,7 +609,7 @@ class MongodbServer(OnlineJoinServer):
             command(client, "createUser", DATABASE_USER, pwd=self.password, roles=["root"])
 
     def measure(self) -> dict[str, str]:
-        """Return the lag, the number of operations and the rollbacks."""
+        """Return the lag, the number of operations and the rollbacks. Also read the settings."""
         last_write = command(self._local(), "hello").get("lastWrite", {})
         if last_write.get("opTime", {}).get("t", 0) <= 0:
             return {}  # The initial sync may not have copied hamgr's account yet.
@@ -620,6 +622,10 @@ class MongodbServer(OnlineJoinServer):
         if own is not primary and "optimeDate" in own and "optimeDate" in primary:
             lag = primary["optimeDate"] - own["optimeDate"]
             details["lag_s"] = str(max(0, int(lag.total_seconds())))
+        options = command(client, "getCmdLineOpts")["parsed"]
+        # Until its first restart, an adopted or upgraded member lacks hamgr's own TLS options.
+        is_final = self.settings.tls is not None or self.has_argument(self._tls.marker)
+        self._client_settings = config_file.client_settings(options) if is_final else {}
         statistics = command(client, "serverStatus")
         if statistics["connections"]["available"] <= 0:
             details[WARNING] = CONNECTIONS_EXHAUSTED
@@ -636,6 +642,11 @@ class MongodbServer(OnlineJoinServer):
             details[ERROR] = (
                 f"writes were rolled back; recover what you need from {self.data}/rollback, and "
                 "then remove that directory"
+            )
+        if status.get("tooStale"):
+            details[ERROR] = (
+                "this member cannot catch up, because no oplog has the changes that it lacks; run "
+                "`hamgr database reinit`, and consider a larger oplog"
             )
         if peers := [m["name"] for m in status["members"] if m.get("authenticated") is False]:
             details[ERROR] = (

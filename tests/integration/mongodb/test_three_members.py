@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import signal
 
 import pytest
 
@@ -72,6 +73,42 @@ class TestThreeMembers(ThreeMembers):
             wait_for(lambda: cluster.member(replica)["state"] == "waiting", "the refusal")
         finally:
             replica.write(file, correct, 0o600)
+
+    def test_setting_that_a_failover_would_change_is_reported(self, cluster: StandaloneMongodb):
+        def restart_with(options: str):
+            replica.write(file, options)
+            replica.signal(replica.processes(cluster.server_pattern), signal.SIGKILL)
+
+        def is_reported():
+            return "notablescan" in replica.attempt("hamgr status").stdout
+
+        replica, file = cluster.replicas()[0], "/etc/mongod.conf"
+        original = replica.read(file)
+        restart_with(original + "setParameter: {notablescan: true}\n")
+        try:
+            wait_for(is_reported, "the report")
+        finally:
+            restart_with(original)
+        wait_for(lambda: not is_reported(), "the report to end")
+
+    def test_member_that_the_oplogs_do_not_reach_names_the_remedy(self, cluster: StandaloneMongodb):
+        def oldest(node: Node):
+            with cluster.client(node) as client:
+                client.admin.command("fsync")  # Only a checkpoint lets the oplog be truncated.
+                return client.local["oplog.rs"].find_one()["ts"]
+
+        def has_overflowed():
+            cluster.bulk_load(cluster.holder())
+            return min(map(oldest, cluster.others(stale))) > end
+
+        stale = cluster.replicas()[0]
+        stale.flush()
+        stale.power_off()
+        end = run(cluster, cluster.holder(), "hello")["lastWrite"]["opTime"]["ts"]
+        wait_for(has_overflowed, "the truncation of the oplogs")
+        stale.power_on()
+        wait_for(lambda: "reinit" in str(cluster.member(stale)), "the remedy")
+        cluster.holder().run(f"hamgr database reinit crm {stale} --yes")
 
     def test_node_that_leaves_the_group_is_removed_and_can_return(self, cluster: StandaloneMongodb):
         before, after = (
