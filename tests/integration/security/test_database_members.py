@@ -1,6 +1,5 @@
 """Database members verify each other, in a new cluster and after the upgrade from version 0.2."""
 
-import secrets
 import signal
 import time
 from collections.abc import Iterator
@@ -11,7 +10,6 @@ import pytest
 
 from hamgr.adapters import certificates
 from hamgr.lab.spec import LabError
-from hamgr.model.codec import fingerprint
 from tests.integration.install import images
 from tests.integration.install.cluster import problem_codes, status
 from tests.integration.install.nodes import Node, wait_for
