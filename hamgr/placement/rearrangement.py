@@ -24,7 +24,10 @@ class Rearrangement:
 
     def find(self) -> Moves:
         """Return the nodes of the group and of those that make room for it, or an empty dict."""
-        return self._extend({}, [self._spec.name])
+        spec = self._spec
+        if any(self._context.has_transient_ban(spec, node) for node in spec.nodes):
+            return {}  # That node may soon take the group without any move.
+        return self._extend({}, [spec.name])
 
     def _extend(self, moves: Moves, pending: list[GroupName]) -> Moves:
         """Return `moves` with nodes for the `pending` groups, or an empty dict."""
