@@ -13,8 +13,28 @@ from hamgr.model.probes import ProbeKind, Target
 from hamgr.model.types import GroupName, NodeName
 from hamgr.nodes.risks import loses_majority
 from hamgr.replication.departure import commit_risk, copy_risk, working_members
+from hamgr.replication.model import State
+from hamgr.replication.summary import Summary
 from hamgr.status.build import ACKING_STATES
 from hamgr.status.model import SEVERITIES, Health, ProblemCode
+
+_PREDICTED = (
+    ProblemCode.NODE_OFFLINE,
+    ProblemCode.ZOOKEEPER_SERVER_STOPPED,
+    ProblemCode.NO_SUCCESSOR,
+    ProblemCode.NO_READY_REPLICA,
+)
+"""The problems whose consequences `_effects` derives."""
+_UNRELATED = (
+    ProblemCode.ALERTS_FAILING,
+    ProblemCode.JOB_FAILED,
+    ProblemCode.JOB_OVERDUE,
+    ProblemCode.NOT_RECOVERABLE,
+    ProblemCode.ZOOKEEPER_FILTER_FAILED,
+)
+"""The problems that cannot affect a failover."""
+_ENDING_WITH_NODE = (ProblemCode.NOT_REPLICATING, ProblemCode.NODE_INELIGIBLE)
+"""The problems that no longer matter once their node is lost."""
 
 
 class Loss(NamedTuple):
@@ -32,12 +52,36 @@ def losses(view: ClusterView, config: Config) -> list[Loss]:
         if node.alive and view.is_known:
             effects = sorted(_effects(view, config, node.name), key=_rank)
             effects = effects or [Label(Health.HEALTHY, "No group has to move.")]
+            if effects[0].level == Health.HEALTHY and _is_uncertain(view, node.name):
+                effects.insert(0, Label(Health.DEGRADED, "A current problem may interfere."))
             found.setdefault(tuple(effects), []).append(node.name)
     return [Loss(found[each], each) for each in sorted(found, key=lambda each: _rank(each[0]))]
 
 
 def _rank(effect: Label) -> int:
     return -SEVERITIES.index(effect.level)
+
+
+def _is_uncertain(view: ClusterView, node: NodeName) -> bool:
+    """Return whether the cluster or a group of the node has a problem that `_effects` ignores.
+
+    Every code counts unless it is listed, so that a new one cannot cause a false promise. The
+    headline already reports an outage.
+    """
+    return any(
+        node in view.members.get(each.subject.partition("/")[0], (node,))
+        for each in view.problems
+        if not (each.is_outage or each.code in _PREDICTED or each.code in _UNRELATED)
+        if not (each.code in _ENDING_WITH_NODE and each.subject.endswith(f"/{node}"))
+    )
+
+
+def _loses_commits(summary: Summary, node: NodeName) -> bool:
+    """Return whether the node is a primary that commits without waiting for a replica."""
+    return not summary.self_electing and all(
+        each.state is State.PRIMARY if each.node == node else not each.in_sync_set
+        for each in summary.members
+    )
 
 
 def _effects(view: ClusterView, config: Config, node: NodeName) -> Iterator[Label]:
@@ -63,6 +107,8 @@ def _effects(view: ClusterView, config: Config, node: NodeName) -> Iterator[Labe
         elif commit_risk(name, summary, [node], view.standby):
             yield Label(Health.FAILED, f"Too few members of {name} remain to commit.")
         else:
+            if _loses_commits(summary, node):
+                yield Label(Health.DEGRADED, f"The last commits of {name} may be lost.")
             continue
         endangered.add(group)
     yield from _group_effects(view, node, endangered)

@@ -5,6 +5,7 @@ from typing import Literal
 
 from hamgr.api.dashboard.cluster import ClusterView, listed
 from hamgr.client.operator_requests import switchover_warnings
+from hamgr.control import file_copy_risk
 from hamgr.engine.inspect import Explanation
 from hamgr.model.types import GroupName, NodeName
 from hamgr.operations.database import RestartDatabase
@@ -116,6 +117,7 @@ def _operation(view: ClusterView, procedure: Procedure) -> Preview:
 
 def _standby(view: ClusterView, node: NodeName) -> Preview:
     result = Preview(f"Put {node} in standby", "standby", {"node": node, "on": True})
+    result.refusal = file_copy_risk(view.agent, node) if view.agent else ""
     for group in (each for each in view.status.groups if node in (each.active or ())):
         result.watched.append(group.name)
         if group.in_maintenance:

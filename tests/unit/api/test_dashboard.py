@@ -19,10 +19,12 @@ from hamgr.config.specs import server_nodes
 from hamgr.control import Timeline
 from hamgr.monitoring.collector import Collector, Observation
 from hamgr.monitoring.plots import plot_image
+from hamgr.ports import ServiceDetails
 from hamgr.simulation.prediction import InjectedEvent, predict
 from hamgr.status.build import build_status
 from hamgr.status.initial_state import SCHEMA, InitialState
 from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import ProblemCode, degraded
 from tests.support.dashboard.scenes import CRM, SCENES, VIEWER, Scene
 from tests.support.dashboard.site import RECORDED_S, serve
 
@@ -99,7 +101,7 @@ def test_next_failure_agrees_with_the_simulator(scene, node):
 
 
 def test_next_failure_and_previews_respect_the_state_of_the_database():
-    assert worst_effects(SCENES["lag"]) == {"n1": "failed", "n2": "healthy", "n3": "healthy"}
+    assert worst_effects(SCENES["lag"]) == {"n1": "failed", "n2": "degraded", "n3": "degraded"}
     scene = Scene(document=EXTERNAL, down=("n1",))
     for is_strict in (False, True):
         assert (worst_effects(scene, is_strict=is_strict)["n3"] == "failed") == is_strict
@@ -109,6 +111,44 @@ def test_next_failure_and_previews_respect_the_state_of_the_database():
         )
     assert previews.preview(view_of(scene), "restart-database", "crm/db").refusal
     assert "web" in previews.preview(view_of(Scene()), "stop", "lb").effects[0]
+
+
+def covered_nodes(view):
+    found = losses(view, SCENES["healthy"].config)
+    return {node for each in found if each.effects[0].level == "healthy" for node in each.nodes}
+
+
+@pytest.mark.parametrize(
+    ("code", "subject", "covered"),
+    [
+        (ProblemCode.JOB_FAILED, "crm/db-backup", {"n1", "n2", "n3"}),
+        (ProblemCode.NOT_REPLICATING, "crm/db/n3", {"n3"}),
+        (ProblemCode.SERVICE_PROBLEM, "crm/n3", set()),  # A stray instance blocks the failover.
+        (ProblemCode.STATE_DISK_FAILED, "n3", set()),  # The node cannot vote for a promotion.
+        (ProblemCode.CHANGE_UNTRIED, "crm/db", set()),
+    ],
+)
+def test_loss_is_not_covered_while_a_problem_could_prevent_the_recovery(code, subject, covered):
+    view = view_of(SCENES["healthy"])
+    view.problems.append(degraded(code, subject, "a fault"))
+    assert covered_nodes(view) == covered
+
+
+def test_loss_of_an_asynchronous_primary_is_not_covered():
+    view = view_of(SCENES["healthy"])
+    summary = view.agent.databases["crm"]["db"]
+    members = tuple(replace(each, in_sync_set=each.node == "n1") for each in summary.members)
+    view.agent.databases["crm"]["db"] = replace(summary, members=members)
+    assert covered_nodes(view) == {"n2", "n3"}
+
+
+def test_preview_refuses_a_standby_while_a_copy_of_the_files_is_missing():
+    view = view_of(SCENES["healthy"])
+    expected = replace(view.agent.expected, replicated_files=(("tryton", "files"),))
+    view.agent = replace(view.agent, expected=expected)
+    assert not previews.preview(view, "standby", "n3").refusal
+    view.agent.service_details["tryton"] = {"files": ServiceDetails(warning="a brick is down")}
+    assert previews.preview(view, "standby", "n3").refusal
 
 
 def test_every_link_and_button_works_and_no_page_passes_markup(http, tmp_path):
