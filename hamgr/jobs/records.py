@@ -22,6 +22,7 @@ class JobRecords:
     def __init__(self) -> None:
         self._histories: dict[str, JobHistory] = {}
         self._configured: set[str] = set()
+        self._timers: dict[str, asyncio.TimerHandle] = {}
         self._expired: set[str] = set()
         self.publish: Callable[[str], None] = lambda name: None
         """Callback that requests a record to be written."""
@@ -30,13 +31,19 @@ class JobRecords:
         """Set the jobs, and schedule the deletion of the records of those that are removed."""
         former, self._configured = self._configured, {*map(_name, jobs)}
         self._expired -= self._configured
-        for name in former - self._configured:
-            asyncio.get_running_loop().call_later(KEPT_S, self._expire, name)
+        for name in self._configured & self._timers.keys():
+            self._timers.pop(name).cancel()
+        for name in former:
+            self._schedule_expiry(name)
+
+    def _schedule_expiry(self, name: str) -> None:
+        if name not in self._configured and name not in self._timers:
+            self._timers[name] = asyncio.get_running_loop().call_later(KEPT_S, self._expire, name)
 
     def _expire(self, name: str) -> None:
-        if name not in self._configured:
-            self._expired.add(name)
-            self.publish(name)
+        del self._timers[name]
+        self._expired.add(name)
+        self.publish(name)
 
     def history(self, job: JobConfig) -> JobHistory:
         """Return what this node knows about a job's runs."""
@@ -54,6 +61,8 @@ class JobRecords:
     def read(self, name: str, data: bytes | None) -> None:
         """Add the contents of a record that was read. None means that it does not exist."""
         self._histories[name] = self._histories.get(name, _EMPTY).merge(_decoded(data))
+        if data is not None:  # The job may have been removed before this agent started.
+            self._schedule_expiry(name)
 
     def merged(self, name: str, data: bytes | None) -> bytes | None:
         """Return the new contents of a record, given its current data, or None for no change."""

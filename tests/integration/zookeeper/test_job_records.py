@@ -28,11 +28,13 @@ def test_record_of_a_removed_job_is_deleted_and_can_return(monkeypatch):
                 await node.zk.start()
                 await node.change(up=True)
             for since in (1, 2):
-                writer.configure([KEPT, REMOVED])
+                for records in (writer, reader):
+                    records.configure([KEPT, REMOVED])
                 for job in (KEPT, REMOVED):
                     writer.add(job, JobHistory(since=since))
                 await wait_read(1, since)
-                writer.configure([KEPT])
+                for records in (writer, reader):
+                    records.configure([KEPT])
                 await wait_read(1, 0)
         finally:
             for node in nodes:

@@ -1,5 +1,6 @@
 """Schedules, make-up runs and the rules J1 to J3, on nodes with simulated clocks and processes."""
 
+import asyncio
 from datetime import datetime
 from itertools import pairwise
 from random import Random
@@ -214,3 +215,17 @@ def test_only_the_requester_sees_the_output(caplog):
         world.hold("n1", 7)
         assert (job.find(run.id).state, job.find(run.id).output) == (state, "canary")
         assert "canary" not in f"{job.status(world.clock)} {world.znode} {caplog.text}"
+
+
+def test_record_of_a_job_that_was_removed_before_the_start_is_deleted(monkeypatch):
+    monkeypatch.setattr("hamgr.jobs.records.KEPT_S", 0)
+    records, names = JobRecords(), ("crm:kept", "crm:removed")
+
+    async def run():
+        for name in names:
+            records.read(name, b"{}")
+        records.configure([JobConfig(group="crm", name="kept", command=())])
+        await asyncio.sleep(0.001)
+
+    asyncio.run(run())
+    assert [records.merged(name, b"{}") for name in names] == [None, b""]
