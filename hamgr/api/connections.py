@@ -14,6 +14,8 @@ from typing import Any
 import uvicorn
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
+from hamgr.api.admission import client_address
+
 log = logging.getLogger(__name__)
 
 CONNECTIONS_MAX = 512
@@ -154,6 +156,7 @@ class _Connection(HttpToolsProtocol):
             return  # The client has left. uvicorn would log the exception as an error.
         finally:
             self._waiting = None
+        client_address.set(self.host)
         await self.config.loaded_app(scope, receive, send)
 
     def _count_part(self) -> None:

@@ -4,13 +4,13 @@ import asyncio
 import base64
 import contextlib
 import socket
-import sqlite3
 import ssl
 import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from litestar.exceptions import NotFoundException
 from msgspec.structs import replace
 
 from hamgr.adapters import certificates
@@ -176,7 +176,7 @@ def test_status_socket_alone_serves_the_status_but_takes_no_web_state(tmp_path: 
     asyncio.run(run())
 
 
-def test_excess_reports_are_refused_while_the_disk_hangs(
+def test_excess_reports_of_one_client_are_refused_while_the_disk_hangs(
     config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk, started = threading.Event(), []
@@ -184,7 +184,7 @@ def test_excess_reports_are_refused_while_the_disk_hangs(
     def report(*arguments: object) -> None:
         started.append(arguments)
         disk.wait(120)
-        raise sqlite3.Error
+        raise NotFoundException
 
     monkeypatch.setattr(Collector, "report", report)
 
@@ -194,8 +194,13 @@ def test_excess_reports_are_refused_while_the_disk_hangs(
             replies = [asyncio.create_task(get(each, "/api/v1/report")) for each in clients[1:]]
             done, _ = await asyncio.wait(replies, return_when=asyncio.FIRST_COMPLETED)
             assert [reply.result() for reply in done] == [503]
+            address = config.web.listen.split(":")
+            clients.append(await asyncio.open_connection(*address, local_addr=("127.0.0.2", 0)))
+            other = asyncio.create_task(get(clients[-1], "/api/v1/report"))
+            await asyncio.wait([other], timeout=0.2)
             assert await get(clients[0]) == 200 and len(started) <= 1
             disk.set()
+            assert await other == 404
             await asyncio.wait(replies)
             for _, writer in clients:
                 writer.close()
