@@ -151,6 +151,7 @@ def _add_command(kind: DrillKind, text: str, own: tuple[Option, ...]) -> None:
             if not dry_run:
                 _confirm(plan, settings)
                 sys.exit(_run(plan, settings))
+            DrillRunner(plan, settings.limits, settings.run_dir, lambda text: None).check_nodes()
             if settings.as_json:
                 screen.echo_json(
                     state="predicted",

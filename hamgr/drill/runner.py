@@ -101,6 +101,11 @@ class DrillRunner:
             max_outage_s=limits.max_outage_s,
         )
 
+    def check_nodes(self) -> None:
+        """Raise DrillRefused if a node would refuse the drill. Nothing is injected."""
+        with self._reserved():
+            pass
+
     def run(self) -> DrillResult:
         """Run the drill and store its result. Raises DrillRefused before the injection only."""
         endpoint, limits = self._plan.endpoint, self._limits

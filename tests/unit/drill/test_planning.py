@@ -17,11 +17,14 @@ from hamgr.drill.planning import (
     plan_drill,
     warnings,
 )
-from hamgr.model.drill import DrillKind
+from hamgr.drill.runner import DrillRunner
+from hamgr.model.drill import DrillKind, DrillReply, Release, Reserve
 from hamgr.status.model import (
     ClusterStatus,
     GroupRow,
     Health,
+    NodeRow,
+    NodeState,
     ProblemCode,
     degraded,
 )
@@ -68,6 +71,10 @@ def observation(old="", new="", observer="n3", problems=()):
         source_detail="",
         cluster="crm",
         node=observer,
+        nodes=tuple(
+            NodeRow(name=name, state=NodeState.ONLINE, alive=True, voter=True, witness=False)
+            for name in config.node
+        ),
         groups=groups,
         problems=problems,
         health=Health.HEALTHY,
@@ -179,7 +186,21 @@ def test_possible_restart_of_a_node_adds_a_warning(kind, changes, later):
     assert len([*warnings(changed, later)]) == len([*warnings(plan)]) + 1
 
 
+def test_dry_run_reports_the_refusal_of_a_node_and_releases_the_others(monkeypatch):
+    steps = []
+
+    def call(runner, node, step):
+        steps.append(type(step))
+        return DrillReply(error="nft is missing" if len(steps) == 2 else "")
+
+    monkeypatch.setattr(DrillRunner, "_call", call)
+    monkeypatch.setattr("hamgr.cli.drill.read_observation", lambda run_dir: observation())
+    assert CliRunner().invoke(main, "drill isolate crm --dry-run").exit_code == 1
+    assert steps == [Reserve, Reserve, Release]
+
+
 def test_dry_run_prints_the_prediction_as_json(monkeypatch):
+    monkeypatch.setattr(DrillRunner, "_call", lambda *_: DrillReply())
     monkeypatch.setattr("hamgr.cli.drill.read_observation", lambda run_dir: observation())
     arguments = "drill isolate crm --duration 20 --port 1 --load 5 --max-outage 1s --dry-run --json"
     document = json.loads(CliRunner().invoke(main, arguments, catch_exceptions=False).stdout)
