@@ -57,6 +57,7 @@ class Alerter:
                 on_delivery = partial(self._delivered, policy, record)
                 series = record and record.takeovers
                 outbox.put(notice, on_delivery, partial(policy.is_current, record), series)
+            outbox.test_if_failing(policy.recovery_notice(observation), now_s)
         self._collector.alert_failures = sum(outbox.failures for outbox in self._outboxes)
         self._publish()
 

@@ -38,6 +38,8 @@ FAILING_AFTER_S = 30.0
 """How long all attempts must fail before a receiver counts as unreachable from this node."""
 FAILURE_MEMORY_S = 600.0
 """How long a receiver counts as unreachable after the last attempt."""
+TEST_INTERVAL_S = 30.0
+"""The pause between the attempts of a node that has no other notice for an unreachable receiver."""
 DIGEST_MAX = 1700
 """The characters of a digest's text. Chat services accept as few as 2,000 in a message."""
 _APPRISE = (sys.executable, "-P", "-c", "from apprise.cli import main; main()")
@@ -136,6 +138,12 @@ class Outbox:
         self._queue.append(_Queued(notice, on_delivery, is_current, series, deadline))
         self._has_work.set()
 
+    def test_if_failing(self, notice: Notice, now_s: float) -> None:
+        """Queue a single attempt if one is due. Only a delivery shows that a failure has ended."""
+        if self.is_idle and self.is_failing(now_s) and now_s >= self._failed_at + TEST_INTERVAL_S:
+            self._queue.append(_Queued(notice, lambda: None, lambda: True, None, deadline=0))
+            self._has_work.set()
+
     async def run(self) -> NoReturn:
         """Deliver until cancelled."""
         while True:
@@ -162,6 +170,7 @@ class Outbox:
             self._failed_at = time.monotonic()
             self.failures += 1
             if self._failed_at >= queued.deadline:
+                log.warning("cannot send %s to %s: %s", notice.key, name, error)
                 self._log_dropped(notice)
                 return
             failures += 1

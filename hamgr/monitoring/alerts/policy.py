@@ -126,6 +126,12 @@ class AlertPolicy:
             due += self._condition_notices(observation, current, now_s)
         return due
 
+    def recovery_notice(self, observation: Observation) -> Notice:
+        """Return the notice with which this node tests a receiver that it could not reach."""
+        node = self._node or observation.host
+        key, text = f"delivery_restored/{node}", f"{node} can deliver alerts again"
+        return self._notice(observation, state="event", key=key, severity="info", text=text)
+
     def _repeat_for_new_receiver(self, current: dict[str, Condition]) -> None:
         """A receiver that has taken another's place in the list has not had the firing alerts."""
         record = self._record

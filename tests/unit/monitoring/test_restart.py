@@ -71,3 +71,32 @@ def test_file_without_a_receiver_is_an_error(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(delivery, "read_credential", lambda _: "# mailto://example.com\n")
     with pytest.raises(IntegrationError):
         delivery.receivers(AlertSettings(urls_file="/etc/hamgr/web/alerts"))
+
+
+def test_former_sender_tests_its_receiver_until_it_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors, states = ["", "refused", "refused", "refused"], []
+
+    async def send(notice: Notice) -> str:
+        return errors.pop()
+
+    def update(self: policy.AlertPolicy, observation: Any, now_s: float) -> list[policy.Due]:
+        states.append(self.is_failing)
+        return [policy.Due(self.recovery_notice(observation))] if len(states) == 1 else []
+
+    async def run() -> None:
+        running = collector.Collector(Agent(), tmp_path, 1)
+        sender = alerter.Alerter(AlertSettings(), "crm", running)
+        tasks = [asyncio.create_task(each.run()) for each in (running, sender)]
+        async with asyncio.timeout(30):
+            while not any(states) or any(states[-3:]):  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        assert not errors and not any(task.done() for task in tasks)
+
+    monkeypatch.setattr(alerter, "receivers", lambda _: [Receiver("mail", send)])
+    monkeypatch.setattr(policy.AlertPolicy, "update", update)
+    monkeypatch.setattr(collector, "POLL_S", 0.02)
+    for name in ("GIVE_UP_S", "FAILING_AFTER_S", "TEST_INTERVAL_S"):
+        monkeypatch.setattr(delivery, name, 0)
+    asyncio.run(run())
