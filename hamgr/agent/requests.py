@@ -78,9 +78,7 @@ class RequestSubmitter:
             return replace(request, state=RequestState.REFUSED, reason=refusal)
         if self._check and (request := await self._check(request)).state == RequestState.REFUSED:
             return request
-        if request.operation is not None:
-            operation = replace(request.operation, submitted_at=time.time())
-            request = replace(request, operation=operation)
+        request = replace(request, submitted_at=int(time.time()))
         result: asyncio.Future[Request] = asyncio.get_running_loop().create_future()
 
         def watcher(event: RecordRead) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TypeVar
 
 from kazoo.exceptions import BadVersionError, KazooException, NoAuthError, NoNodeError
+from msgspec.structs import replace
 
 from hamgr.adapters.zookeeper import (
     AccessError,
@@ -229,6 +230,7 @@ async def _submit(
 ) -> Request | None:
     path = f"{REQUESTS}/{request.id}"
     member = await _read(tree, member_path(request.node), MemberRecord) if request.node else None
+    request = replace(request, submitted_at=int(time.time()))
     # The request exists already if the agent submitted it and then died.
     with contextlib.suppress(FileExistsError):
         await tree.create(path, bind_to_incarnation(request, member))

@@ -515,6 +515,7 @@ class Engine:
             view.records.reject(event.path, event.rejected, event.version)
         else:
             changed = view.apply_record(event.path, event.record, event.version, now)
+            view.records.note_submission(event.path, event.submitted_at)
         if not was_recovering and view.plan is not None and view.plan.recovery is not None:
             effects.append(fx.Log(reason=view.plan.recovery.describe()))
         if event.path == member_path(self.node):

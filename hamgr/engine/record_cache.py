@@ -52,6 +52,8 @@ class RecordCache:
         self.members: dict[NodeName, KnownMember] = {}
         self.requests: dict[str, tuple[rec.Request, int]] = {}
         """Each request with its version, by request ID."""
+        self.submitted_at: dict[str, Instant] = {}
+        """When each open request was stored, by path. This relies on the nodes' wall clocks."""
         self.versions: dict[str, int] = {}
         """The version last read at each path, trusted or not. Requests are not included."""
         self.rejected: dict[str, tuple[Rejection, int]] = {}
@@ -142,6 +144,7 @@ class RecordCache:
         self._leader_read = self._plan_read = False
         self.members.clear()
         self.requests.clear()
+        self.submitted_at.clear()
         self._needs_reread = True
 
     def take_reread(self) -> bool:
@@ -185,6 +188,13 @@ class RecordCache:
         if folder == rec.REQUESTS:
             return self._apply_request(name, record, version)
         return Applied()
+
+    def note_submission(self, path: str, at: Instant | None) -> None:
+        """Record when an open request was stored. None stands for any other record."""
+        if at is None:
+            self.submitted_at.pop(path, None)
+        else:
+            self.submitted_at[path] = at
 
     def _trusted_version(self, path: str) -> int:
         """Return the version of the stored record at a path, or -1."""

@@ -14,6 +14,7 @@ from hamgr.model.types import (
     Epoch,
     GroupName,
     HardwareId,
+    Instant,
     ObservedState,
     Outcome,
     Power,
@@ -56,6 +57,8 @@ class RecordRead(Struct, frozen=True, kw_only=True):
     """Why the znode's data is unusable (rule 29). `record` is then None, and `version` is the one
     that a repair must replace.
     """
+    submitted_at: Instant | None = None
+    """For an open request: its time on this node's monotonic clock, if it has one."""
 
 
 class WriteAnswered(Struct, frozen=True, kw_only=True):

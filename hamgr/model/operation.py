@@ -51,8 +51,6 @@ class Operation(Struct, frozen=True, kw_only=True):
     arguments: dict[str, Any] = {}
     timeout_s: Timeout = 300.0
     """The limit of each wait."""
-    submitted_at: float = 0.0
-    """The Unix time at which an agent accepted the request, or 0 if it is unknown."""
     cancelled_by: str = ""
     checkpoint: Checkpoint = field(default_factory=Checkpoint)
 

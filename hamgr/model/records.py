@@ -7,9 +7,9 @@ renaming a field requires a new `FORMAT`.
 
 from collections.abc import Iterable
 from functools import cached_property
-from typing import Any
+from typing import Annotated, Any
 
-from msgspec import Struct, field
+from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 from hamgr.model.operation import Checkpoint, Operation, OperationState
@@ -333,6 +333,10 @@ class ConfigRecord(BaseRecord, frozen=True, kw_only=True):
     """The earlier revisions, newest first."""
 
 
+BEGIN_WITHIN_S = 120
+"""The operator no longer expects a request that has waited longer (rules 35.7 and 35.8)."""
+
+
 class Request(BaseRecord, frozen=True, kw_only=True):
     """An operator's request. The leader responds by setting `state` and `reason`."""
 
@@ -366,6 +370,8 @@ class Request(BaseRecord, frozen=True, kw_only=True):
     parent: str = ""
     """The ID of the operation that has made this request, or that `cancel` ends."""
     by: str = ""
+    submitted_at: Annotated[int, Meta(ge=0, lt=2**33)] = 0
+    """The Unix time in seconds at which the request was stored, or 0 if it is unknown."""
     state: RequestState = RequestState.OPEN
     remaining_groups: tuple[GroupName, ...] = ()
     """For a completed `standby` request: the groups that still run on the node."""

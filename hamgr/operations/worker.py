@@ -8,6 +8,7 @@ import msgspec
 
 from hamgr.client import agent
 from hamgr.model.operation import Operation, OperationState
+from hamgr.model.records import BEGIN_WITHIN_S
 from hamgr.operations.execution import (
     DETAIL_LENGTH_MAX,
     Execution,
@@ -19,8 +20,6 @@ from hamgr.operations.procedure import Procedure
 from hamgr.operations.registry import PROCEDURES
 from hamgr.status.inputs import StatusInputs
 
-BEGIN_WITHIN_S = 120.0
-"""The operator no longer expects an operation that has waited longer (rule 35.7)."""
 CHECK_S = 2.0
 """How long a check is repeated, because a busy node can miss one request for its status."""
 
@@ -30,15 +29,15 @@ def execute(run_dir: Path, name: str) -> None:
     request = find_request(StatusInputs.from_agent(agent.status(run_dir)), name)
     if request and request.operation and request.operation_state is OperationState.RUNNING:
         run = Execution(run_dir, request)
-        state, detail = _outcome(run, request.operation)
+        state, detail = _outcome(run, request.operation, request.submitted_at)
         run.save(state=state, detail=detail[:DETAIL_LENGTH_MAX])
 
 
-def _outcome(run: Execution, operation: Operation) -> tuple[OperationState, str]:
+def _outcome(run: Execution, operation: Operation, submitted_at: int) -> tuple[OperationState, str]:
     try:
         procedure = _procedure(operation)
         if not run.checkpoint.log:
-            _check_age(operation)
+            _check_age(submitted_at)
         run.remember("check", lambda: _check(run, procedure))
     except OperationCancelledError as error:
         return OperationState.CANCELLED, str(error)
@@ -67,8 +66,8 @@ def _procedure(operation: Operation) -> Procedure:
     raise OperationError("the leader does not know this operation; upgrade hamgr on all nodes")
 
 
-def _check_age(operation: Operation) -> None:
-    if operation.submitted_at and (age_s := time.time() - operation.submitted_at) > BEGIN_WITHIN_S:
+def _check_age(submitted_at: int) -> None:
+    if submitted_at and (age_s := time.time() - submitted_at) > BEGIN_WITHIN_S:
         raise OperationError(
             f"the request has expired after {age_s:.0f} s; repeat it if you still need it, and do "
             "so on the leader if the nodes' clocks differ"

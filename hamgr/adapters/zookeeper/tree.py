@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from operator import methodcaller
@@ -30,9 +31,19 @@ from hamgr.adapters.zookeeper.session import DEADLINE_S, Session
 from hamgr.model.codec import encode
 from hamgr.model.drill import DrillResult
 from hamgr.model.events import RecordRead
-from hamgr.model.records import CONFIG, HISTORY, LEADER, MEMBERS, PLAN, REQUESTS, ROOT, Record
+from hamgr.model.records import (
+    CONFIG,
+    HISTORY,
+    LEADER,
+    MEMBERS,
+    PLAN,
+    REQUESTS,
+    ROOT,
+    Record,
+    Request,
+)
 from hamgr.model.records import History as HistoryRecord
-from hamgr.model.types import NodeName, Rejection
+from hamgr.model.types import SECOND, NodeName, Rejection, RequestState
 from hamgr.ports import FenceTestRecord
 
 BASE = "/hamgr"
@@ -292,7 +303,10 @@ def record_read(path: str, found: Verified | None, stat: Any) -> RecordRead:
     """Return the event for a result of `Tree.verify`. An unwritten record counts as missing."""
     if found is None:
         return RecordRead(path=path, record=None, version=-1)
-    return RecordRead(path=path, record=found.value, version=stat.version)
+    record, submitted_at = found.value, None
+    if isinstance(record, Request) and record.submitted_at and record.state == RequestState.OPEN:
+        submitted_at = record.submitted_at * SECOND - time.time_ns() + time.monotonic_ns()
+    return RecordRead(path=path, record=record, version=stat.version, submitted_at=submitted_at)
 
 
 @asynccontextmanager

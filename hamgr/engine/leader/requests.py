@@ -29,7 +29,7 @@ from hamgr.engine.leader.reconfigure import (
 )
 from hamgr.engine.view import is_confirmed_down
 from hamgr.model.reasons import Code, Reason, join
-from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Request
+from hamgr.model.records import BEGIN_WITHIN_S, REQUESTS, UNPLANNED, Grant, GroupPlan, Request
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
     SECOND,
@@ -446,6 +446,8 @@ def end_maintenance(draft: Draft) -> None:
 
 REQUEST_TIMEOUT: Duration = 30 * SECOND
 """A request that takes longer is refused, unless it can no longer be cancelled."""
+READ_DELAY_MAX: Duration = 5 * SECOND
+"""How long a new leader may take to read the requests that were stored before its term."""
 ZOOKEEPER_WAIT_MAX: Duration = 10 * SECOND
 """How long a switchover waits for the holder to reconnect to ZooKeeper."""
 
@@ -466,6 +468,8 @@ def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChange
         handler = _HANDLERS.get(request.kind)
         if operations.has_ended(draft, request.parent) and not _is_under_way(draft, request):
             _refuse(draft, request, changes, Code.OPERATION_ENDED(operation=request.parent))
+        elif _is_outdated(draft, request, first_seen) and _awaits_first_step(draft, request):
+            draft.answer(request, RequestState.REFUSED, Code.REQUEST_EXPIRED())
         elif request.kind in _ORDERS:
             _ORDERS[request.kind](draft, request)
         elif any(_supersedes(later, request) for _, _, later in open_requests[index + 1 :]):
@@ -490,6 +494,34 @@ def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChange
         if not is_moving and (target := _primary_to_follow(draft, spec)):
             changes.moves[spec.name] = target
     return changes
+
+
+def _is_outdated(draft: Draft, request: Request, first_seen: Instant) -> bool:
+    """Return whether a request was already too old when this term began (rule 35.8).
+
+    A request that arrives during the term is never outdated, however wrong a wall clock is.
+    """
+    submitted_at = draft.view.records.submitted_at.get(f"{REQUESTS}/{request.id}")
+    return (
+        submitted_at is not None
+        and not request.parent
+        and first_seen <= draft.led_since + READ_DELAY_MAX
+        and submitted_at + BEGIN_WITHIN_S * SECOND < draft.led_since
+    )
+
+
+def _awaits_first_step(draft: Draft, request: Request) -> bool:
+    """Return whether a request is of a kind that expires, and the plan does not show it yet."""
+    plan, kind = draft.plan, request.kind
+    if kind in (RequestKind.STANDBY, RequestKind.RESUME):
+        return (request.node in plan.standby) == (kind == RequestKind.RESUME)
+    if kind in (RequestKind.MAINTENANCE_ON, RequestKind.MAINTENANCE_OFF):
+        before = Maintenance.OFF if kind == RequestKind.MAINTENANCE_ON else Maintenance.ON
+        names = [spec.name for spec in draft.view.spec.groups if request.group in ("", spec.name)]
+        return any([plan.groups.get(name, UNPLANNED).maintenance is before for name in names])
+    group = plan.groups.get(request.group, UNPLANNED)
+    has_moved = group.holder is not None and group.holder.node == request.node
+    return kind == RequestKind.SWITCHOVER and not (group.handover or has_moved)
 
 
 def _primary_to_follow(draft: Draft, spec: GroupSpec) -> NodeName:

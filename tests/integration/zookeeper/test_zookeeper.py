@@ -349,3 +349,14 @@ async def test_session_record_lists_current_mac_addresses(server: Server) -> Non
         await n1.zk._presence.done()
         after = await session.submit(lambda zk: zk.exists_async(path))
         assert after.version == before.version, "an unchanged record must not be rewritten"
+
+
+@async_test
+async def test_open_request_is_reported_with_its_monotonic_time(server: Server) -> None:
+    async with nodes([server]) as (n1,):
+        expected_s = time.monotonic() - 3600
+        request = Request(id="r1", kind="standby", node="n2", submitted_at=int(time.time()) - 3600)
+        await n1.zk.tree.create("requests/r1", request)
+        assert (await n1.read("requests/r1")).submitted_at / 1e9 == pytest.approx(
+            expected_s, abs=60
+        )
