@@ -147,7 +147,7 @@ class Constraints:
                     self._held[dependent] = target.element.id
                     pending.append(dependent)
         for group, needed in self._held.items():
-            text = f"it needs {needed}, which Pacemaker does not run, and hamgr would start it"
+            text = f"it needs {needed}, which Pacemaker does not start, and hamgr would start it"
             group.element.discard(Kind.DROPPED, text)
             self._groups.remove(group)
         links, self._links = self._links, []

@@ -72,7 +72,7 @@ class Resources:
         self.devices: list[tuple[Element, str, Settings]] = []
         """Each fence device with its agent and parameters."""
         self.disabled: set[str] = set()
-        """The IDs of the primitives that Pacemaker keeps stopped, and of their containers."""
+        """The IDs of the primitives that Pacemaker does not start, and of their containers."""
         self._draft = draft
         self._defaults = configuration.take("rsc_defaults")
         self._operation_defaults = configuration.take("op_defaults")
@@ -124,9 +124,9 @@ class Resources:
         owners = [*definitions, *path[1:]]
         parameters = Settings("instance_attributes", *owners)
         meta = Settings("meta_attributes", *owners, *self._defaults)
-        if resource.disabled_member or meta.text("target-role").lower() == "stopped":
-            earlier = resource.disabled_member
-            cause = f"it follows the disabled {earlier}" if earlier else "it is disabled"
+        earlier = resource.disabled_member
+        cause = f"it follows the dropped {earlier}" if earlier else _exclusion(standard, meta)
+        if cause:
             primitive.discard(Kind.DROPPED, f"{cause}, and hamgr would start it")
             resource.disabled_member = earlier or primitive.id
             self.disabled.update(element.id for element in path)
@@ -263,6 +263,17 @@ class _Operation:
             self.element.note(Kind.DROPPED, "on-fail can be set only for the whole service")
         elif self.text("on-fail") == "block":
             self.element.note(Kind.CHANGED, "hamgr retries a failed stop, and fences if it can")
+
+
+def _exclusion(standard: str, meta: Settings) -> str:
+    """Return why Pacemaker does not start a primitive, or ""."""
+    if meta.text("target-role").lower() == "stopped":
+        return "it is disabled"
+    if standard == "stonith":  # Pacemaker also fences with an unmanaged device.
+        return ""
+    if meta.text("is-managed").lower() != "default" and not meta.boolean("is-managed", True):
+        return "it has is-managed=false"
+    return "it has maintenance=true" if meta.boolean("maintenance", False) else ""
 
 
 def _clone_limits(resource: Resource, meta: Settings) -> None:

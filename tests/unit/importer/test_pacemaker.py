@@ -239,8 +239,11 @@ def test_malformed_input_gets_a_located_error(run, text, line):
     assert error.value.location.line == line
 
 
-def test_disabled_member_keeps_the_later_members_from_running(run):
-    disabled = primitive("fs", pairs("meta_attributes", target__role="Stopped"))
+@pytest.mark.parametrize(
+    "meta", [{"target__role": "Stopped"}, {"is__managed": "false"}, {"maintenance": "true"}]
+)
+def test_disabled_member_keeps_the_later_members_from_running(run, meta):
+    disabled = primitive("fs", pairs("meta_attributes", **meta))
     config, result = run(cib(f'<group id="g">{primitive("a")}{disabled}{primitive("db")}</group>'))
     assert [service.name for service in config.group["g"].service] == ["a"]
     assert dropped(result) == ["primitive db", "primitive fs"]
