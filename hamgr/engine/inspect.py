@@ -583,6 +583,8 @@ def _current_state(
     if holder is not None and planned.handover:
         status = _handover_status(group, holder.node, heartbeat_of)
         yield Code.MOVING(group=group, node=successor.node, cause=status) if successor else status
+    if planned.failure:
+        yield Code.LAST_FAILURE(detail=planned.failure)
     if planned.reason:
         yield Code.LAST_CHANGE(detail=planned.reason)
 

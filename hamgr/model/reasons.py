@@ -671,6 +671,8 @@ class Code(Enum):
         "{node} starts the group only after its earlier instance has certainly stopped"
     )
     NOT_RELEASED = "{nodes} has not yet confirmed that it does not run the group"
+    GROUP_LOST = "{node} lost the group: {cause}"
+    LAST_FAILURE = "last failure: {detail}"
     LAST_CHANGE = "last change: {detail}"
 
 

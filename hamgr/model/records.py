@@ -171,6 +171,8 @@ class GroupPlan(Struct, frozen=True, kw_only=True, dict=True):
     """
     strays: dict[NodeName, LeaseId] = field(default_factory=dict)
     """The nodes that failed to stop an instance without a grant, and their lease IDs (31.6)."""
+    failure: str = ""
+    """Why the previous holder lost the group. It is empty after a planned move."""
     reason: str = ""
     extra: dict[str, Any] = field(default_factory=dict)
 

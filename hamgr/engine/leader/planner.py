@@ -21,7 +21,7 @@ from hamgr.engine.leader.inputs import (
 )
 from hamgr.engine.unexpected_instances import stray_nodes
 from hamgr.engine.view import ClusterView, is_stop_failed, unplanned_stop_failures
-from hamgr.model.reasons import Code, Reason
+from hamgr.model.reasons import Code, Reason, join
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import (
@@ -302,9 +302,13 @@ def _record_takeover(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPl
         changed = replace(
             group, holder=grant, successor=None, handover=False, revoked=others, unclean=()
         )
-        group = draft.set_group(
-            spec.name, changed, Code.TOOK_OVER(node=grant.node, epoch=grant.epoch)
-        )
+        change = Code.TOOK_OVER(node=grant.node, epoch=grant.epoch)
+        if group.holder is not None:
+            changed = replace(changed, failure=_describe_failure(draft, spec, group, group.holder))
+            # The loss of a whole node has its own line in the history.
+            if changed.failure and draft.report(group.holder, spec.name) is not None:
+                change = join([change, changed.failure])
+        group = draft.set_group(spec.name, changed, change)
         holder_epoch = grant.epoch
     return group
 
@@ -369,6 +373,7 @@ def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
         holder=successor,
         successor=None,
         handover=False,
+        failure=_describe_failure(draft, spec, group, holder),
     )
     reason = _holder_end_cause(draft, spec, group, holder)
     if successor is None:
@@ -378,6 +383,16 @@ def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
             node=holder.node, successor=successor.node, epoch=successor.epoch, cause=reason
         )
     return draft.set_group(spec.name, changed, change)
+
+
+def _describe_failure(draft: Draft, spec: GroupSpec, group: GroupPlan, holder: Grant) -> str:
+    """Return why the holder has lost the group, or "" if that was planned or is unknown."""
+    cause = _holder_end_cause(draft, spec, group, holder)
+    if cause is None and not group.handover and draft.heartbeat_of(holder.node) is None:
+        cause = Code.NODE_UNREACHABLE()
+    if cause is None or cause.code in (Code.HOLDER_LEFT, Code.NOT_CONFIGURED):
+        return ""
+    return str(Code.GROUP_LOST(node=holder.node, cause=cause))
 
 
 def _holder_end_cause(
