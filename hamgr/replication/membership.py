@@ -5,7 +5,7 @@ first start or after a total outage. docs/reference/self-electing.md has the rul
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum, auto
 from itertools import takewhile
 from typing import NamedTuple
@@ -42,6 +42,10 @@ _SHOWN_MAX = 300
 _BEHIND = (
     "this member lacks data that the database has committed, so it cannot be the primary; see "
     "`hamgr database status`"
+)
+_DIFFERS = (
+    "the rows of an unreplicated table can differ from the primary's; convert any table that "
+    "`hamgr doctor` lists, and then run `hamgr database reinit` for this member"
 )
 _ALL_BEHIND = (
     "no running member has all the data that the database has committed, as after a restore from "
@@ -123,6 +127,10 @@ class Observation(Struct, frozen=True, kw_only=True, array_like=True):
     """No other member of the server's group has a vote (M22)."""
     client_settings: dict[str, int] = {}
     """A checksum of each setting that clients need to be equal on all members."""
+    is_writable: bool = False
+    """The server is not read-only, if the database itself permits several writers (M19)."""
+    unreplicated: str = ""
+    """A set of marks for changes that only a full copy passes on (M25)."""
 
 
 class Report(Struct, frozen=True, kw_only=True, array_like=True):
@@ -237,13 +245,23 @@ def most_complete(reports: Sequence[Report]) -> NodeName:
     """Return the first member that has the transactions of all, or "" if there is none (M2)."""
     everything = transactions.union(report.server.transactions for report in reports)
     complete = (r for r in reports if not transactions.subtract(everything, r.server.transactions))
-    return next((report.node for report in complete), "")
+    best = max(complete, key=lambda r: transactions.count(r.server.unreplicated), default=None)
+    return best.node if best else ""
 
 
 def errant_transactions(own: Report, working: Sequence[Report]) -> str:
     """Return the member's transactions that no working member has (M5)."""
     group = transactions.union(peer.server.transactions for peer in working)
+    marks = transactions.union(peer.server.unreplicated for peer in working)
+    if transactions.subtract(own.server.unreplicated, marks):
+        return "rows of an unreplicated table"
     return transactions.subtract(own.server.transactions, group)
+
+
+def _differs(own: Report, peers: Iterable[Report]) -> bool:
+    """Return whether a replica has other unreplicated changes than the primary (M25)."""
+    marks = {peer.server.unreplicated for peer in peers if peer.is_valid_primary}
+    return own.server.phase is Phase.REPLICA and bool(marks - {own.server.unreplicated})
 
 
 def standalone_obstacle(
@@ -280,7 +298,12 @@ def _choose_join(own: Report, working: Sequence[Report]) -> Choice:
     if not sources:
         return Choice(problem="waiting for the group's first transaction")
     source = min(  # Spare the primary.
-        sources, key=lambda p: (bool(p.server.donor_problem), p.server.phase is Phase.PRIMARY)
+        sources,
+        key=lambda p: (
+            bool(p.server.donor_problem),
+            _differs(p, working),
+            p.server.phase is Phase.PRIMARY,
+        ),
     )
     return Choice(Step(Action.JOIN if own.server.transactions else Action.COPY, source))
 
@@ -445,7 +468,8 @@ class Member:
         if step is not None and step.action is Action.BOOTSTRAP and own.forced:
             keeper.accept_loss()
         obstacle = self.choice.problem or (_BEHIND if own.is_behind else self._error)
-        problems = (self._foreign(peers), self.stall.flush.problem, own.server.problem, obstacle)
+        mismatch = self._foreign(peers) or _DIFFERS * _differs(own, peers.values())
+        problems = (mismatch, self.stall.flush.problem, own.server.problem, obstacle)
         self.report = replace(self.report, problem="; ".join(filter(None, problems)))
         if step is not None:
             self.report = replace(self.report, action=step.action, proposal="", consent="")
@@ -471,7 +495,8 @@ class Member:
         can_write = not (server.is_disk_full or self.stall.flush.is_stalled)
         is_usable = is_primary or (server.phase is Phase.REPLICA and can_write)
         is_usable = is_usable and not (self._is_behind(now) or self.keeper.is_unverified)
-        if is_usable and not self._foreign(self.peers(now)):
+        peers = self.peers(now)
+        if is_usable and not (self._foreign(peers) or _differs(self.report, peers.values())):
             return int(is_primary), ""
         return -1, self.report.problem or f"the database is {display_state(self.report)}"
 

@@ -1,5 +1,6 @@
 """The files of Galera and hamgr in the data directory. Methods block, and raise OSError."""
 
+import os
 import re
 import shutil
 from collections.abc import Iterable
@@ -9,10 +10,9 @@ from typing import NamedTuple, Self
 
 from hamgr.files import sync_directory, sync_tree, write_file
 
+PREVIOUS = ".hamgr-previous"
 _NO_HISTORY = "00000000-0000-0000-0000-000000000000"
 _TABLE_FILE = re.compile(r"ibdata\d+|undo\d+|.*\.(ibd|M[AY][DI])")
-_OTHER_ENGINE_FILE = re.compile(r"(?!mysql/|sys/)([^/]+)/([^#]+)(#P#.*)?\.(MYD|MAD|CSV|ARZ)")
-"""The rows of a user's MyISAM, Aria, CSV or ARCHIVE table. Temporary names begin with "#"."""
 
 
 class Position(NamedTuple):
@@ -42,8 +42,6 @@ class Usage(NamedTuple):
 
     table_bytes: int = 0
     modified_ns: int = 0
-    unsafe_table: str = ""
-    """The first table that does not use InnoDB, or "". A query would have to open every table."""
 
 
 class DataDirectory:
@@ -52,6 +50,9 @@ class DataDirectory:
     A full state transfer deletes the data, and does not flush the copy. Two files therefore exist
     during a join, of which the transfer deletes one. They are not hidden, so that an operator who
     empties the directory for a restore removes them too.
+
+    Hard links preserve the previous data meanwhile (rule M24). They take no space unless the
+    transfer is a full one, and the server opens no table before that has ended.
     """
 
     def __init__(self, path: Path) -> None:
@@ -59,16 +60,48 @@ class DataDirectory:
         self._joining, self._untouched = path / "hamgr-joining", path / "hamgr-untouched"
         self._staging, self._saved = path / ".sst", path / "grastate.dat"
         self._standalone = path / "multi-master.info"
+        self._previous, self._component = path / PREVIOUS, path / "hamgr-component"
 
     def is_incomplete(self) -> bool:
         """Return whether the data is being created or replaced, or that was interrupted."""
         return self._joining.exists() and (self._staging.exists() or not self._untouched.exists())
 
-    def begin_join(self) -> None:
-        """Prepare to notice a full state transfer."""
+    def begin_join(self, preserved: Iterable[Path]) -> None:
+        """Prepare to notice a full state transfer, and to restore these entries if it fails."""
         shutil.rmtree(self._staging, ignore_errors=True)
+        self._discard_previous()
+        if entries := {*preserved} - {*self._cache_files(), self._joining, self._untouched}:
+            self._link(entries, self._previous)
         write_file(self._untouched, b"")
         write_file(self._joining, b"")
+
+    def roll_back(self, leftovers: Iterable[Path]) -> None:
+        """Replace an incomplete copy with the previous data, if any. The server must be stopped."""
+        if self.is_incomplete() and self._previous.exists():
+            self.begin_creation(leftovers)
+            self._link(self._previous.iterdir(), self._path)
+            self.finish()
+        self._discard_previous()
+
+    def _link(self, entries: Iterable[Path], directory: Path) -> None:
+        directory.mkdir(0o700, exist_ok=True)
+        for path in entries:
+            target = directory / path.name
+            if os.path.lexists(target) or not os.access(path, os.R_OK | os.W_OK):
+                continue  # Linux refuses a link to a file of root, which is not the server's data.
+            if path.is_symlink():
+                target.symlink_to(path.readlink())
+            elif path.is_dir():
+                self._link(path.iterdir(), target)
+            elif path.name == self._saved.name:  # Galera overwrites it before a transfer.
+                write_file(target, path.read_bytes())
+            else:
+                target.hardlink_to(path)
+        sync_directory(directory)
+
+    def _discard_previous(self) -> None:
+        with suppress(FileNotFoundError):
+            shutil.rmtree(self._previous)
 
     def begin_creation(self, leftovers: Iterable[Path]) -> None:
         """Mark the data as incomplete, and delete the files of an earlier attempt."""
@@ -81,14 +114,27 @@ class DataDirectory:
                 path.unlink(missing_ok=True)
 
     def finish(self) -> None:
-        """Make new data durable, and mark it as complete."""
+        """Make new data durable, mark it as complete, and only then delete the previous data."""
         if not self._joining.exists():
             return
         if self.is_incomplete():
-            sync_tree(self._path, skipped=("lost+found",))
+            sync_tree(self._path, skipped=("lost+found", PREVIOUS))
         for marker in (self._joining, self._untouched):
             marker.unlink(missing_ok=True)
             sync_directory(self._path)
+        self._discard_previous()
+
+    def newest_component(self, history: str) -> int:
+        """Return the highest number that `record_component` has got for a history, or -1."""
+        with suppress(FileNotFoundError):
+            start = Position.find("{}:{}", self._component.read_text(errors="replace"))
+            return start.number if start and start.history == history else -1
+        return -1
+
+    def record_component(self, start: Position) -> None:
+        """Remember where a primary component began, to recognize an older one from a dump."""
+        if start.number > self.newest_component(start.history):
+            write_file(self._component, str(start).encode())
 
     def has_run_standalone(self) -> bool:
         """Return whether a server has run without hamgr, and may have unreplicated changes.
@@ -116,21 +162,21 @@ class DataDirectory:
 
     def discard_cache(self) -> None:
         """Delete the cache of recent transactions, which Galera flushes only at a shutdown."""
-        for path in (self._path / "galera.cache", *self._path.glob("gcache.page.*")):
+        for path in self._cache_files():
             path.unlink(missing_ok=True)
+
+    def _cache_files(self) -> list[Path]:
+        return [self._path / "galera.cache", *self._path.glob("gcache.page.*")]
 
     def usage(self) -> Usage:
         """Return the size of the tables, and when a table or a state transfer last changed."""
         size = modified = 0
-        unsafe = []
         for root in (self._path, self._staging):
             with suppress(FileNotFoundError):  # A state transfer moves the files meanwhile.
                 for path in (*root.glob("*"), *root.glob("[!.]*/*")):
-                    if table := _OTHER_ENGINE_FILE.fullmatch(str(path.relative_to(root))):
-                        unsafe.append(f"{table[1]}.{table[2]}")
                     if _TABLE_FILE.fullmatch(path.name) or root is self._staging:
                         with suppress(FileNotFoundError):
                             status = path.stat()
                             size += status.st_blocks * 512
                             modified = max(modified, status.st_mtime_ns)
-        return Usage(size, modified, min(unsafe, default=""))
+        return Usage(size, modified)

@@ -7,11 +7,11 @@ in the MariaDB documentation.
 import re
 from pathlib import Path
 
-from hamgr.drivers.mariadb.settings import MariadbSettings
+from hamgr.drivers.mariadb.directory import PREVIOUS
+from hamgr.drivers.mariadb.settings import MariadbSettings, arbitrator_node
 from hamgr.drivers.mysql.settings import arguments
 from hamgr.drivers.replicated.messages import Configure
 from hamgr.drivers.self_electing.settings import KEPT_PREFIX
-from hamgr.model.types import SECOND
 from hamgr.options.values import Scalar
 
 DURABLE: dict[str, Scalar] = {"innodb_flush_log_at_trx_commit": 1, "sync_binlog": 1}
@@ -67,7 +67,7 @@ def common(settings: MariadbSettings) -> list[str]:
     """Return the arguments of every start, which follow the option file. Raises OSError."""
     data = Path(settings.data_directory)
     paths: dict[str, Scalar] = {"datadir": str(data), "socket": settings.socket}
-    ignored = ("lost+found", *(path.name for path in data.glob(f"{KEPT_PREFIX}*")))
+    ignored = ("lost+found", PREVIOUS, *(path.name for path in data.glob(f"{KEPT_PREFIX}*")))
     return [
         "--skip-log-error",
         *arguments(_DEFAULTS),
@@ -117,6 +117,7 @@ def member(
             "wsrep_provider": settings.provider,
             # With this plugin of version 11, the server refuses `socket.ssl_reload`.
             "loose_plugin_wsrep_provider": False,
+            "plugin_load_add": "wsrep_info",
             "wsrep_provider_options": joined(provider),
             "wsrep_node_name": node,
             "wsrep_node_address": config.endpoint(node, port),
@@ -131,9 +132,11 @@ def communication(
     settings: MariadbSettings, config: Configure, ca: Path, pem: Path
 ) -> dict[str, Scalar]:
     """Return the options of Galera that the members and the arbitrator have in common."""
+    arbitrator = arbitrator_node(config.policy.members, config.policy.voters)
+    timeout_s = settings.suspect_timeout_s(has_arbitrator=bool(arbitrator))
 
     def period(factor: float) -> str:
-        return f"PT{factor * settings.suspect_timeout / SECOND:.3f}S"
+        return f"PT{factor * timeout_s:.3f}S"
 
     return {
         "gmcast.listen_addr": f"ssl://{config.endpoint(config.node, settings.group_port)}",

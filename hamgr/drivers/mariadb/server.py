@@ -25,6 +25,7 @@ from hamgr.drivers.mariadb.session import Session, StatementError
 from hamgr.drivers.mariadb.settings import ARBITRATOR_NAME, MariadbSettings, parse
 from hamgr.drivers.mariadb.state import State
 from hamgr.drivers.mariadb.suspicion import Suspicion
+from hamgr.drivers.mariadb.unreplicated import UnreplicatedTables
 from hamgr.drivers.mariadb.writer import WriterRole
 from hamgr.drivers.mysql.settings import arguments
 from hamgr.drivers.replicated.identity import Identity, authority_secrets
@@ -49,6 +50,8 @@ APPLY_STALL_S = 3.0
 _CAUGHT_UP = 16
 """The length of the queue at which such a replica is eligible again."""
 _POLL_S = 0.05
+_COPY_RESERVE_MB = 64
+"""The room that a full copy needs in addition to the tables, the redo log and the cache."""
 _STANDALONE = "standalone-"
 _HAS_DATA = """
 SELECT schema_name FROM information_schema.schemata
@@ -89,6 +92,7 @@ class MariadbServer(Server):
         self.is_stalled = False
         """The replica has stopped applying, and has not caught up since."""
         self._directory = DataDirectory(self.data)
+        self._unreplicated = UnreplicatedTables(self.data)
         self._identity = Identity(self.settings.run_directory / "tls")
         self._cache_marker = self.settings.run_directory / "cache-intact"
         """Exists if the last member has worked, and the machine has not been restarted since."""
@@ -104,6 +108,10 @@ class MariadbServer(Server):
         self._source_mb = self._pid_with_data = 0
         self._client_settings: dict[str, int] = {}
         self._binary_log = ""
+        self._space_error = ""
+        """Why the present join cannot make a full copy."""
+        self._needs_copy = False
+        """Galera has begun a full copy since the member last worked."""
         self._usage, self._scanned_at = Usage(), -float("inf")
         self._progress: tuple[Hashable, float] = None, 0.0
 
@@ -147,7 +155,7 @@ class MariadbServer(Server):
                 seen = self._observe_outside()
             elif self.has_argument("--wsrep_on=ON"):
                 member = state.read(self._observer)
-                seen = self._observe_member(member)
+                seen = replace(self._observe_member(member), is_writable=member.is_writable)
         except StatementError as error:
             if error.number != CR.CR_CONN_HOST_ERROR:
                 raise
@@ -155,7 +163,7 @@ class MariadbServer(Server):
                 seen = self._observe_transfer()
         finally:
             self._seen, self.state = seen, member
-        return seen
+        return replace(seen, unreplicated=self._unreplicated.marks)
 
     def _observe_standalone(self) -> Observation:
         if (pid := self.pid()) != self._pid_with_data:  # Each query can add a line to its log.
@@ -170,15 +178,23 @@ class MariadbServer(Server):
         [(text, token)] = session.query("SELECT @@wsrep_node_name, @@wsrep_cluster_name")
         self._position = Position.find("{}:{}", text) or Position()
         known = self._transactions()
-        component = {*state.last_component(session).values()} - {ARBITRATOR_NAME}
+        self._unreplicated.load()
         if known:
             is_standalone = self._directory.has_run_standalone()
         else:
             is_standalone = bool(session.query(_HAS_DATA, self.settings.user))
         if is_standalone:
             known = transactions.union((known, f"{_STANDALONE}{token}:1"))
-        names = () if is_standalone else tuple(sorted(component))
+        names = () if is_standalone else self._last_component()
         return Observation(phase=Phase.OUTSIDE, transactions=known, component=names)
+
+    def _last_component(self) -> tuple[str, ...]:
+        """Return the members for rule M17, or none if a dump has replaced Galera's tables."""
+        start, names = state.stored_component(self._observer)
+        history = self._position.history
+        if start.history != history or start.number < self._directory.newest_component(history):
+            return ()
+        return tuple(sorted(names - {ARBITRATOR_NAME}))
 
     def _observe_member(self, member: State) -> Observation:
         if not (member.has_quorum or member.is_joining):
@@ -190,6 +206,8 @@ class MariadbServer(Server):
         if self._seen.phase not in WORKING:
             self._directory.finish()
             self._cache_marker.touch()
+            self._unreplicated.load()
+            self._space_error, self._needs_copy = "", False
         self._position = Position(member.history, member.committed)
         idle_s = self._unchanged_s(member.committed, member.queued > 0)
         has_stopped = member.queued > 0 and idle_s > APPLY_STALL_S
@@ -219,6 +237,8 @@ class MariadbServer(Server):
             return Observation(phase=Phase.FAILED, problem=problem)
         if progress or not self._directory.is_incomplete():
             return Observation(problem="catching up with the cluster" if progress else "")
+        if self._space_error:
+            return Observation(phase=Phase.FAILED, problem=self._space_error)
         total = f" of about {self._source_mb}" if self._source_mb else ""
         return Observation(is_copying=True, problem=f"copied {usage.table_bytes >> 20}{total} MB")
 
@@ -279,7 +299,16 @@ class MariadbServer(Server):
         """Return whether the directory has a database. A restored backup can lack `lock_file`."""
         return (self.data / "mysql/global_priv.frm").exists() or super().is_initialized()
 
+    def set_aside(self) -> None:
+        """Keep the previous data instead of an incomplete copy."""
+        self._roll_back()
+        super().set_aside()
+
+    def _roll_back(self) -> None:
+        self._directory.roll_back(self.entries())
+
     async def _initialize(self) -> None:
+        await run_blocking(self._roll_back)
         directory, settings = self._directory, self.settings
         if await run_blocking(lambda: directory.is_incomplete() or not self.is_initialized()):
             await run_blocking(lambda: directory.begin_creation(self.entries()))
@@ -355,25 +384,42 @@ class MariadbServer(Server):
 
     async def _join(self, source: Report) -> None:
         position, self._source_mb = self._position, source.server.size_mb
-        await run_blocking(self._check_space)
+        has_data = bool(self._seen.transactions)
+        # Only the donor knows whether a member with data needs a full copy, and thus any space.
+        self._space_error = await run_blocking(self._lack_of_space)
+        if self._space_error and (self._needs_copy or not has_data):
+            raise ServerError(self._space_error)
         await self.stop()
-        await run_blocking(self._directory.begin_join)
-        # The comma lets Galera use another donor if this one is busy.
-        await self._run_member(
-            source.server.system,
-            position,
-            [f"--wsrep_sst_donor={source.node},"],
-            votes=not source.server.is_only_vote,  # Rule M22
-        )
-
-    def _check_space(self) -> None:
-        """Refuse a join if a full state transfer would delete the data and then fail."""
-        room_mb = (shutil.disk_usage(self.data).free + self._scan(every_s=0).table_bytes) >> 20
-        if room_mb < self._source_mb:
-            raise ServerError(
-                f"the cluster has {self._source_mb} MB of data, but {self.data} has room for "
-                f"{room_mb} MB; free some space"
+        await run_blocking(lambda: self._directory.begin_join(self.entries() if has_data else ()))
+        try:
+            # The comma lets Galera use another donor if this one is busy.
+            await self._run_member(
+                source.server.system,
+                position,
+                [f"--wsrep_sst_donor={source.node},"],
+                votes=not source.server.is_only_vote,  # Rule M22
             )
+        except ServerError:
+            if await run_blocking(self._directory.is_incomplete):
+                self._needs_copy = True
+                self.kill()
+                await self.stop()
+                await run_blocking(self._roll_back)  # No start would follow on a full disk.
+            raise
+
+    def _lack_of_space(self) -> str:
+        """Return why a full copy does not fit beside the present data, or ""."""
+        needed = self._source_mb + _COPY_RESERVE_MB
+        needed += sum(path.stat().st_size for path in self.data.glob("ib_logfile0")) >> 20
+        if not (self.data / "galera.cache").exists():
+            size = str(self.settings.provider_options.get("gcache.size", "128M"))
+            needed += int(size[:-1]) * (1024 if size.endswith("G") else 1)
+        if (free := shutil.disk_usage(self.data).free >> 20) >= needed:
+            return ""
+        return (
+            f"a full copy needs about {needed} MB beside the old data, but {self.data} has "
+            f"{free} MB free; free some space, or put the node in standby and empty the directory"
+        )
 
     async def _run_member(
         self, cluster: str, position: Position, extra: Sequence[str], *, votes: bool = True
@@ -438,7 +484,10 @@ class MariadbServer(Server):
                 self._certificate = version
 
     def measure(self) -> dict[str, str]:
-        """Return the lag, the number of transactions and a warning. Also read the settings."""
+        """Return the lag, the transactions and a warning. Also take note of changes."""
+        start, _ = state.stored_component(self._maintainer)
+        if start.history == self.state.history:
+            self._directory.record_component(start)
         self._scan(every_s=30)
         checksums = ", ".join(f"CRC32(@@global.{name})" for name in _CLIENT_SETTINGS)
         [(log, *values)] = self._maintainer.query(f"SELECT @@log_bin_basename, {checksums}")
@@ -446,7 +495,8 @@ class MariadbServer(Server):
         self._client_settings = dict(zip(_CLIENT_SETTINGS, values, strict=True))
         member = self.state
         details = {"lag_transactions": str(member.queued), TRANSACTIONS: str(member.local_commits)}
-        if member.is_writable and (table := self._usage.unsafe_table):
+        self._unreplicated.poll(member.member if member.is_writable else "")
+        if member.is_writable and (table := self._unreplicated.table):
             details[WARNING] = (
                 f"the table {table} does not use InnoDB, so the replicas can lack its rows; "
                 "convert the tables that `hamgr doctor` lists, and then run "

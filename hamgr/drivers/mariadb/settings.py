@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Struct, convert
 
-from hamgr.model.types import MILLISECOND, SECOND, NodeName
+from hamgr.model.types import SECOND, NodeName
 from hamgr.options.constraints import (
     ABSOLUTE_PATH,
     UNPRIVILEGED_PORT,
@@ -27,11 +27,13 @@ class MariadbSettings(Struct, frozen=True, kw_only=True):
     provider_options: dict[str, Scalar] = {}
     """Galera's options `gcache.size`, `gcache.page_size`, `gcache.keep_pages_size` and
     `gcs.fc_limit`, written as `"gcache.size" = "2G"`. They apply when a server starts."""
-    suspect_timeout: Annotated[TimeSpan, Range(TimeSpan(SECOND // 2), TimeSpan(10 * SECOND))] = (
-        TimeSpan(1200 * MILLISECOND)
-    )
+    suspect_timeout: (
+        Annotated[TimeSpan, Range(TimeSpan(SECOND // 2), TimeSpan(10 * SECOND))] | None
+    ) = None
     """The silence after which Galera evicts a member. Commits wait this long when any member
-    fails. It applies when a server starts."""
+    fails. The default is 1.2 seconds, or 5 seconds with an arbitrator, where a shorter time does
+    not tolerate packet loss. It applies when a server starts. Must be a duration from `"500ms"`
+    to `"10s"`."""
     flush_timeout: Annotated[TimeSpan, Range(TimeSpan(6 * SECOND))] = TimeSpan(8 * SECOND)
     """How long a member's disk may hang or fail before hamgr kills its server."""
     commit_timeout: Annotated[TimeSpan, Range(TimeSpan(10 * SECOND))] = TimeSpan(60 * SECOND)
@@ -56,6 +58,12 @@ class MariadbSettings(Struct, frozen=True, kw_only=True):
     """The server's Unix socket."""
     config_file: Annotated[str, ABSOLUTE_PATH] = "/etc/mysql/my.cnf"
     """The server's option file."""
+
+    def suspect_timeout_s(self, *, has_arbitrator: bool) -> float:
+        """Return `suspect_timeout` or its default. Rule M23 cannot extend an arbitrator's."""
+        if self.suspect_timeout is not None:
+            return self.suspect_timeout / SECOND
+        return 5.0 if has_arbitrator else 1.2
 
     @property
     def files(self) -> dict[str, str]:

@@ -5,13 +5,11 @@ from typing import NamedTuple
 
 from pymysql.constants import ER
 
+from hamgr.drivers.mariadb.directory import Position
 from hamgr.drivers.mariadb.session import Rows, Session, StatementError
 
 MISSING = (ER.NO_SUCH_TABLE, ER.BAD_DB_ERROR)
-UNLISTED = (
-    "mysql.wsrep_cluster_members lacks this member, probably because a dump has replaced the "
-    "table; run `hamgr database restart`"
-)
+UNLISTED = "the server does not know the cluster's members; run `hamgr database restart`"
 _TABLES = {
     "writer": "id int PRIMARY KEY, term bigint, node text, member text, successor text",
     "heartbeat": "id int PRIMARY KEY, beats bigint",
@@ -22,6 +20,8 @@ _STATUS = (
     *("wsrep_last_committed", "wsrep_local_commits", "wsrep_local_recv_queue"),
     *("wsrep_local_state", "wsrep_flow_control_requested", "wsrep_cluster_weight"),
 )
+_VIEW = "SELECT cluster_status, cluster_conf_id FROM information_schema.wsrep_status"
+_MEMBERS = "SELECT uuid, name FROM information_schema.wsrep_membership"
 _JOINING = "1"
 _PROVIDER_LOCK = threading.Lock()
 
@@ -59,12 +59,12 @@ class State(NamedTuple):
     holds_back: bool = False
     """The server's queue is so long that flow control stops the writer."""
     component: dict[str, str] = {}
-    """See `last_component`."""
+    """The names, by UUID, of the members of the primary component."""
     claim: Claim = Claim()
 
     @property
     def is_unlisted(self) -> bool:
-        """Whether `component` is wrong. Galera rewrites it at the next change of the members."""
+        """Whether `component` is wrong, as it can be if a dump was loaded during a full copy."""
         return self.is_ready and self.member not in self.component
 
     def is_other(self, member: str) -> bool:
@@ -96,14 +96,27 @@ def read(session: Session) -> State:
         is_writable=bool(is_writable),
         is_joining=status.get("wsrep_local_state") == _JOINING,
         holds_back=status.get("wsrep_flow_control_requested") == "true",
-        component=last_component(session),
+        component=_component(session),
         claim=Claim(*claims[0]) if claims else Claim(),
     )
 
 
-def last_component(session: Session) -> dict[str, str]:
-    """Return the names, by UUID, in the last primary component that the server has committed."""
-    return dict(_optional(session, "SELECT node_uuid, node_name FROM mysql.wsrep_cluster_members"))
+def _component(session: Session) -> dict[str, str]:
+    """Read the members from the server's memory, because a dump can replace Galera's tables."""
+    while True:
+        view, members = session.query(_VIEW), session.query(_MEMBERS)
+        if session.query(_VIEW) == view:
+            return dict(members) if view[0][0].lower() == "primary" else {}
+
+
+def stored_component(session: Session) -> tuple[Position, set[str]]:
+    """Return where the last primary component in Galera's tables began, and its members' names."""
+    rows = _optional(
+        session,
+        "SELECT c.cluster_uuid, view_seqno, node_name "
+        "FROM mysql.wsrep_cluster c, mysql.wsrep_cluster_members",
+    )
+    return Position(*rows[0][:2]) if rows else Position(), {row[2] for row in rows}
 
 
 def ancestors(session: Session, history: str) -> str:

@@ -10,7 +10,7 @@ from hamgr.drivers.mariadb import options, state
 from hamgr.drivers.mariadb.session import Session
 from hamgr.drivers.mariadb.settings import MariadbSettings
 from hamgr.drivers.mariadb.state import State
-from hamgr.model.types import SECOND, NodeName
+from hamgr.model.types import NodeName
 
 _REPORTED_WITHIN_S = 1.1
 """This permits the loss of one report."""
@@ -21,7 +21,7 @@ class Suspicion:
 
     def __init__(self, settings: MariadbSettings) -> None:
         self._session = Session(settings)
-        self._within_s = min(_REPORTED_WITHIN_S, settings.suspect_timeout / SECOND)
+        self._within_s = min(_REPORTED_WITHIN_S, settings.suspect_timeout_s(has_arbitrator=False))
         self._worked_at: dict[NodeName, float] = {}
         self._applied = "", False
         """The server's UUID, and whether its timeout is extended."""

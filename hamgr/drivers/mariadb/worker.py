@@ -65,11 +65,6 @@ class GaleraRuntime(Runtime):
         def has_wrong_timeout() -> bool:
             return not self._member.report.action and server.suspicion.is_due(server.state)
 
-        def is_writing(node: NodeName) -> bool:
-            report = self._reporting.get(node)
-            return report is not None and report.server.phase is Phase.PRIMARY
-
-        server.role.is_writing = is_writing
         server.role.is_reporting = lambda node: node in self._reporting
         self._spawn(self._correct(lambda: server.role.is_due(server.state), server.role.correct))
         self._spawn(self._correct(stops_writer, server.role.unblock_applier))
@@ -79,6 +74,7 @@ class GaleraRuntime(Runtime):
     def _on_report(self, report: Report, before: Report | None, key: bytes) -> None:
         if server := cast("MariadbServer | None", self._server):
             server.suspicion.reported(report.node, is_working=report.server.phase in WORKING)
+            server.role.reported(report.node, report.server)
         super()._on_report(report, before, key)
 
     async def _correct(self, is_due: Callable[[], bool], correct: Callable[[], None]) -> None:

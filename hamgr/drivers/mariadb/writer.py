@@ -15,11 +15,12 @@ from pymysql.constants import CR, ER
 from hamgr.drivers.mariadb import state
 from hamgr.drivers.mariadb.rejoin_guard import RejoinGuard
 from hamgr.drivers.mariadb.session import Session, StatementError
-from hamgr.drivers.mariadb.settings import MariadbSettings
+from hamgr.drivers.mariadb.settings import ARBITRATOR_NAME, MariadbSettings
 from hamgr.drivers.mariadb.state import State
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.drivers.self_electing.server import SWITCHOVER_S
 from hamgr.model.types import NodeName
+from hamgr.replication.membership import Observation, Phase
 
 log = logging.getLogger(__name__)
 
@@ -44,8 +45,8 @@ class WriterRole:
         self._replicated = Session(settings, SWITCHOVER_S, is_local=False)
         self.is_reporting: Callable[[NodeName], bool] = lambda node: True
         """Whether the worker on another node sends reports."""
-        self.is_writing: Callable[[NodeName], bool] = lambda node: False
-        """Whether the worker on another node reports its member as the writer."""
+        self._was_writable = {ARBITRATOR_NAME: False}
+        """What each node has last reported, however long ago."""
         self._lock = threading.Lock()
         self._connected_to = ""
         self._blocked_until = 0.0
@@ -57,6 +58,11 @@ class WriterRole:
         """Whether a claim has just timed out, so that another member should get the group."""
         return time.monotonic() < self._blocked_until
 
+    def reported(self, node: NodeName, server: Observation) -> None:
+        """Take note of a peer's report."""
+        if server.phase is not Phase.UNKNOWN or node not in self._was_writable:
+            self._was_writable[node] = server.is_writable
+
     def take(self) -> None:
         """Become the writer as soon as the present one has given up the role or left."""
         began = asked_at = time.monotonic()
@@ -65,11 +71,11 @@ class WriterRole:
                 try:
                     if self._try_to_take(seen := state.read(self._local)):
                         return
-                    if not self._may_evict(seen):
+                    if not (silent := self._evictable(seen)):
                         asked_at = time.monotonic()
                     elif time.monotonic() - asked_at > _EVICT_AFTER_S:
                         asked_at = time.monotonic()
-                        self._evict(seen.claim.member)
+                        self._evict(silent)
                 except StatementError as error:
                     if error.number in (ER.LOCK_WAIT_TIMEOUT, CR.CR_SERVER_LOST):
                         self._blocked_until = time.monotonic() + _BLOCKED_S
@@ -94,7 +100,8 @@ class WriterRole:
             seen = state.read(self._local)
             claim = seen.claim
             is_asked = claim.member == seen.member and seen.is_other(claim.successor)
-            if seen.is_writable and (is_asked or seen.is_other(claim.member) or not seen.is_ready):
+            is_outside = not seen.is_ready or seen.is_unlisted
+            if seen.is_writable and (is_asked or seen.is_other(claim.member) or is_outside):
                 self._refuse_writes()
             elif seen.is_writable and claim.member != seen.member:
                 self._claim(seen)
@@ -124,19 +131,26 @@ class WriterRole:
             if seen.claim.successor != seen.member:
                 self._update(seen, "successor = %s", seen.member)
             return False
-        if seen.claim.member and any(map(self.is_writing, seen.component.values())):
-            return False  # A dump has listed the writer's node with the UUID of an earlier server.
+        if self._reported_writers(seen):
+            return False  # A dump may have replaced the row, which the writer then restores.
         if not self._claim(seen):
             return False
         self._guard.set_writable(True)
         self._local.query("SET GLOBAL read_only = OFF")
         return True
 
-    def _may_evict(self, seen: State) -> bool:
-        """Return whether no worker can answer this member's request, and a majority would stay."""
-        writer = seen.claim.member
-        is_asked = seen.is_other(writer) and seen.claim.successor == seen.member
-        return is_asked and seen.votes > 2 and not self.is_reporting(seen.component[writer])
+    def _reported_writers(self, seen: State) -> list[str]:
+        """Return the other members of the component that are not known to be read-only."""
+        others = filter(seen.is_other, seen.component)
+        return [each for each in others if self._was_writable.get(seen.component[each], True)]
+
+    def _evictable(self, seen: State) -> str:
+        """Return a writer for which no worker can answer, if a majority would stay, or ""."""
+        writers = self._reported_writers(seen)
+        if seen.is_other(seen.claim.member):
+            writers = [seen.claim.member] if seen.claim.successor == seen.member else []
+        silent = (each for each in writers if not self.is_reporting(seen.component[each]))
+        return next(silent, "") if seen.votes > 2 else ""
 
     def _evict(self, member: str) -> None:
         log.warning("evicting the writer from the cluster, because hamgr does not answer there")

@@ -10,15 +10,14 @@ import pytest
 from tests.integration.install.cluster import problem_codes
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mariadb.cluster import Arbitrated
-from tests.soak.database import Options, running
+from tests.soak.database import running
 
 pytestmark = pytest.mark.timeout(1200)
 
 
 @pytest.fixture(scope="module")
 def installed() -> Iterator[Arbitrated]:
-    # The sample runs on machines that can delay a member for longer than the default.
-    with running(Arbitrated, Options(keys='suspect_timeout = "3s"\n')) as cluster:
+    with running(Arbitrated) as cluster:
         yield cluster
 
 

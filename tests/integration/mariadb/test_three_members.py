@@ -1,6 +1,7 @@
 """Failures and operations. The fixture checks that one member writes, and that nothing is lost."""
 
 import re
+import shutil
 import signal
 import socket
 import ssl
@@ -12,7 +13,7 @@ import pytest
 
 from hamgr.lab import netns
 from hamgr.lab.spec import LabError
-from tests.integration.install.cluster import VIP
+from tests.integration.install.cluster import VIP, status
 from tests.integration.install.images import ROOT
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mariadb.cluster import Galera
@@ -179,22 +180,52 @@ def test_parameter_that_would_prevent_the_next_start_is_refused(cluster: Galera)
         cluster.change("promotable =", 'parameters.innodb_buffer_pool_size = "1X"\npromotable =')
 
 
+def test_rows_of_a_myisam_table_are_reported_and_kept_until_they_are_copied(cluster: Galera):
+    former, (copied, other) = cluster.holder(), cluster.replicas()
+    cluster.sql(
+        former,
+        "CREATE TABLE crm.notes (i int) ENGINE MyISAM",
+        "SET @local = 1",
+        "INSERT crm.notes VALUES (@local)",
+    )
+    assert "crm.notes" in former.attempt("hamgr doctor").stdout
+    cluster.sql(former, "ALTER TABLE crm.notes ENGINE InnoDB")
+    rows = "SELECT i FROM crm.notes"
+    assert cluster.sql(copied, "SET wsrep_sync_wait = 1", rows) != [(1,)]
+    wait_for(lambda: not cluster.member(former)["details"].get("warning"), "the conversion")
+    wait_errant(cluster, copied)
+    wait_for(lambda: "database reinit" in str(status(former)["problems"]), "the report")
+    assert former.attempt(f"hamgr switchover crm --to {copied} --yes").returncode
+    former.run(f"hamgr database reinit crm {copied} --yes")
+    assert cluster.sql(copied, rows) == [(1,)] and cluster.member(other)["problem"]
+    wait_for(lambda: not cluster.member(copied)["problem"], "the report to end")
+    former.run(f"hamgr database reinit crm {other} --yes")
+    cluster.wait_healthy()
+
+    cluster.sql(former, "ALTER TABLE crm.notes ENGINE MyISAM")
+    wait_errant(cluster, copied)
+    cluster.sql(former, "DROP TABLE crm.notes")
+    former.power_off()
+    cluster.assert_nothing_lost()
+    former.power_on()
+    wait_errant(cluster, former)
+    assert cluster.member(former)["state"] == "waiting"
+    former.run(f"hamgr database reinit crm {former} --yes")
+    cluster.site.each(lambda node: node.run(f"rm -r {cluster.data_volume}/.hamgr-kept-*"))
+    cluster.wait_healthy()
+
+
 def test_doctor_names_unsafe_tables_and_accounts(cluster: Galera):
     holder = cluster.holder()
     cluster.sql(
         holder,
-        "CREATE TABLE crm.old_engine (i int PRIMARY KEY) ENGINE MyISAM",
-        "INSERT INTO crm.old_engine VALUES (1)",
         "CREATE TABLE crm.without_key (i int)",
         "GRANT ALL ON *.* TO almighty IDENTIFIED BY 'secret'",
     )
     output = holder.attempt("hamgr doctor").stdout
-    copied = cluster.sql(
-        cluster.replicas()[0], "SET wsrep_sync_wait = 1", "SELECT * FROM crm.old_engine"
-    )
-    cluster.sql(holder, "DROP TABLE crm.old_engine, crm.without_key", "DROP USER almighty")
-    assert all(name in output for name in ("crm.old_engine", "crm.without_key", "almighty")), output
-    assert "crm.ledger" not in output and copied == [(1,)]
+    cluster.sql(holder, "DROP TABLE crm.without_key", "DROP USER almighty")
+    assert all(name in output for name in ("crm.without_key", "almighty")), output
+    assert "crm.ledger" not in output
 
 
 def test_replication_port_tells_a_stranger_nothing(cluster: Galera):
@@ -238,6 +269,59 @@ def test_only_member_keeps_serving_when_the_first_joiner_fails(cluster: Galera):
         assert holder.processes(cluster.server_pattern) == pids
     finally:
         holder.run(f"hamgr resume {other} --yes")
+
+
+def test_dump_of_the_system_schemas_misleads_no_switchover_and_no_bootstrap(cluster: Galera):
+    first, (second, absent) = cluster.holder(), cluster.replicas()
+    first.run(f"hamgr standby {absent} --yes")
+    wait_for(lambda: cluster.galera(first, "cluster_size") == "2", "the member to leave")
+    first.run("mariadb-dump --single-transaction --databases hamgr mysql >/root/dump.sql")
+    first.run(f"hamgr resume {absent} --yes")
+    cluster.wait_healthy()
+    cluster.stop_writers()
+    first.attempt("mariadb --force </root/dump.sql")
+    assert len(cluster.sql(first, "SELECT * FROM mysql.wsrep_cluster_members")) == 2
+    cluster.wait_healthy()
+    cluster.start_writers()
+    for target in (absent, second):
+        first.run(f"hamgr switchover crm --to {target} --yes")
+        cluster.assert_nothing_lost()
+    cluster.site.power_off()
+    cluster.site.each(Node.power_on, [first, second])
+    cluster.wait_for_operator(first, second)
+
+
+def test_member_keeps_its_data_until_a_full_copy_is_complete(cluster: Galera):
+    holder, node = cluster.holder(), cluster.replicas()[0]
+    data = cluster.data_volume
+    cluster.sql(holder, "INSERT INTO crm.ledger VALUES ('previous', 1)")
+    cluster.assert_nothing_lost(node)
+    node.run(f"hamgr standby {node} --yes")
+    wait_for(lambda: not node.processes(cluster.server_pattern), "the server to stop")
+    for _ in range(8):  # This exceeds the donors' caches.
+        cluster.bulk_load(holder)
+    filler = shutil.disk_usage(node.file(data)).free - (120 << 20)
+    node.run(f"fallocate -l {filler} {data}/.hamgr-filler; hamgr resume {node} --yes")
+
+    def is_refused() -> bool:
+        problem = cluster.member(node).get("problem", "")
+        with suppress(LabError):
+            return "MB free" in problem and cluster.rows(node, "previous", 0) == {1}
+        return False
+
+    try:
+        wait_for(is_refused, "the refusal, with the old data")
+    finally:
+        node.run(f"rm {data}/.hamgr-filler")
+    wait_for(lambda: not node.file(f"{data}/crm").exists(), "the copy to delete the tables")
+    node.flush()
+    cluster.site.power_off()
+    cluster.site.each(Node.power_on, cluster.others(holder))
+    cluster.wait_for_operator(node)
+    assert cluster.rows(node, "previous", 0) == {1}
+    holder.power_on()
+    cluster.wait_replicating()
+    assert not node.file(f"{data}/.hamgr-previous").exists()
 
 
 def wait_errant(cluster: Galera, node: Node) -> None:

@@ -1,7 +1,9 @@
 """Tests the configuration of the `mariadb` driver, and its markers in the data directory."""
 
 import re
+import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,6 +11,8 @@ from hamgr.config.load import parse
 from hamgr.drivers.mariadb import options
 from hamgr.drivers.mariadb.directory import DataDirectory
 from hamgr.drivers.mariadb.settings import MariadbSettings, arbitrator_node
+from hamgr.drivers.mariadb.unreplicated import UnreplicatedTables
+from hamgr.replication.membership import Observation, Phase, Report, choose
 
 EXAMPLE = (Path(__file__).parents[3] / "etc/examples/mariadb.toml").read_text()
 
@@ -43,7 +47,7 @@ def test_only_an_even_number_of_members_gets_an_arbitrator():
 def test_data_is_incomplete_only_from_the_start_of_a_full_transfer_until_it_is_flushed(tmp_path):
     directory = DataDirectory(tmp_path)
     (kept := tmp_path / ".hamgr-kept-1").touch()
-    directory.begin_join()
+    directory.begin_join(())
     assert not directory.is_incomplete()
     (tmp_path / ".sst").mkdir()
     assert directory.is_incomplete()
@@ -55,6 +59,40 @@ def test_data_is_incomplete_only_from_the_start_of_a_full_transfer_until_it_is_f
     assert directory.is_incomplete() and kept.exists()
     directory.finish()
     assert not directory.is_incomplete()
+
+
+def contents(root):
+    return {str(p.relative_to(root)): p.read_text() for p in root.rglob("*") if p.is_file()}
+
+
+@pytest.mark.parametrize("outcome", ["interrupted", "complete", "emptied"])
+def test_previous_data_returns_only_after_an_interrupted_copy(tmp_path, outcome):
+    directory = DataDirectory(tmp_path)
+    (tmp_path / "crm").mkdir()
+    old = dict.fromkeys(("crm/t.ibd", "grastate.dat", "key.pem"), "old")
+    new = dict.fromkeys(("ibdata1", "grastate.dat"), "new")
+    for name, text in old.items():
+        (tmp_path / name).write_text(text)
+    directory.begin_join(tmp_path.iterdir())
+    shutil.rmtree(tmp_path / "crm")
+    (tmp_path / "hamgr-untouched").unlink()
+    for name, text in new.items():
+        (tmp_path / name).write_text(text)
+    if outcome == "complete":
+        directory.finish()
+    elif outcome == "emptied":
+        for path in tmp_path.glob("[!.]*"):
+            path.unlink()
+    directory.roll_back(list(tmp_path.glob("[!.]*")))
+    expected = {"interrupted": old, "complete": new | {"key.pem": "old"}, "emptied": {}}
+    assert contents(tmp_path) == expected[outcome]
+
+
+@pytest.mark.parametrize(("members", "timeout"), [("abc", "PT1.200S"), ("ab", "PT5.000S")])
+def test_default_timeout_outlasts_retransmissions_if_it_cannot_be_extended(members, timeout):
+    config = Mock(policy=Mock(members=members, voters="abc"))
+    chosen = options.communication(MariadbSettings(), config, Path(), Path())
+    assert chosen["evs.suspect_timeout"] == timeout
 
 
 @pytest.mark.parametrize(
@@ -71,4 +109,32 @@ def test_data_is_incomplete_only_from_the_start_of_a_full_transfer_until_it_is_f
 def test_scan_finds_a_users_table_that_does_not_use_innodb(tmp_path, file, table):
     (tmp_path / file).parent.mkdir()
     (tmp_path / file).touch()
-    assert DataDirectory(tmp_path).usage().unsafe_table == table
+    (tables := UnreplicatedTables(tmp_path)).poll("")
+    assert tables.table == table and not tables.marks
+
+
+def test_table_that_exists_only_between_two_polls_leaves_a_lasting_mark(tmp_path):
+    for name in ("crm", "mysql"):
+        (tmp_path / name).mkdir()
+    (tables := UnreplicatedTables(tmp_path)).poll("a")
+    assert not tables.marks
+    (tmp_path / "crm/log.MYD").touch()
+    (tmp_path / "crm/log.MYD").unlink()
+    tables.poll("a")
+    (copy := UnreplicatedTables(tmp_path)).load()
+    tables.poll("a")
+    assert copy.marks == tables.marks != ""
+
+
+def report(node, phase, marks=""):
+    return Report(
+        node=node, server=Observation(phase=phase, transactions="h:1", unreplicated=marks)
+    )
+
+
+def test_marked_data_is_the_source_of_copies_and_is_never_overwritten():
+    marked, plain = report("b", Phase.OUTSIDE, "m:1"), report("a", Phase.OUTSIDE)
+    assert choose("ab", plain, {"b": marked}).founder == "b"
+    assert choose("ab", marked, {"a": report("a", Phase.PRIMARY)}).step is None
+    peers = {"b": report("b", Phase.PRIMARY, "m:1"), "c": report("c", Phase.REPLICA)}
+    assert choose("abc", plain, peers).step.source.node == "b"

@@ -2,7 +2,7 @@
 
 import random
 import re
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from unittest.mock import Mock, patch
 
 import pytest
@@ -13,6 +13,7 @@ from hamgr.drivers.mariadb.session import StatementError
 from hamgr.drivers.mariadb.settings import MariadbSettings
 from hamgr.drivers.mariadb.state import Claim, State
 from hamgr.drivers.replicated.system import ServerError
+from hamgr.replication.membership import Observation, Phase
 
 
 class Galera:
@@ -22,7 +23,7 @@ class Galera:
         self.random, self.now, self.rows = random.Random(seed), 0.0, [Claim(1)]
         self.servers = {name: Server(self, name) for name in "abc"}
         self.listed = None
-        """The content of the table of members, if a dump has replaced it."""
+        """The members that the servers list, if that is wrong."""
         self.without_worker, self.busy, self.writers = set(), set(), set()
 
     def monotonic(self):
@@ -38,7 +39,14 @@ class Galera:
                 getattr(self.servers[name].role, action)()
             self.busy.remove(name)
 
+    def report(self, name):
+        if name in self.servers.keys() - self.without_worker:
+            seen = Observation(phase=Phase.REPLICA, is_writable=self.servers[name].is_writable)
+            for server in self.servers.values():
+                server.role.reported(name, seen)
+
     def step(self):
+        self.report(self.random.choice("abc"))
         self.act(self.random.choice("abc"), self.random.choice(["take", *["correct"] * 4]))
 
 
@@ -86,7 +94,8 @@ class Server:
 
 
 def run(galera, steps):
-    with patch.object(writer, "time", galera), patch.object(state, "read", Server.read):
+    simulated = patch.multiple(state, read=Server.read, _PROVIDER_LOCK=nullcontext())
+    with patch.object(writer, "time", galera), simulated:
         for _ in range(steps):
             galera.step()
     return galera
@@ -103,24 +112,31 @@ def test_mutant_that_does_not_ask_the_writer_is_detected():
         run(Galera(0), 100)
 
 
-def test_restored_table_of_members_makes_no_second_writer():
+def test_member_that_does_not_know_the_component_does_not_claim():
     galera = Galera(0)
-    galera.rows, galera.listed = [Claim(1, "a")], {"earlier": "a"}
-    galera.servers["a"].is_writable = True
-    assert not run(galera, 20).writers and galera.servers["a"].is_writable
+    galera.rows, galera.listed = [Claim(1, "a")], {"earlier": "c"}
+    galera.servers["a"].is_writable, galera.without_worker = True, {"a"}
+    assert not run(galera, 20).writers
     with patch.object(State, "is_unlisted", False), pytest.raises(AssertionError):
         run(galera, 20)
 
 
-def test_listed_member_does_not_take_the_role_of_an_unlisted_writer():
-    galera = Galera(0)
-    galera.rows, galera.listed = [Claim(1, "a")], {"earlier": "a", "b": "b"}
-    galera.servers["a"].is_writable = True
-    with patch.object(galera.servers["b"].role, "is_writing", lambda node: node == "a"):
-        assert not run(galera, 60).writers
-    galera.without_worker = {"a"}
-    with pytest.raises(AssertionError):
-        run(galera, 60)
+@pytest.mark.parametrize("row", [Claim(), Claim(1, "earlier"), Claim(1, "b"), Claim(1, "", "b")])
+@pytest.mark.parametrize("worker", ["running", "silent", "never heard"])
+def test_row_from_a_dump_makes_no_second_writer(row, worker):
+    def simulate():
+        for seed in range(10):
+            galera = Galera(seed)
+            galera.rows, galera.servers["a"].is_writable = [row], True
+            for name in "bc" if worker == "never heard" else "abc":
+                galera.report(name)
+            galera.without_worker = set() if worker == "running" else {"a"}
+            assert any(run(galera, 1).writers - {"a"} for _ in range(200))
+
+    simulate()
+    mutant = patch.object(writer.WriterRole, "_reported_writers", return_value=[])
+    with mutant, pytest.raises(AssertionError):
+        simulate()
 
 
 @pytest.mark.parametrize(("members", "remaining"), [("abc", "bc"), ("ab", "ab")])
