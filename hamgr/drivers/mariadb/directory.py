@@ -91,6 +91,11 @@ class DataDirectory:
                 continue  # Linux refuses a link to a file of root, which is not the server's data.
             if path.is_symlink():
                 target.symlink_to(path.readlink())
+            elif path.is_mount():
+                raise OSError(
+                    f"{path} is a mount point, so its data cannot be kept during a full copy; "
+                    f"move its files to the file system of {self._path}"
+                )
             elif path.is_dir():
                 self._link(path.iterdir(), target)
             elif path.name == self._saved.name:  # Galera overwrites it before a transfer.
