@@ -31,6 +31,7 @@ from hamgr.model.types import (
     HardwareId,
     Instant,
     NodeName,
+    ObservedState,
     ProbeMode,
     Rejection,
 )
@@ -350,6 +351,10 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     """Why the service can no longer be started here. It is also shown for a stopped service."""
     untried: tuple[str, ...] = ()
     """What has not run since its settings changed (rule 36.7). hamgr sets this, not the driver."""
+    observed: ObservedState = ObservedState.UNKNOWN
+    """In maintenance, the result of `Driver.observed_state`. hamgr sets this too."""
+    serves_reads: bool = False
+    """Despite `problem`, the replica answers queries and is not known to fall behind a primary."""
 
 
 class CheckStatus(Struct, frozen=True, kw_only=True):

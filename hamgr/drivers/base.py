@@ -424,6 +424,13 @@ class Driver(ABC, Generic[SettingsT]):
         """Return those of `control_groups` that contain one service, for `hamgr drill`."""
         return self.control_groups(group)
 
+    def observed_state(self, service: ServiceKey) -> ObservedState:
+        """Return the state of a local service as far as it is known without an action.
+
+        The role endpoints use it in maintenance, when no monitor runs. It must not block.
+        """
+        return ObservedState.UNKNOWN
+
     def installation_errors(self) -> Mapping[ServiceKey, str]:
         """Return why services that were installed on this node could no longer be started."""
         return {}

@@ -201,6 +201,7 @@ class DriverManager:
     def details(self) -> dict[GroupName, dict[str, ServiceDetails]]:
         """Return the details that the drivers have reported, by group and service."""
         result: dict[GroupName, dict[str, ServiceDetails]] = {}
+        maintenance = {*self._topology().maintenance}
         for name, driver in self._drivers.items():
             with _log_exception(name, "report its details"):
                 for (group, service), details in driver.details.items():
@@ -216,6 +217,11 @@ class DriverManager:
                 for (group, service), error in driver.installation_errors().items():
                     known = result.setdefault(group, {}).get(service, ServiceDetails())
                     result[group][service] = replace(known, installation_error=str(error))
+                for (group, service), config in driver.services.items():
+                    if group in maintenance and self._node in config.nodes:
+                        known = result.setdefault(group, {}).get(service, ServiceDetails())
+                        observed = ObservedState(driver.observed_state((group, service)))
+                        result[group][service] = replace(known, observed=observed)
         for (group, service), untried in self._untried.by_service().items():
             known = result.setdefault(group, {}).get(service, ServiceDetails())
             result[group][service] = replace(known, untried=untried)

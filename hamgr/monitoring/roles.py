@@ -10,15 +10,19 @@ from msgspec import Struct
 
 from hamgr.control import AgentStatus
 from hamgr.model.types import (
+    CheckState,
     GroupName,
     InstanceState,
     Instant,
     NodeName,
+    ObservedState,
     Phase,
 )
+from hamgr.ports import ServiceDetails
 from hamgr.status.model import (
     ClusterStatus,
     ServiceRole,
+    ServiceRow,
 )
 
 LAG_PATTERN = r"^[0-9]{1,15} ?(B|kB|MB|GB|TB)?$"
@@ -71,23 +75,53 @@ def local_role(agent: AgentStatus, status: ClusterStatus, group: GroupName, now:
         down.append(InstanceState.FAILED)
     if view.up and (failed := [item for item in services if item.state in down]):
         return role("none", f"service {failed[0].name} is {failed[0].state}")
+    if view.up and row.in_maintenance and (change := _manual_change(agent, group, services)):
+        return role("none", change)
+    # The status may be older than the lease that it reports.
+    has_lease = now < agent.timeline.now + snapshot.lease_left
     if view.up and row.clone:
         return role("clone")
     if view.up:
-        # The status may be older than the lease that it reports.
-        if view.maintenance or now < agent.timeline.now + snapshot.lease_left:
+        if view.maintenance or has_lease:
             return role("primary")
         return role("none", "the lease of this node has expired")
     replicas = [item for item in services if item.role == ServiceRole.REPLICA]
     if not replicas or view.phase != Phase.INACTIVE:
         return role("none", "the group is not active on this node")
-    if stopped := [item.name for item in replicas if item.state != InstanceState.STARTED]:
-        return role("none", f"service {stopped[0]} is not running")
-    lags = [lag for item in replicas if isinstance(lag := item.details.get("lag_bytes"), int)]
-    problem = next((item.problem for item in replicas if item.problem), "")
+    details = [_details(agent, group, item) for item in replicas]
+    if others := [item for item in replicas if not _is_replica(item, _details(agent, group, item))]:
+        return role("none", f"service {others[0].name} is not running as a replica")
+    lags = [lag for each in details if isinstance(lag := each.values.get("lag_bytes"), int)]
+    # Without a lease, this node may be the only one that sees no primary.
+    problems = (each.problem for each in details if not (each.serves_reads and has_lease))
+    problem = next(filter(None, problems), "")
     if any(node.standby for node in status.nodes if node.name == agent.node):
         problem = "this node is in standby"
     return role("replica", problem, max(lags, default=None))
+
+
+def _details(agent: AgentStatus, group: GroupName, service: ServiceRow) -> ServiceDetails:
+    return agent.service_details.get(group, {}).get(service.name, ServiceDetails())
+
+
+def _is_replica(service: ServiceRow, details: ServiceDetails) -> bool:
+    if details.observed is ObservedState.UNKNOWN:
+        return service.state == InstanceState.STARTED
+    return details.observed is ObservedState.STARTED
+
+
+def _manual_change(agent: AgentStatus, group: GroupName, services: list[ServiceRow]) -> str:
+    """Return why a group in maintenance does not work although it counts as up, or ""."""
+    for item in services:
+        observed = _details(agent, group, item).observed
+        if observed in (ObservedState.STOPPED, ObservedState.FAILED):
+            return f"service {item.name} is {observed.value}"
+        if observed is ObservedState.STARTED and item.role == ServiceRole.PRIMARY:
+            return f"service {item.name} is not the primary"
+    for check in agent.checks:
+        if check.group == group and check.state in (CheckState.FAILING, CheckState.RECOVERING):
+            return f"check {check.name} of service {check.service} has failed"
+    return ""
 
 
 def is_usable_replica(role: Role, lag_max: int | None) -> bool:

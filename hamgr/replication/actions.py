@@ -5,7 +5,7 @@ from typing import NamedTuple
 from hamgr.model.effects import RunService
 from hamgr.model.types import Instant, ObservedState, ServiceAction
 from hamgr.replication.member import Member
-from hamgr.replication.model import Data
+from hamgr.replication.model import Data, State
 from hamgr.replication.stages import Goal
 
 
@@ -57,6 +57,29 @@ def abort(member: Member, run: RunService) -> None:
     """Handle the timeout or cancellation of an action. A promotion must not continue."""
     if run.action is ServiceAction.PROMOTE and member.goal is Goal.PRIMARY:
         member.abort_promotion()
+
+
+def observed_state(member: Member) -> ObservedState:
+    """Return the role in which the server answers. Unlike a probe, this presumes no primary."""
+    seen = member.local.seen
+    if not member.local.examined:
+        return ObservedState.UNKNOWN
+    if not seen.ready:
+        return ObservedState.FAILED if seen.running else ObservedState.STOPPED
+    return ObservedState.STARTED if seen.in_recovery else ObservedState.PROMOTED
+
+
+def serves_reads(member: Member, now: Instant) -> bool:
+    """Return whether a waiting replica is as current as the primary, or its absence, allows.
+
+    A worker that has started in maintenance waits although its server streams.
+    """
+    local = member.local
+    return (
+        member.state() is State.WAITING
+        and observed_state(member) is ObservedState.STARTED
+        and (local.primary(now) is None or (member.paused and bool(local.seen.streaming)))
+    )
 
 
 def _after_refusal(member: Member) -> ObservedState:

@@ -157,6 +157,8 @@ class Observation(Struct, frozen=True, kw_only=True):
     """The end of the last complete log record, if the replica can no longer receive (rule R2)."""
     activity: int = 0
     """A value that changes while a recovery does work that `offset` does not show."""
+    in_recovery: bool = False
+    """The server answers as a replica. So does a `primary` that was restarted by hand."""
     settled: bool = False
     """The replica has no source, cannot reconnect to one, and has replayed all of its log.
 

@@ -390,6 +390,7 @@ class PostgresServer:
             offset=offset,
             backlog=end - offset if end else backlog,
             end=end,
+            in_recovery=True,
             settled=settled,
             streaming=streaming or 0,
             unused=await self._is_unused(self._control[1]),

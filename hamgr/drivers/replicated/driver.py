@@ -228,6 +228,11 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
         is_working = effect.action is ServiceAction.PROMOTE and status and status.is_settled
         return ObservedState.STARTED if is_working else ObservedState.UNKNOWN
 
+    def observed_state(self, service: ServiceKey) -> ObservedState:
+        """Return what the worker has last observed."""
+        status = self._statuses.get(service)
+        return status.observed if status is not None else ObservedState.UNKNOWN
+
     def summary(self, key: ServiceKey) -> Summary | None:
         """Return the state of all members of a service, or None if this node does not know it."""
         status = self._statuses.get(key)
@@ -340,6 +345,7 @@ def member_details(member: MemberSummary, status: Status) -> ServiceDetails:
     """Return what `hamgr status` shows about the local member."""
     details = dict(member.details)
     problem = "; ".join(filter(None, (member.problem, details.pop(ERROR, ""))))
+    serves_reads = status.serves_reads and not problem
     is_replicating = member.state in (State.PRIMARY, State.STREAMING)
     if not is_replicating:
         problem = ": ".join(filter(None, (f"not replicating ({member.state})", problem)))
@@ -357,4 +363,5 @@ def member_details(member: MemberSummary, status: Status) -> ServiceDetails:
         warning=warning,
         problem=problem,
         not_replicating=not is_replicating,
+        serves_reads=serves_reads,
     )

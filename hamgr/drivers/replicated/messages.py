@@ -6,7 +6,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 
 from hamgr.model.effects import RunService
-from hamgr.model.types import Instant, NodeName
+from hamgr.model.types import Instant, NodeName, ObservedState
 from hamgr.replication.backups import Task
 from hamgr.replication.model import Policy
 from hamgr.replication.summary import Summary
@@ -122,6 +122,10 @@ class Status(Struct, frozen=True, kw_only=True, tag=True):
     last_flush: int = 0
     """The Unix time, in seconds, of the last proven flush (rule R12), or 0. It does not advance
     while commits wait for a missing replica."""
+    observed: ObservedState = ObservedState.UNKNOWN
+    """The role in which the server answers, whichever role it should have."""
+    serves_reads: bool = False
+    """See `ServiceDetails.serves_reads`."""
     crash_times: tuple[Instant, ...] = ()
     """This and the next field are those of `ServiceDetails`."""
     certificates: dict[str, str] = {}

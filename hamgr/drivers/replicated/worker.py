@@ -341,6 +341,8 @@ class Runtime(BaseRuntime[Report, Server]):
             replica_connections=member.local.seen.replica_connections,
             progress=member.progress,
             is_settled=member.local.final,
+            observed=actions.observed_state(member),
+            serves_reads=actions.serves_reads(member, now),
             last_flush=self._last_flush,
             certificates=self._server.certificates() if self._server is not None else {},
             summary=self._status.summary

@@ -409,9 +409,19 @@ class Runtime(BaseRuntime[Report, Server]):
             failure="",
             summary=summarize(member, details, now).with_traffic(self._transport.traffic()),
             primary_term=member.report.server.term if score > 0 else 0,
+            observed=self._observed_state(),
             last_flush=self._evidence.last_flush,
             crash_times=self._evidence.crash_times(),
         )
+
+    def _observed_state(self) -> ObservedState:
+        if not self._is_observed:
+            return ObservedState.UNKNOWN
+        return {
+            Phase.STOPPED: ObservedState.STOPPED,
+            Phase.REPLICA: ObservedState.STARTED,
+            Phase.PRIMARY: ObservedState.PROMOTED,
+        }.get(self._member.report.server.phase, ObservedState.FAILED)
 
     def _details(self) -> dict[str, str]:
         details = dict(self._measured)

@@ -317,6 +317,11 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
 
     # ---- Unit state
 
+    def observed_state(self, service: ServiceKey) -> ObservedState:
+        """Return the state that systemd has last signalled."""
+        unit = self._units[self.services[service].settings.unit]
+        return unit.state if unit.known else ObservedState.UNKNOWN
+
     def installation_errors(self) -> Mapping[ServiceKey, str]:
         """Return the services that have been removed from this node."""
         return self._installation.removed

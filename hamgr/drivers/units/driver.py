@@ -8,12 +8,12 @@ from pathlib import Path
 from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.client import cgroup_name
 from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
-from hamgr.drivers.settings import ServiceConfig, SettingsT
+from hamgr.drivers.settings import ServiceConfig, ServiceKey, SettingsT
 from hamgr.drivers.systemd.diagnostics import BOOTED
 from hamgr.drivers.units import processes
 from hamgr.drivers.units.definition import SLICE, Profile, Unit, unit_name
 from hamgr.model.effects import RunService
-from hamgr.model.types import SECOND, GroupName
+from hamgr.model.types import SECOND, GroupName, ObservedState
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +43,8 @@ class UnitDriver(AsyncDriver[SettingsT]):
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
         self._mount, self._own_cgroup = cgroup.mount_point(), cgroup.current()
+        self._seen_in_unit: set[ServiceKey] = set()
+        """The servers that cannot be among the hooks' processes, where version 0.2 ran them."""
 
     def unit(self, service: ServiceConfig[SettingsT]) -> Unit | None:
         """Return the unit of a service, or None if it has no `profile`."""
@@ -56,6 +58,17 @@ class UnitDriver(AsyncDriver[SettingsT]):
             former_cgroup=f"{mount}/{self._former_cgroup(service)}" if mount else "",
             run_dir=str(self.context.run_dir),
         )
+
+    def observed_state(self, service: ServiceKey) -> ObservedState:
+        """Return whether the unit has a process."""
+        unit = self.unit(self.services[service])
+        if unit is None or not unit.cgroup:
+            return ObservedState.UNKNOWN
+        if processes.members(unit.cgroup):
+            self._seen_in_unit.add(service)
+            return ObservedState.STARTED
+        may_be_outside = service not in self._seen_in_unit and processes.members(unit.former_cgroup)
+        return ObservedState.UNKNOWN if may_be_outside else ObservedState.STOPPED
 
     def control_groups(self, group: GroupName) -> list[str]:
         """Return the units' control groups, and the one in which version 0.2 ran the servers."""

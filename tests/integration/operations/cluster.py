@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from tests.integration.install import guide
-from tests.integration.install.nodes import wait_for
+from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql.writer import Writer, by_former_primaries
 from tests.soak.postgresql import Postgresql
 
@@ -26,6 +26,11 @@ class OperatedCluster(Postgresql):
         """Wait until a commit that the client sends from now on is acknowledged."""
         now = time.monotonic_ns()
         wait_for(lambda: writer.has_written_since(now), "a commit of the client")
+
+    def wait_role(self, node: Node, role: str, code: int = 200, group: str = "crm") -> None:
+        """Wait until a role endpoint answers with an HTTP status. The node needs curl."""
+        command = f"curl -s -w ' %{{http_code}}' http://127.0.0.1:7411/groups/{group}/{role}"
+        wait_for(lambda: node.attempt(command).stdout.endswith(f" {code}"), f"{code} for {role}")
 
     def assert_nothing_lost(self, writer: Writer) -> None:
         """Check that the client can write, and that the primary has every acknowledged commit."""

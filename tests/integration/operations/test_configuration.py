@@ -40,6 +40,11 @@ start = "/bin/true"
 stop = "/bin/true"
 monitor = {{ {MONITOR} }}
 
+[[group.web.service]]
+name = "unit"
+driver = "systemd"
+unit = "idle.service"
+
 [check.login]
 command = "/usr/local/bin/login-check"
 timeout = "3s"
@@ -58,6 +63,7 @@ class WithProxy(OperatedCluster):
     def prepare(self, node: Node) -> None:
         super().prepare(node)
         node.write("/usr/local/bin/login-check", LOGIN, 0o755)
+        node.write("/etc/systemd/system/idle.service", "[Service]\nExecStart=sleep infinity\n")
 
     def configuration(self) -> str:
         return super().configuration() + WEB
@@ -234,3 +240,34 @@ def test_changes_are_reported_until_they_have_been_tried(cluster: OperatedCluste
     for _, remedy in sorted(untried().items(), reverse=True):
         node.run(f"{remedy.split('`')[1]} --yes")
     wait_for(lambda: not untried(), "the end of the reports")
+
+
+def test_role_endpoints_follow_manual_changes_in_maintenance(cluster: OperatedCluster) -> None:
+    primary = cluster.holder()
+    [proxy] = (node for node in cluster.nodes if node.has_address("10.0.0.101"))
+    [data] = cluster.sql(primary, "SHOW data_directory")
+    primary.run("hamgr maintenance on --yes")
+    try:
+        for command, code in (
+            ("stop idle", 503),
+            ("start idle", 200),
+            ("stop hamgr-server-web:proxy", 503),
+        ):
+            proxy.run(f"systemctl {command}")
+            cluster.wait_role(proxy, "primary", code, "web")
+        cluster.wait_role(primary, "primary")
+        primary.run(
+            "systemd-run --wait --uid=postgres -p KillMode=process "
+            f"/usr/lib/postgresql/*/bin/pg_ctl -D {data} -l /dev/null restart"
+        )
+        assert cluster.sql(primary, "SELECT pg_is_in_recovery()") == ["t"]
+        wait_for(lambda: observed(cluster, primary) == "started", "the new role")
+        cluster.wait_role(primary, "primary", 503)
+    finally:
+        primary.run("hamgr maintenance off")
+    cluster.wait_healthy("service_problem", "node_ineligible")
+    primary.run("hamgr clear crm; hamgr clear web")
+
+
+def observed(cluster: OperatedCluster, node: Node) -> Any:
+    return (cluster.agent_status(node) or {})["service_details"]["crm"]["db"]["observed"]

@@ -3,7 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from hamgr.monitoring.roles import local_role
+from hamgr.model.types import CheckState, Maintenance, ObservedState, Phase
+from hamgr.monitoring.roles import is_usable_replica, local_role
+from hamgr.ports import CheckStatus, ServiceDetails
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ServiceRow
@@ -31,3 +33,49 @@ def test_active_group_has_no_role_while_a_required_local_service_is_down(
     services = (ServiceRow(name="db", node=node, role="active", state=state),)
     status = replace(status, groups=(replace(status.groups[0], services=services, clone=clone),))
     assert (local_role(agent, status, "crm", agent.timeline.now).role != "none") == serves
+
+
+def role_with(role, state, details, checks=(), delay=0):
+    agent = on_holder()
+    view = agent.snapshot.groups[0]
+    view = replace(view, up=False, phase=Phase.INACTIVE) if role == "replica" else view
+    status = build_status(StatusInputs.from_agent(agent))
+    snapshot = replace(agent.snapshot, groups=(view,))
+    agent = replace(
+        agent, snapshot=snapshot, service_details={"crm": {"db": details}}, checks=checks
+    )
+    services = (ServiceRow(name="db", node="n2", role=role, state=state),)
+    row = replace(status.groups[0], services=services, maintenance=Maintenance.ON)
+    return local_role(agent, replace(status, groups=(row,)), "crm", agent.timeline.now + delay)
+
+
+@pytest.mark.parametrize(
+    ("role", "state", "observed", "result"),
+    [
+        ("primary", "promoted", "promoted", "primary"),
+        ("primary", "promoted", "unknown", "primary"),
+        ("primary", "promoted", "started", "none"),
+        ("active", "started", "started", "primary"),
+        ("active", "started", "stopped", "none"),
+        ("replica", "started", "unknown", "replica"),
+        ("replica", "started", "promoted", "none"),
+        ("replica", "started", "failed", "none"),
+        pytest.param("replica", "unknown", "started", "replica", id="restarted agent"),
+    ],
+)
+def test_role_in_maintenance_follows_the_observed_state(role, state, observed, result):
+    assert role_with(role, state, ServiceDetails(observed=ObservedState(observed))).role == result
+
+
+@pytest.mark.parametrize(("group", "result"), [("crm", "none"), ("other", "primary")])
+def test_role_in_maintenance_follows_the_checks(group, result):
+    check = CheckStatus(name="up", kind="tcp", group=group, service="db", state=CheckState.FAILING)
+    assert role_with("active", "started", ServiceDetails(), (check,)).role == result
+
+
+@pytest.mark.parametrize("serves_reads", [False, True])
+@pytest.mark.parametrize("has_lease", [False, True])
+def test_replica_without_a_primary_is_usable_while_it_has_a_lease(serves_reads, has_lease):
+    details = ServiceDetails(problem="waiting", serves_reads=serves_reads)
+    role = role_with("replica", "started", details, delay=0 if has_lease else 10**12)
+    assert is_usable_replica(role, None) == (serves_reads and has_lease)
