@@ -184,6 +184,8 @@ class Driver(ABC, Generic[SettingsT]):
     """Whether services may set `monitor.command`."""
     accepts_secrets: ClassVar[bool] = True
     """Whether services may set `secrets`."""
+    defers_secrets: ClassVar[bool] = True
+    """Whether changed `secrets` are first used together with the `deferred_settings`."""
     has_status: ClassVar[bool] = True
     """Whether `probe` reliably distinguishes a stopped service from a running one. If it does not,
     hamgr stops the service as a precaution whenever its state is unknown."""

@@ -25,6 +25,7 @@ log = logging.getLogger(__name__)
 
 _PREFIX = "hamgr-tried-"
 _READY_CHECKS = "ready_checks"
+_STOPPING_ACTIONS = ("demote", "stop")
 _DEFAULTS = [(field.name, field.default) for field in msgspec.structs.fields(Check)]
 _Use = tuple[ServiceKey, str]
 """A service, and an action, SERVER_START or _READY_CHECKS."""
@@ -37,11 +38,13 @@ class UntriedChanges:
         self._node, self._attributes = node, attributes
         self._services: dict[ServiceKey, ServiceConfig[Any]] = {}
         self._settings: dict[_Use, object] = {}
+        self._known: set[ServiceKey] | None = None
+        """The services of all nodes, or None before the first configuration."""
         self._running: dict[int, dict[_Use, object]] = {}
         """The settings with which each action in progress has begun."""
 
     def configure(self, config: DriversConfig) -> None:
-        """Note what a configuration changes. The first settings of a service count as tried."""
+        """Note what a configuration changes. The trial starts an added service, but stops none."""
         services = {each.key: each for each in config.services if self._node in each.nodes}
         new = {
             (key, name): value
@@ -50,9 +53,16 @@ class UntriedChanges:
         }
         changed = {use: old for use, old in self._settings.items() if new.get(use, old) != old}
         untried = self._untried(changed)
+        changed |= {
+            (key, name): None
+            for (key, name), value in new.items()
+            if name in _STOPPING_ACTIONS and value is not None
+            if self._known is not None and key not in self._known
+        }
         removed = dict.fromkeys(self._settings.keys() - new.keys(), "")
         self._record(removed | {use: _hash(changed[use]) for use in changed.keys() - untried})
         self._services, self._settings = services, new
+        self._known = {each.key for each in config.services}
 
     def begin(self, effect: RunService) -> None:
         """Note the settings of an action, because they can change before it ends."""
@@ -122,11 +132,10 @@ class UntriedChanges:
 
 def _deferred(service: ServiceConfig[Any], config: DriversConfig) -> Iterator[tuple[str, object]]:
     try:
-        deferred = registry.resolve(service.driver).deferred_settings(service.settings)
-        for name, value in deferred.items():
-            # Actions read their secrets when they run. A database's worker uses its own at once.
-            has_secrets = service.secrets and value is not None and name != SERVER_START
-            yield name, (value, service.secrets) if has_secrets else value
+        driver = registry.resolve(service.driver)
+        has_secrets = service.secrets and driver.defers_secrets
+        for name, value in driver.deferred_settings(service.settings).items():
+            yield name, (value, service.secrets) if has_secrets and value is not None else value
     except Exception:  # third-party code can raise anything
         log.exception("the driver %s cannot list its deferred settings", service.driver)
     names = sorted({*service.ready_checks} - {*service.monitor_checks})

@@ -172,7 +172,8 @@ def _untried_changes(
         yield degraded(
             ProblemCode.CHANGE_UNTRIED,
             subject,
-            f"{subject} has not run its changed {' and '.join(names)}, so a failover could fail",
+            f"{subject} has not run {' and '.join(names)} with its new settings, so a failover "
+            "could fail",
             f"run `hamgr {'switchover' if can_move else 'group restart'} {group.name}`",
         )
 

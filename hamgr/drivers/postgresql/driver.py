@@ -114,8 +114,9 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
     @classmethod
     def deferred_settings(cls, settings: PostgresqlSettings) -> dict[str, object]:
         """Return the settings that can fail a start, and that the temporary server does not use."""
-        names = ("listen_addresses", "logging_collector")
-        return {SERVER_START: [settings.limits, *map(settings.parameters.get, names)]}
+        names = ("listen_addresses", "max_worker_processes", "unix_socket_directories")
+        logs = ("logging_collector", "log_destination", "log_directory", "log_filename")
+        return {SERVER_START: [settings.limits, *map(settings.parameters.get, names + logs)]}
 
     @classmethod
     def describe_change(cls, old: PostgresqlSettings, new: PostgresqlSettings) -> Iterable[str]:

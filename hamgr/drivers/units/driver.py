@@ -24,10 +24,18 @@ FORCED_STOP_S = 4.0
 class UnitDriver(AsyncDriver[SettingsT]):
     """Locates the units of its services, and stops a server whose worker does not."""
 
+    defers_secrets = False
+
     @classmethod
     def profile(cls, settings: SettingsT) -> Profile | None:
         """Return how the server runs, or None if hamgr runs no server for these settings."""
         return None
+
+    @classmethod
+    def deferred_settings(cls, settings: SettingsT) -> dict[str, object]:
+        """Return the limits of the unit, which a reload does not apply."""
+        profile = cls.profile(settings)
+        return {"start": profile.limits} if profile is not None else {}
 
     @classmethod
     def test_user(cls, settings: SettingsT) -> str:

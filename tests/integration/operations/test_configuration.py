@@ -235,9 +235,12 @@ def test_changes_are_reported_until_they_have_been_tried(cluster: OperatedCluste
     node = cluster.nodes[0]
     text = edited(node, 'start = "/bin/true"', 'start = "/bin/true again"')
     text = text.replace(BUFFERS, f'{BUFFERS}\nparameters.listen_addresses = "0.0.0.0"')
-    assert apply(node, text).returncode == 0
-    wait_for(lambda: untried().keys() == {"web/app", "crm/db"}, "the reports")
-    for _, remedy in sorted(untried().items(), reverse=True):
+    text = text.replace(LISTEN, f"{LISTEN}\nlimits.open_files = 16000")
+    added = SERVICE.replace('"new"', '"added"').format('start = "/bin/echo"\nstop = "/bin/echo"')
+    assert apply(node, text.replace("[check.login]", added)).returncode == 0
+    subjects = {"web/app", "web/proxy", "web/added", "crm/db"}
+    wait_for(lambda: untried().keys() == subjects, "the reports")
+    for remedy in sorted({*untried().values()}, reverse=True):
         node.run(f"{remedy.split('`')[1]} --yes")
     wait_for(lambda: not untried(), "the end of the reports")
 

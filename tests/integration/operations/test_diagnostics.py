@@ -42,7 +42,7 @@ def test_the_archive_has_all_nodes_and_no_secrets(cluster, writer):
         # logger must outlive its message, or the journal cannot tell its unit.
         node.write("/usr/local/bin/careless", HOOK, 0o755)
     first.write("/etc/hamgr/hamgr.toml", first.read("/etc/hamgr/hamgr.toml") + GROUP)
-    first.run("hamgr config apply --yes")
+    first.run("hamgr config apply --yes; hamgr group restart careless --yes")
     wait_for(
         lambda: all("canary" in node.journal("-u", "hamgr") for node in cluster.nodes), "the leak"
     )

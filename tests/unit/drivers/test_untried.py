@@ -1,6 +1,7 @@
 """Changed settings that no action has used yet."""
 
 import pytest
+from msgspec.structs import replace
 
 from hamgr.config.load import parse
 from hamgr.config.specs import drivers_config
@@ -20,6 +21,14 @@ name = "app"
 """
 HOOK = BASE + 'start = "/bin/old"\nstop = "/bin/halt"\nready_checks = ["up"]'
 OCF = BASE + 'driver = "ocf"\nagent = "ocf:heartbeat:Dummy"\nparameters.state = "/old"'
+PROXY = f"""{BASE}driver = "haproxy"
+listen = "0.0.0.0:80"
+backends = {{ group = "app", port = 8000 }}
+limits.open_files = 2000
+[group.app]
+nodes = ["n1"]
+vips = ["10.0.0.9/24"]
+"""
 KEY = "crm", "app"
 START = RunService(run=1, group="crm", service="app", action="start", epoch=1, timeout=1)
 
@@ -82,13 +91,18 @@ def test_only_a_return_to_tried_settings_ends_the_report():
     for program in ("/a", "/b", "/a", "/old"):
         nodes.apply(HOOK.replace("/old", program))
         assert any(nodes.untried()) == (program != "/old")
-    nodes.apply(HOOK.replace('"app"', '"other"'))
+    nodes.apply(OCF.replace('"app"', '"other"'))
     assert not nodes.of("n1")
 
 
 @pytest.mark.parametrize("driver", ["mariadb", "mysql", "mongodb", "postgresql"])
 @pytest.mark.parametrize(
-    "key", ['parameters.listen_addresses = "10.0.0.1"', "limits.open_files = 2000"]
+    "key",
+    [
+        'parameters.listen_addresses = "10.0.0.1"',
+        "limits.open_files = 2000",
+        'parameters.log_directory = "/logs"',
+    ],
 )
 def test_server_options_must_be_tried_on_each_node(driver, key):
     text = f'{BASE}driver = "{driver}"\npromotable = true\n'
@@ -99,3 +113,26 @@ def test_server_options_must_be_tried_on_each_node(driver, key):
     nodes.second.begin(START)  # The action may find a running server.
     nodes.second.end(1, ok=True)
     assert nodes.untried() == [None, ("server",)]
+
+
+def test_changed_limits_of_a_proxy_need_a_start():
+    nodes = Nodes(PROXY)
+    nodes.apply(PROXY.replace("2000", "3000"))
+    assert nodes.untried() == [("start",)] * 2
+
+
+def test_added_service_is_untried_until_it_has_stopped():
+    nodes = Nodes(OCF.replace('"app"', '"other"'))
+    nodes.apply(HOOK)
+    nodes.restart(HOOK)
+    for action in ("start", "stop"):
+        assert nodes.untried() == [("stop",)] * 2
+        nodes.first.begin(replace(START, action=action))
+        nodes.first.end(1, ok=True)
+    assert not any(nodes.untried())
+
+
+def test_added_node_has_nothing_to_try():
+    nodes = Nodes(HOOK.replace('["n1", "n2"]', '["n1"]'))
+    nodes.apply(HOOK)
+    assert not any(nodes.untried())
