@@ -24,6 +24,7 @@ from hamgr.config.load import cluster_spec, digest
 from hamgr.config.web import parse_listener
 from hamgr.daemon.reload import loaded_config
 from hamgr.daemon.startup import StartupConfig
+from hamgr.daemon.upgrade import check_upgrade
 from hamgr.daemon.wiring import (
     Adapters,
     create_addresses,
@@ -47,8 +48,8 @@ def run(startup: StartupConfig) -> int:
 
     Raises AgentRunsError if another agent is running, SecretFileError if the cluster key is
     unusable, and ConfigError if the configuration lacks a group or VIP that is in maintenance on
-    this node. Raises OSError if a directory or socket is unusable, or if the previous agent's
-    deadman (the process that removes VIPs on lease expiry) does not exit.
+    this node. Raises OSError if a directory or socket is unusable, if an upgrade must wait, or if
+    the previous agent's deadman (the process that removes VIPs on lease expiry) does not exit.
     """
     configure_logging()
     if address := startup.config.log.ecs_address:
@@ -56,7 +57,9 @@ def run(startup: StartupConfig) -> int:
         add_ecs_handler(parse_listener(address), cluster, startup.node, "hamgr.agent")
     lock = RunLock(startup.run_dir)
     lock.take()
-    _check_maintenance(startup, create_store(startup))
+    store = create_store(startup)
+    _check_maintenance(startup, store)
+    check_upgrade(startup, store)
     lock.stop_previous_deadman()
     registry.preload()
     realtime = become_realtime()

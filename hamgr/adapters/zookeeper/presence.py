@@ -21,6 +21,7 @@ from hamgr.adapters.zookeeper.records import (
 )
 from hamgr.adapters.zookeeper.session import NotAnswered, Session
 from hamgr.adapters.zookeeper.tree import Tree
+from hamgr.model.codec import WORKER_MESSAGES
 from hamgr.model.types import NodeName
 
 log = logging.getLogger(__name__)
@@ -56,7 +57,12 @@ class SessionRecord:
         """Write this session's record, replacing one that an earlier session left."""
         tree, path = self._tree, self._path
         body = msgspec.json.encode(
-            AgentSession(node=self._node, version=hamgr.__version__, macs=tuple(self._macs()))
+            AgentSession(
+                node=self._node,
+                version=hamgr.__version__,
+                macs=tuple(self._macs()),
+                worker_format=WORKER_MESSAGES.version,
+            )
         )
         try:
             while await _other_owner(session, tree.at(path)):

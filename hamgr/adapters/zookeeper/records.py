@@ -58,6 +58,8 @@ class AgentSession(Struct, frozen=True, kw_only=True):
     version: str
     macs: tuple[str, ...] = ()
     """The MAC addresses with which the node answers for VIPs."""
+    worker_format: int = 0
+    """The wire format of the database workers' reports. Version 0.2 publishes none."""
 
 
 class Znode(NamedTuple):

@@ -10,7 +10,7 @@ import pytest
 from tests.integration.install import guide
 from tests.integration.install.cluster import VIP, status
 from tests.integration.install.images import ROOT
-from tests.integration.install.nodes import REPOSITORY, fresh_nodes, wait_for
+from tests.integration.install.nodes import REPOSITORY, Node, Site, fresh_nodes, wait_for
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -29,7 +29,7 @@ stop = "/bin/true"
 """
 
 
-def provide_sources(site, node):
+def provide_sources(site: Site, node: Node, extras: str = "") -> None:
     """Give the node a clone, an interpreter, and wheels in place of the package index."""
     clone, python = node.root / "usr/src/hamgr", sys.executable
     for name in ("hamgr", "systemd"):
@@ -42,10 +42,13 @@ def provide_sources(site, node):
         node.write(
             "/usr/local/bin/python3", '#!/bin/sh\nexec /opt/python/bin/python3 "$@"\n', 0o755
         )
-    options = ["--wheel-dir", site.repository / "wheels", "-c", ROOT / "constraints.txt"]
+    options = ["--wheel-dir", f"{site.repository}/wheels", "-c", f"{ROOT}/constraints.txt"]
     # Debian's pip otherwise needs the package `wheel`, which a virtual environment lacks.
     options.append("--use-pep517")
-    subprocess.run([python, "-m", "pip", "wheel", "-qq", *options, clone, "setuptools"], check=True)
+    subprocess.run(
+        [python, "-m", "pip", "wheel", "-qq", *options, f"{clone}{extras}", "setuptools"],
+        check=True,
+    )
     node.write("/etc/pip.conf", f"[global]\nno-index = yes\nfind-links = {REPOSITORY}/wheels\n")
 
 

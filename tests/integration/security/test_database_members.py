@@ -117,29 +117,36 @@ def test_new_cluster_refuses_an_impostor_after_a_key_rotation(kind: type[Databas
                 database.holder(other_than=node)
 
 
-@KINDS
-def test_upgrade_from_0_2(kind: type[Database], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Follow docs/how-to/upgrade.md."""
+def use_version_0_2(monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Make fresh nodes install version 0.2. Return the package of this checkout."""
     old, new = images.build_release(VERSION_0_2), images.build_package()
     monkeypatch.setattr(images, "build_package", lambda: old)
     # The nodes reach no mirror from which apt could install a new dependency.
     dependencies = images.dependencies(new)
     monkeypatch.setattr(images, "dependencies", lambda package: dependencies)
+    return new
+
+
+def install(node: Node, package: Path, environment: str = "") -> None:
+    node.file("/opt/hamgr.deb").write_bytes(package.read_bytes())
+    node.run(f"{environment} apt-get install -y /opt/hamgr.deb")
+
+
+@pytest.mark.parametrize("kind", [Mysql, Mongodb], ids=lambda kind: kind.driver)
+def test_upgrade_from_0_2(kind: type[Database], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Follow docs/how-to/upgrade.md. The suite `operations` does so for PostgreSQL."""
+    new = use_version_0_2(monkeypatch)
     with running(kind) as database, client(database):
         primary = database.holder()
 
         def servers() -> list[object]:
             return [node.processes(database.server_pattern) for node in database.nodes]
 
-        def install(node: Node) -> None:
-            node.file("/opt/hamgr.deb").write_bytes(new.read_bytes())
-            node.run("apt-get install -y /opt/hamgr.deb")
-
         before = servers()
         with pytest.raises(LabError, match="maintenance"):
-            install(primary)
+            install(primary, new)
         primary.run("hamgr maintenance on --yes")
-        database.site.each(install)
+        database.site.each(lambda node: install(node, new))
         first, second = database.others(primary)
         for node in (first, second, primary):
             if node is second:
@@ -150,11 +157,7 @@ def test_upgrade_from_0_2(kind: type[Database], monkeypatch: pytest.MonkeyPatch)
         database.wait_online()
         wait_for(lambda: not database.summary(primary)["traffic"].get("incompatible"), "reports")
         primary.run("hamgr maintenance off")
-        if isinstance(database, Postgresql):
-            query = "SELECT ssl FROM pg_stat_replication JOIN pg_stat_ssl USING (pid)"
-            wait_for(lambda: database.sql(primary, query) == ["t", "t"], "replication with TLS")
-        else:
-            wait_for(lambda: "not verify" in str(status(primary)["problems"]), "the warning")
+        wait_for(lambda: "not verify" in str(status(primary)["problems"]), "the warning")
         assert (servers(), database.holder()) == (before, primary)
         if isinstance(database, Mysql):
             # A member that restarts before the planned outage must still be able to join.
@@ -169,7 +172,7 @@ def test_upgrade_from_0_2(kind: type[Database], monkeypatch: pytest.MonkeyPatch)
             )
             database.site.each(lambda node: node.run("systemctl stop hamgr"))
             database.site.each(lambda node: node.run("systemctl start hamgr"))
-        elif isinstance(database, Mongodb):
+        else:
             primary.run(f"hamgr database restart {GROUP} --yes")
         wait_replicating(database)
         assert_impostor_is_refused(database)
