@@ -78,7 +78,7 @@ def serves_reads(member: Member, now: Instant) -> bool:
     return (
         member.state() is State.WAITING
         and observed_state(member) is ObservedState.STARTED
-        and (local.primary(now) is None or (member.paused and bool(local.seen.streaming)))
+        and (bool(local.seen.streaming) if member.paused else local.primary(now) is None)
     )
 
 

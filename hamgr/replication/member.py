@@ -670,7 +670,7 @@ class Member:
             self._fail(seen.problem or "the server has exited")
         elif not seen.system:
             self._fail("the data directory has disappeared")
-        elif seen.ready and not (seen.primary and local.position):
+        elif seen.ready and (seen.in_recovery or not (seen.primary and local.position)):
             self._fail(_NOT_PROMOTED)
         return None if self._manager is None else self._maintain_sync_set(manager, now)
 

@@ -259,6 +259,9 @@ def test_role_endpoints_follow_manual_changes_in_maintenance(cluster: OperatedCl
             proxy.run(f"systemctl {command}")
             cluster.wait_role(proxy, "primary", code, "web")
         cluster.wait_role(primary, "primary")
+        replica = next(node for node in cluster.others(primary) if node != proxy)
+        replica.run("systemctl restart hamgr")
+        cluster.wait_role(replica, "replica")
         primary.run(
             "systemd-run --wait --uid=postgres -p KillMode=process "
             f"/usr/lib/postgresql/*/bin/pg_ctl -D {data} -l /dev/null restart"
