@@ -21,7 +21,6 @@ from tests.integration.security.test_database_members import (
     VERSION_0_2,
     assert_impostor_is_refused,
     install,
-    rotate_key,
     use_version_0_2,
     wait_replicating,
 )
@@ -119,7 +118,7 @@ def finish_upgrade(cluster: OperatedCluster) -> None:
     for node in cluster.nodes:
         node.run("systemctl restart hamgr-zookeeper")
         wait_for(lambda: all(map(cluster.is_zookeeper_serving, cluster.nodes)), "the ensemble")
-    rotate_key(cluster)
+    cluster.rotate_key()
     assert "anonymous" in str(findings(first, "warning"))
     first.run("EDITOR='sed -i /^listen/d' hamgr config edit --yes")
     cluster.wait_healthy()
