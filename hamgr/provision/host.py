@@ -122,6 +122,12 @@ def is_active(unit: str) -> bool:
     return _systemctl("show", "--value", "--property=ActiveState", unit) == "active"
 
 
+def is_in_use(unit: str) -> bool:
+    """Return whether a unit is enabled, running or about to start."""
+    values = _systemctl("show", "--value", "--property=UnitFileState,ActiveState,Job", unit).split()
+    return any(each in ("enabled", "active", "activating") or each.isdigit() for each in values)
+
+
 def unit_user_id(unit: str) -> int:
     """Return the ID of a unit's User=, or 0 if the user database does not have it."""
     user = _systemctl("show", "--value", "--property=User", unit)

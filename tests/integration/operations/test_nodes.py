@@ -12,11 +12,13 @@ from hamgr.lab import netns
 from hamgr.options.secrets import client_context
 from hamgr.options.values import Server
 from hamgr.provision import files, zookeeper
+from hamgr.provision.zookeeper import ELECTION_PORT
 from tests.integration.install import guide
 from tests.integration.install.cluster import problem_codes, status
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.operations.cluster import OperatedCluster
 from tests.integration.postgresql.writer import Writer
+from tests.integration.security.test_listeners import NOBODY, connects
 
 pytestmark = [pytest.mark.timeout(1200), pytest.mark.usefixtures("writer")]
 
@@ -184,3 +186,24 @@ def test_last_replica_and_last_copy_are_kept(cluster: OperatedCluster, writer: W
     finally:
         primary.run(f"hamgr resume {first}; hamgr resume {last}")
         primary.run(edit(primary, '"strict"', '"synchronous"'))
+
+
+def test_users_of_a_node_without_a_server_cannot_reach_the_quorum_ports(
+    cluster: OperatedCluster,
+) -> None:
+    first, stopped = cluster.nodes[:2]
+    added = cluster.add_machine(4)
+    add, join = task(ADD)
+    first.run(add.text.replace("node add", "node add --no-vote"))
+    cluster.follow([join])
+    try:
+        assert not added.processes("QuorumPeer")
+        wait_for(lambda: connects(added.command(), first, ELECTION_PORT), "the admission")
+        wait_for(lambda: not connects(added.command(*NOBODY), first, ELECTION_PORT), "the filter")
+        stopped.run("systemctl stop hamgr-zookeeper")
+        assert not connects(stopped.command(*NOBODY), first, ELECTION_PORT)
+    finally:
+        stopped.run("systemctl start hamgr-zookeeper")
+        cluster.wait_healthy()
+        cluster.follow(task(REMOVE))
+        cluster.site.discard(added)

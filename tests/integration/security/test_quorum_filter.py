@@ -1,5 +1,6 @@
 """The kernel accepts the filter for ZooKeeper's quorum ports in both address families."""
 
+import re
 import subprocess
 
 import pytest
@@ -7,6 +8,8 @@ import pytest
 from hamgr.options.values import Server
 from hamgr.provision import quorum_filter, zookeeper
 from tests.unit.config.files import GOOD
+
+LOAD = ("unshare", "--net", "sh", "-ec", "nft --file -; nft list ruleset")
 
 
 @pytest.mark.parametrize("prefix", ["192.0.2.", "2001:db8::"])
@@ -19,6 +22,19 @@ def test_filter_loads_despite_an_invalid_configuration_and_an_unknown_source(
     script = quorum_filter.script(
         "\n".join(zookeeper.address_settings(dict(enumerate(servers, 1)), 1)), [GOOD, "["], 0
     )
-    load = ("unshare", "--net", "sh", "-ec", "nft --file -; nft list ruleset")
-    rules = subprocess.check_output(load, input=script, text=True)
+    rules = subprocess.check_output(LOAD, input=script, text=True)
     assert all(server.host in rules for server in servers)
+
+
+@pytest.mark.parametrize(
+    ("is_managed", "is_local", "is_filtered"),
+    [(True, False, True), (False, False, False), (True, True, False)],
+)
+def test_node_without_a_server_never_blocks_a_server_of_another_unit(
+    is_managed: bool, is_local: bool, is_filtered: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(zookeeper, "is_managed", lambda config: is_managed)
+    monkeypatch.setattr(quorum_filter, "_source_addresses", lambda peers: peers if is_local else ())
+    text = re.sub(r"zookeeper = \[.*?\]", 'zookeeper = ["192.0.2.1"]', GOOD)
+    script = quorum_filter.script_without_server([text], 0)
+    assert ("192.0.2.1" in subprocess.check_output(LOAD, input=script, text=True)) == is_filtered
