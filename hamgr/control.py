@@ -42,8 +42,10 @@ STATUS_GROUP = "hamgr"
 """The system group whose members may connect to the status socket."""
 MONITOR_SOCKET = "monitor.sock"
 """File name of a second status socket, for `hamgr web` alone. It also accepts `web_state`."""
+API_SOCKET = "api.sock"
+"""File name of the status socket on which `hamgr web` forwards the requests of its clients."""
 MONITOR_GROUP = "hamgr-monitor"
-"""The system group that may connect to the monitor socket. Only hamgr-web.service has it."""
+"""The system group that may connect to these two sockets. Only hamgr-web.service has it."""
 SCHEMA = 2
 """Version of the messages. Adding a field does not change it."""
 

@@ -23,6 +23,7 @@ from hamgr.agent.actions import ActionSubmitter
 from hamgr.agent.calls import PendingCalls
 from hamgr.agent.cleanup import Cleanup, feed_watchdog_during
 from hamgr.agent.control import (
+    ApiServer,
     AttributesHandler,
     ControlHandlers,
     ControlServer,
@@ -197,6 +198,7 @@ class Agent:
         self._control = ControlServer(info.run_dir, handlers)
         self._status_server = StatusServer(info.run_dir, handlers)
         self._monitor_server = MonitorServer(info.run_dir, handlers)
+        self._api_server = ApiServer(info.run_dir, handlers)
         ports.peer_status.serve(lambda: encode_for_peers(self._status()))
         self._ended: asyncio.Future[EndCause] = asyncio.get_running_loop().create_future()
         self._stopping = asyncio.Event()
@@ -255,6 +257,7 @@ class Agent:
             ("listen on the control socket", self._control.start),
             ("listen on the status socket", self._status_server.start),
             ("listen on the monitor socket", self._monitor_server.start),
+            ("listen on the API socket", self._api_server.start),
             ("open the flight recorder", self._open_recorder),
             ("prepare the VIPs", ports.addresses.start),
             ("start the deadman", ports.deadman.start),
@@ -462,6 +465,7 @@ class Agent:
         await self._control.close()
         await self._status_server.close()
         await self._monitor_server.close()
+        await self._api_server.close()
         self._config.close()
         await ports.probes.close()
         await ports.jobs.close()

@@ -1,8 +1,8 @@
 """The server for the control socket. `hamgr.control` defines the messages.
 
 The control socket is a Unix stream socket in the run directory that only root can use. A second
-socket lets the members of a system group read the status and request actions with a token, and a
-third serves `hamgr web`. Line length, number of clients and write time are limited, so that no
+socket lets the members of a system group read the status and request actions with a token, and two
+more serve `hamgr web`. Line length, number of clients and write time are limited, so that no
 client can block the agent or make it use unbounded memory.
 """
 
@@ -20,6 +20,7 @@ from typing import Any, assert_never
 import msgspec
 
 from hamgr.control import (
+    API_SOCKET,
     MONITOR_GROUP,
     MONITOR_SOCKET,
     SOCKET,
@@ -438,6 +439,13 @@ class MonitorServer(StatusServer):
     socket_name = MONITOR_SOCKET
     group = MONITOR_GROUP
     accepts_web_state = True
+
+
+class ApiServer(StatusServer):
+    """Serves the clients of `hamgr web`, so that no local user can keep them from the agent."""
+
+    socket_name = API_SOCKET
+    group = MONITOR_GROUP
 
 
 def _permit_group(path: Path, gid: int) -> None:

@@ -12,7 +12,7 @@ import msgspec
 
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.control import MONITOR_SOCKET, STATUS_SOCKET, AgentStatus
+from hamgr.control import API_SOCKET, MONITOR_SOCKET, STATUS_SOCKET, AgentStatus
 from hamgr.model.types import MILLISECOND, Duration, Instant
 
 TIMEOUT_S = 1.0
@@ -50,7 +50,7 @@ class AgentSource:
 
     async def forward(self, command: object, timeout_s: float = TIMEOUT_S) -> dict[str, Any]:
         """Like `call`, for a command that an HTTP client has caused. It cannot delay a `call`."""
-        return await self._exchange(command, timeout_s, STATUS_SOCKET)
+        return await self._exchange(command, timeout_s, API_SOCKET)
 
     async def _exchange(self, command: object, timeout_s: float, socket: str) -> dict[str, Any]:
         try:

@@ -14,7 +14,7 @@ from litestar.exceptions import NotFoundException
 from msgspec.structs import replace
 
 from hamgr.adapters import certificates
-from hamgr.agent.control import MonitorServer, StatusServer
+from hamgr.agent.control import CLIENTS_MAX, ApiServer, MonitorServer, StatusServer
 from hamgr.api import admission, connections
 from hamgr.api.server import WebServer
 from hamgr.client.agent import AgentRefused
@@ -23,6 +23,7 @@ from hamgr.config.schema import Config
 from hamgr.control import (
     ANOMALIES_MAX,
     FIRING_MAX,
+    STATUS_SOCKET,
     Anomaly,
     DeliveryRecord,
     WebState,
@@ -292,5 +293,21 @@ def test_password_protects_reading_but_not_the_probe_listener(
             assert await get(probe) == 200
             for _, writer in (main, probe):
                 writer.close()
+
+    asyncio.run(run())
+
+
+def test_users_of_the_status_socket_do_not_exclude_the_api(tmp_path: Path) -> None:
+    async def run() -> None:
+        servers = [kind(tmp_path, handlers()) for kind in (StatusServer, ApiServer)]
+        for server in servers:
+            await server.start()
+        path = tmp_path / STATUS_SOCKET
+        users = [await asyncio.open_unix_connection(path) for _ in range(CLIENTS_MAX)]
+        assert "status" in await AgentSource(tmp_path).forward({"do": "status"}, 60)
+        for _, writer in users:
+            writer.close()
+        for server in servers:
+            await server.close()
 
     asyncio.run(run())
