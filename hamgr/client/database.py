@@ -99,5 +99,7 @@ def describe(member: MemberSummary) -> str:
 
 def notes(member: MemberSummary) -> str:
     """Return a member's problem and details, as one line."""
-    details = (f"{name.replace('_', ' ')}: {value}" for name, value in member.details.items())
+    details = (
+        f"{name.replace('_', ' ')}: {value}" for name, value in member.shown_details().items()
+    )
     return "; ".join(filter(None, (member.problem, *details)))

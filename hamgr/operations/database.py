@@ -10,7 +10,7 @@ from hamgr.operations.execution import Execution, OperationError
 from hamgr.operations.procedure import Procedure, require_no_trial, started_group
 from hamgr.ports import SERVER_START
 from hamgr.replication.model import State
-from hamgr.replication.summary import OPERATION, MemberSummary
+from hamgr.replication.summary import OPERATION, RESTART_ORDERED, MemberSummary
 from hamgr.status.inputs import StatusInputs
 
 
@@ -77,12 +77,18 @@ class RestartDatabase(Procedure, frozen=True):
         return bool(member.parsed.pending_restart or (own and SERVER_START in own.untried))
 
     def _restart(self, run: Execution, node: NodeName, text: str) -> None:
+        def last_order() -> str:
+            member = self._members(run.inputs()).get(node)
+            return member.details.get(RESTART_ORDERED, "0") if member and member.state else ""
+
         def order() -> str:
             member = self._members(run.inputs()).get(node)
             if member is not None and member.details.get(OPERATION) == "restart":
                 return ""  # The previous leader has ordered it.
             if not self.node:
                 run.require(self._obstacle)
+            if earlier_order and int(last_order() or 0) > int(earlier_order):
+                return ""  # The restart has ended while the leader changed.
             try:
                 Database(run.run_dir, *self._find(run.inputs())).operate("restart", node)
             except (DatabaseError, AgentDown, AgentRefused) as error:
@@ -93,6 +99,7 @@ class RestartDatabase(Procedure, frozen=True):
             time.sleep(SETTLE_S)
             run.require(partial(self._obstacle, node=node, tolerated=before))
 
+        earlier_order = run.remember(f"{text}: last order", last_order)
         before = run.step(text, order)
         run.remember(f"{text}: wait", wait)
 

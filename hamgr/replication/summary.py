@@ -34,6 +34,8 @@ ARCHIVE_ERROR = "archive_error"
 """The detail that says why the log is not archived."""
 OPERATION = "operation"
 """The detail that names a restart or reinitialization that has been ordered and not finished."""
+RESTART_ORDERED = "restart_ordered"
+"""The detail with the Unix time, in nanoseconds, of the last order to restart. It is not shown."""
 _INCOMPATIBLE = "its worker runs an incompatible version of hamgr; upgrade all nodes"
 
 
@@ -60,6 +62,10 @@ class MemberSummary(Struct, frozen=True, kw_only=True, dict=True):
     def parsed(self) -> Details:
         """The typed form of `details`."""
         return Details.parse(self.details)
+
+    def shown_details(self) -> dict[str, str]:
+        """Return the details that concern an operator."""
+        return {name: value for name, value in self.details.items() if name != RESTART_ORDERED}
 
 
 class Traffic(Struct, frozen=True, kw_only=True):

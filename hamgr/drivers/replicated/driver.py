@@ -343,7 +343,7 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
 
 def member_details(member: MemberSummary, status: Status) -> ServiceDetails:
     """Return what `hamgr status` shows about the local member."""
-    details = dict(member.details)
+    details = member.shown_details()
     problem = "; ".join(filter(None, (member.problem, details.pop(ERROR, ""))))
     serves_reads = status.serves_reads and not problem
     is_replicating = member.state in (State.PRIMARY, State.STREAMING)

@@ -5,6 +5,7 @@ It serves the agent's requests, and exchanges reports and operators' requests wi
 
 import asyncio
 import os
+import time
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
@@ -30,6 +31,7 @@ from hamgr.model.effects import RunService
 from hamgr.model.types import NodeName
 from hamgr.replication.actions import Result
 from hamgr.replication.backups import Task, TaskState
+from hamgr.replication.summary import RESTART_ORDERED
 
 T = TypeVar("T")
 ServerT = TypeVar("ServerT")
@@ -45,6 +47,8 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
         self._server: ServerT | None = None
         self._unavailable = "this node is not in the group"
         """Why there is no `_server`."""
+        self._order_details: dict[str, str] = {}
+        """The details that tell a new leader which orders the member has accepted."""
         self._status: Status | None = None
         self._transport = Transport(configure, report_type, self._receive, self._send, self._serve)
         self._handle_task: Callable[[Task], TaskState] | None = None
@@ -71,7 +75,7 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
                     f"{node} cannot receive the other members' reports, so a primary may be "
                     "running; remove the cause that `hamgr status` names"
                 )
-            return await self._execute(operation)
+            return await self._order(operation)
         if not self._is_reachable(node):
             return f"{node} does not answer"
         return await self._transport.operations.call(node, operation)
@@ -124,8 +128,14 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
         self._envelopes[report.node] = envelope
         self._on_report(report, before.report if before is not None else None, key)
 
+    async def _order(self, operation: Operation) -> str:
+        refusal = await self._execute(operation)
+        if operation is Operation.RESTART and not refusal:
+            self._order_details[RESTART_ORDERED] = str(time.time_ns())
+        return refusal
+
     async def _serve(self, operation: Operation) -> str:
-        execution = asyncio.create_task(self._execute(operation))
+        execution = asyncio.create_task(self._order(operation))
         execution.add_done_callback(exit_if_failed)
         refusal = await execution
         self._send()  # The caller looks for the operation in the report as soon as it has a reply.

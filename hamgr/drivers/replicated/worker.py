@@ -362,7 +362,7 @@ class Runtime(BaseRuntime[Report, Server]):
         details = self._server.details() if self._server is not None else {}
         if self._member.is_restarting or self._member.is_reinitializing:
             details[OPERATION] = "restart" if self._member.is_restarting else "reinit"
-        return details
+        return details | self._order_details
 
     def _send(self) -> None:
         if self._file is None or self._file.stored != self._member.stored:

@@ -439,7 +439,7 @@ class Runtime(BaseRuntime[Report, Server]):
                 )
         if self._member.operation:
             details[OPERATION] = "restart" if self._member.operation is Action.STOP else "reinit"
-        return details
+        return details | self._order_details
 
     def _send(self) -> None:
         if self._is_observed:

@@ -22,10 +22,11 @@ from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.types import SECOND, Outcome, RequestKind
 from hamgr.nodes import ensemble, risks
 from hamgr.operations import groups, worker
+from hamgr.operations.database import RestartDatabase
 from hamgr.operations.groups import RestartGroup, StartGroup, StopCluster, StopGroup
 from hamgr.ports import ServiceDetails
 from hamgr.replication.model import State
-from hamgr.replication.summary import MemberSummary, Summary
+from hamgr.replication.summary import RESTART_ORDERED, MemberSummary, Summary
 from hamgr.status.build import build_status
 from hamgr.status.model import ProblemCode, failed
 from tests.unit.client.test_trial_rules import TEXT
@@ -229,3 +230,26 @@ def test_node_does_not_leave_while_a_copy_of_the_files_is_outdated(warning):
     request = Request(id="r", kind="standby", node="n2")
     answer = asyncio.run(checked_standby(lambda: status, None, request))
     assert (answer.state == "refused") == bool(warning)
+
+
+def test_each_member_restarts_once_although_every_step_is_repeated(start, monkeypatch):
+    cluster, orders = start(services="sql:replica"), ["n2"]
+    states = {"n1": State.PRIMARY, "n2": State.STREAMING, "n3": State.STREAMING}
+
+    def amend(status):
+        members = tuple(
+            MemberSummary(
+                node=node, state=state, details={RESTART_ORDERED: str(orders.count(node))}
+            )
+            for node, state in states.items()
+        )
+        expected = Expectations(databases=(("crm", "sql"),))
+        return replace(
+            status, expected=expected, databases={"crm": {"sql": Summary(members=members)}}
+        )
+
+    monkeypatch.setattr(Database, "operate", lambda database, operation, node: orders.append(node))
+    monkeypatch.setattr("hamgr.operations.database.SETTLE_S", 0)
+    cluster.amend_status, cluster.on_save = amend, lambda: cluster.saved % 2
+    done(cluster, RestartDatabase("crm"))
+    assert orders[1:] == ["n2", "n3", "n1"]
