@@ -34,6 +34,8 @@ _OF_GROUP = OUTAGES | {
     ProblemCode.VIP_CONFLICT,
 }
 """The problems that count as harm. Their subjects begin with the group."""
+_OF_NEW_REPLICA = (ProblemCode.NOT_REPLICATING, ProblemCode.NODE_INELIGIBLE)
+"""The problems that last until a replica has made its first copy, which can take hours."""
 _IN_TRANSITION = (
     InstanceState.STARTING,
     InstanceState.PROMOTING,
@@ -160,6 +162,8 @@ class Assessment:
         # A new group or member may wait for data or for an operator, so only its errors count.
         if before is None or (is_of_node and node not in before.nodes):
             return False
+        if code in _OF_NEW_REPLICA and self._gains_replicas(group):
+            return False
         if not self._worked(group, "" if problem.is_outage else node):
             return False
         if group in self._changed:
@@ -168,6 +172,13 @@ class Assessment:
         is_explained = bool(self._lost) and code is ProblemCode.GROUP_NOT_RUNNING
         is_open = problem.state is RequirementState.UNKNOWN and code in OUTAGES
         return bool(self._changed) and (problem.is_outage or is_open) and not is_explained
+
+    def _gains_replicas(self, group: GroupName) -> bool:
+        had, has = (
+            group in config.group and any(each.promotable for each in config.group[group].service)
+            for config in (self._old, self._new)
+        )
+        return has and not had
 
     def _detection_times(self) -> Iterator[float]:
         """Yield the time that each monitor and check of a changed group needs to see a failure."""

@@ -50,9 +50,9 @@ def status(*problems, dead="", moving=()):
     )
 
 
-def outcome(before, *after):
+def outcome(before, *after, old=OLD, new=NEW):
     """Judge one status per second, and healthy ones after those."""
-    assessment = Assessment(OLD, NEW, new_trial(before, NODES))
+    assessment = Assessment(old, new, new_trial(before, NODES))
     for second, each in enumerate((*after, *[status()] * 20)):
         assessment.observe(each, second, second)
         if assessment.has_failed or assessment.has_passed:
@@ -77,6 +77,14 @@ def outcome(before, *after):
 )
 def test_problem_that_lasts_twenty_seconds(before, after, expected):
     assert outcome(before, *[after] * 20) == expected
+
+
+def test_first_copy_of_a_new_database_is_no_failure():
+    database, changed = parse(DATABASE).config, parse(f"{DATABASE}priority = 5\n").config
+    copying = [status(INELIGIBLE, degraded(ProblemCode.NOT_REPLICATING, "crm/db/n2", "copy"))] * 20
+    assert outcome(status(), *copying, new=database) == "passed"
+    assert outcome(status(), *[status(DOWN)] * 20, new=database) == "failed"
+    assert outcome(status(), *copying, old=database, new=changed) == "failed"
 
 
 def test_intermittent_and_endless_problems_fail():
