@@ -275,11 +275,11 @@ def test_dump_of_the_system_schemas_misleads_no_switchover_and_no_bootstrap(clus
     first, (second, absent) = cluster.holder(), cluster.replicas()
     first.run(f"hamgr standby {absent} --yes")
     wait_for(lambda: cluster.galera(first, "cluster_size") == "2", "the member to leave")
-    first.run("mariadb-dump --single-transaction --databases hamgr mysql >/root/dump.sql")
+    first.run("mariadb-dump --single-transaction --databases hamgr mysql >/srv/dump.sql")
     first.run(f"hamgr resume {absent} --yes")
     cluster.wait_healthy()
     cluster.stop_writers()
-    first.attempt("mariadb --force </root/dump.sql")
+    first.attempt("mariadb --force </srv/dump.sql")
     assert len(cluster.sql(first, "SELECT * FROM mysql.wsrep_cluster_members")) == 2
     cluster.wait_healthy()
     cluster.start_writers()
