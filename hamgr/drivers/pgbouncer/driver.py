@@ -9,6 +9,7 @@ from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from msgspec import to_builtins
 from msgspec.structs import replace
@@ -114,15 +115,17 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings]):
         cls, service: Service, old: PgbouncerSettings | None, directory: Path
     ) -> Iterator[Diagnosis]:
         """Report what would prevent the pooler's next start. Raises OSError for a certificate."""
-        directory.mkdir(exist_ok=True)
-        file = directory / "pgbouncer"
+        # The test runs as the pooler's user, who cannot enter `directory`.
+        with TemporaryDirectory(prefix="hamgr-test-") as scratch:
+            file = Path(scratch, "pgbouncer")
 
-        def store(content: bytes) -> Path:
-            write_file(file, content, durable=False)
-            return file
+            def store(content: bytes) -> Path:
+                write_file(file, content, durable=False)
+                return file
 
-        tls_values(service.settings, store)
-        if name := rejected_parameter(service.settings, file):
+            tls_values(service.settings, store)
+            name = rejected_parameter(service.settings, file)
+        if name:
             message = "the installed PgBouncer rejects the name or the value"
             yield Diagnosis(service.key, f"parameters.{name}", message, "see pgbouncer(5)")
 
