@@ -519,7 +519,7 @@ class Code(Enum):
     NO_SUCH_NODE = "unknown node '{node}'"
     UNSUPPORTED_REQUEST = "the leader's version of hamgr does not support the request '{kind}'"
     SUPERSEDED = "superseded by a later request"
-    REQUEST_EXPIRED = "the request expired while there was no leader; repeat it if you need it"
+    REQUEST_EXPIRED = "the request expired while no leader could act; repeat it if you need it"
     TIMED_OUT = "timed out after {seconds} s: {cause}"
     GROUP_IS_NOT_CLONE = "{group} is not a clone group; use `hamgr switchover`"
     CLONE_IS_NEEDED = "{dependent} needs {group} on {node}; switch {dependent} over first"

@@ -98,6 +98,7 @@ class Leadership:
         self._retry_at: Instant = 0
         self._wake: Instant = NEVER
         self._led_since: Instant = 0
+        self._zk_usable_since: Instant = NEVER
         self._unplaced_since: dict[GroupName, Instant] = {}
         self._lease_invalid_since: Instant = NEVER
         """Since when this node has had no valid lease. A leader without a lease must resign."""
@@ -235,7 +236,9 @@ class Leadership:
             return []
         self._wake = NEVER
         if self._view.zk_problem():
+            self._zk_usable_since = NEVER
             return []
+        self._zk_usable_since = min(self._zk_usable_since, now)
         is_outdated = peer_has_newer_config(self._view, now)
         if now < self._backoff_until or is_outdated:
             recheck_at = now + self._view.timing.failure_timeout if is_outdated else now
@@ -372,7 +375,8 @@ class Leadership:
             self._request_since.setdefault(name, now)
             if request.operation_state is OperationState.RUNNING:
                 self._request_since[name] = now  # Operations are pruned in the order of their end.
-        changes = process_requests(draft, self._request_since)
+        resumed_at = max(self._led_since, self._zk_usable_since)
+        changes = process_requests(draft, self._request_since, resumed_at)
         reconfigure.finish_voter_change(draft)
         self._fences.note(draft)
         end_maintenance(draft)

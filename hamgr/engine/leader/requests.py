@@ -447,16 +447,18 @@ def end_maintenance(draft: Draft) -> None:
 REQUEST_TIMEOUT: Duration = 30 * SECOND
 """A request that takes longer is refused, unless it can no longer be cancelled."""
 READ_DELAY_MAX: Duration = 5 * SECOND
-"""How long a new leader may take to read the requests that were stored before its term."""
+"""How long a leader may take to read the stored requests after an election or a reconnection."""
 ZOOKEEPER_WAIT_MAX: Duration = 10 * SECOND
 """How long a switchover waits for the holder to reconnect to ZooKeeper."""
 
 
-def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChanges:
+def process_requests(
+    draft: Draft, since: dict[str, Instant], resumed_at: Instant
+) -> RequestedChanges:
     """Advance all open requests in the order of arrival, and return the changes that they need.
 
     `since` gives the time at which this leader first saw each request, from which its timeout
-    counts.
+    counts. `resumed_at` is when it was elected or last regained ZooKeeper.
     """
     changes = RequestedChanges(since)
     open_requests = sorted(
@@ -468,7 +470,7 @@ def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChange
         handler = _HANDLERS.get(request.kind)
         if operations.has_ended(draft, request.parent) and not _is_under_way(draft, request):
             _refuse(draft, request, changes, Code.OPERATION_ENDED(operation=request.parent))
-        elif _is_outdated(draft, request, first_seen) and _awaits_first_step(draft, request):
+        elif _is_outdated(draft, request, first_seen, resumed_at):
             draft.answer(request, RequestState.REFUSED, Code.REQUEST_EXPIRED())
         elif request.kind in _ORDERS:
             _ORDERS[request.kind](draft, request)
@@ -496,17 +498,18 @@ def process_requests(draft: Draft, since: dict[str, Instant]) -> RequestedChange
     return changes
 
 
-def _is_outdated(draft: Draft, request: Request, first_seen: Instant) -> bool:
-    """Return whether a request was already too old when this term began (rule 35.8).
+def _is_outdated(draft: Draft, request: Request, first_seen: Instant, resumed_at: Instant) -> bool:
+    """Return whether a request was too old to begin when the leader resumed work (rule 35.8).
 
-    A request that arrives during the term is never outdated, however wrong a wall clock is.
+    A request that arrives later is never outdated, however wrong a wall clock is.
     """
     submitted_at = draft.view.records.submitted_at.get(f"{REQUESTS}/{request.id}")
     return (
         submitted_at is not None
         and not request.parent
-        and first_seen <= draft.led_since + READ_DELAY_MAX
-        and submitted_at + BEGIN_WITHIN_S * SECOND < draft.led_since
+        and first_seen <= resumed_at + READ_DELAY_MAX
+        and submitted_at + BEGIN_WITHIN_S * SECOND < resumed_at
+        and _awaits_first_step(draft, request)
     )
 
 

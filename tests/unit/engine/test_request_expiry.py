@@ -26,6 +26,11 @@ class Dated(Cluster):
     def ask(self, age_s, fields):
         self.submit(Request(id="r", submitted_at=UNIX_TIME - age_s, **fields))
 
+    def has_effect(self):
+        plan = self.tree["plan"][0]
+        group = plan.groups["crm"]
+        return bool(plan.standby) or group.holder.node == "n3" or group.maintenance.value == "on"
+
     def is_done(self):
         self.advance(4 * SECOND)
         state = self.tree["requests/r"][0].state
@@ -49,10 +54,26 @@ def test_new_leader_refuses_an_old_request(cluster, fields, age_s):
     cluster.advance(SECOND)
     cluster.boot("n1")
     cluster.advance(8 * SECOND)
-    plan = cluster.tree["plan"][0]
-    group = plan.groups["crm"]
-    has_effect = bool(plan.standby) or group.holder.node == "n3" or group.maintenance.value == "on"
-    assert cluster.is_done() == has_effect == (age_s == 60)
+    assert cluster.is_done() == cluster.has_effect() == (age_s == 60)
+
+
+@pytest.mark.parametrize("fields", REQUESTS)
+@pytest.mark.parametrize("was_read", [False, True])
+@pytest.mark.parametrize("age_s", [60, 180])
+def test_leader_refuses_an_old_request_after_a_zookeeper_outage(cluster, fields, was_read, age_s):
+    cluster.advance(6 * SECOND)
+    leader = cluster.tree["leader"]
+    cluster.offline.update(cluster.engines)
+    cluster.ask(age_s, fields)
+    for node in cluster.engines:
+        if was_read:
+            cluster.deliver(node, cluster._read("requests/r"))
+        cluster.disconnect(node)
+    cluster.advance(6 * SECOND)
+    for node in cluster.engines:
+        cluster.connect(node)
+    assert cluster.is_done() == cluster.has_effect() == (age_s == 60)
+    assert cluster.tree["leader"] == leader
 
 
 @pytest.mark.parametrize("fields", REQUESTS)
