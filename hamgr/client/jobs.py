@@ -16,7 +16,7 @@ from hamgr.model.types import GroupName
 POLL_S = 0.25
 SILENCE_S = 60.0
 """How long `follow` waits without a reply, which covers a failover or a restart of the agent."""
-_CALL_S = 10.0
+_CALL_S = 20.0
 
 
 def run(

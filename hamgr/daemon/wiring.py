@@ -159,7 +159,9 @@ class Adapters:
         self.drivers = create_drivers(startup, post, attributes)
         self.drivers.quiescing.connect(self.transport.channel)
         launcher = Launcher(config.cluster.name, startup.run_dir / "job-runs")
-        self.jobs = JobScheduler(startup.node, job_records, launcher, self.transport.channel)
+        self.jobs = JobScheduler(
+            startup.node, job_records, launcher, self.transport.channel, lambda: self.drivers.keys
+        )
         self.jobs.configure(job_configs(config))
         self.drivers.jobs = self.jobs
         self.archives = ArchiveExchange(

@@ -5,9 +5,9 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 
-from hamgr.adapters.datagram.calls import Call, Calls
-from hamgr.adapters.datagram.channel import Channel, Topic
+from hamgr.adapters.datagram.channel import Channel
 from hamgr.drivers.settings import JobConfig
+from hamgr.jobs.calls import JobCalls
 from hamgr.jobs.execution import Launcher
 from hamgr.jobs.job import LocalJob, Now
 from hamgr.jobs.records import JobRecords
@@ -18,14 +18,18 @@ from hamgr.model.types import Epoch, GroupName, NodeName
 log = logging.getLogger(__name__)
 
 FOLLOW_S = 0.25
-CALL_TIMEOUT_S = 3.0
 
 
 class JobScheduler:
     """Runs the jobs of the groups that this node holds. The engine never waits for it."""
 
     def __init__(
-        self, node: NodeName, records: JobRecords, launcher: Launcher, channel: Channel
+        self,
+        node: NodeName,
+        records: JobRecords,
+        launcher: Launcher,
+        channel: Channel,
+        keys: Callable[[], tuple[bytes, ...]],
     ) -> None:
         self._node, self._records, self._launcher = node, records, launcher
         self.topology: Callable[[], ClusterTopology] = lambda: single_node_topology(node)
@@ -33,7 +37,7 @@ class JobScheduler:
         self._removed: list[LocalJob] = []
         self._configured = asyncio.Event()
         self._follower: asyncio.Task[None] | None = None
-        self._calls = Calls(channel, Topic.JOB, Call[JobRequest, JobReply], self._serve)
+        self._calls = JobCalls(channel, keys, self._execute)
 
     def configure(self, jobs: Iterable[JobConfig]) -> None:
         """Replace the jobs. A run keeps its command, and is cancelled if its job is removed."""
@@ -59,6 +63,7 @@ class JobScheduler:
         if self._follower is not None:
             self._follower.cancel()
             self._launcher.clean()
+        await self._calls.close()
 
     def statuses(self) -> tuple[JobStatus, ...]:
         """Return all configured jobs."""
@@ -88,14 +93,7 @@ class JobScheduler:
             return JobReply(refusal=f"group {request.group} is not active; see `hamgr status`")
         if holder in ("", self._node):
             return self._execute(request)
-        try:
-            async with asyncio.timeout(CALL_TIMEOUT_S):
-                return await self._calls.call(holder, request)
-        except TimeoutError:
-            return None
-
-    async def _serve(self, peer: NodeName, request: JobRequest) -> JobReply:
-        return self._execute(request)
+        return await self._calls.call(holder, request)
 
     def _refusal(self, request: JobRequest) -> str:
         if (request.group, request.name) not in self._jobs:

@@ -27,7 +27,7 @@ import hmac
 import struct
 from collections.abc import Sequence
 from enum import Enum
-from hashlib import blake2b, shake_256
+from hashlib import blake2b
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -127,7 +127,6 @@ class DatagramCodec:
             raise ValueError(f"a cluster key must have at least {KEY_MIN} bytes")
         self._cluster = _short_hash(cluster.encode(), b"hamgr-cluster")
         self._macs = {_key_id(key): mac_state(cluster, key, b"hamgr-heartbeat") for key in keys}
-        self._ciphers = {_key_id(key): mac_state(cluster, key, b"hamgr-cipher") for key in keys}
         ids = [*map(_key_id, keys), _NO_KEY]
         self._key_ids = ids[0] + ids[1]
         self._signing_key = ids[0]
@@ -161,17 +160,6 @@ class DatagramCodec:
         ):
             return DropReason.MAC
         return body
-
-    def apply_cipher(self, data: bytes, nonce: bytes, key: str) -> bytes:
-        """Encrypt or decrypt a part of a signed body with one of `keys`. Never reuse a nonce.
-
-        The key stream is SHAKE256 (FIPS 202) of the nonce's keyed BLAKE2b hash. Python has no
-        cipher, and the cryptography library is too large for the agent's locked memory.
-        """
-        seed = self._ciphers[bytes.fromhex(key)].copy()
-        seed.update(nonce)
-        stream = shake_256(nonce + seed.digest()).digest(len(data))
-        return bytes([a ^ b for a, b in zip(data, stream, strict=True)])
 
     def _mac(self, key: bytes, header: bytes, to: str, body: bytes) -> bytes:
         mac = self._macs[key].copy()

@@ -38,11 +38,6 @@ class Topic(IntEnum):
     BACKUP = 16
 
 
-_ENCRYPTED = frozenset((Topic.JOB,))
-"""The topics whose messages can contain users' data."""
-_NONCE_BYTES = 16
-
-
 class _Peer:
     def __init__(self) -> None:
         self.session = Session(secrets.randbits(63))
@@ -88,11 +83,7 @@ class Channel:
     def send(self, to: NodeName, topic: Topic, message: object) -> None:
         """Send a message on every ring. Errors count as lost datagrams."""
         if to in self._endpoint.peers:
-            body = msgpack.encode(message)
-            if topic in _ENCRYPTED:
-                nonce = secrets.token_bytes(_NONCE_BYTES)
-                body = nonce + self.codec.apply_cipher(body, nonce, self.codec.keys[0])
-            encoded = bytes((topic,)) + body
+            encoded = bytes((topic,)) + msgpack.encode(message)
             self._send(to, self._peers[to].session.wrap(encoded, self._clock()))
 
     def is_established(self, peer: NodeName) -> bool:
@@ -160,11 +151,7 @@ class Channel:
         if encoded[0] not in self._topics:
             return  # A newer version may have more topics.
         decoder, deliver = self._topics[encoded[0]]
-        body = encoded[1:]
-        if encoded[0] in _ENCRYPTED:
-            nonce, body = body[:_NONCE_BYTES], body[_NONCE_BYTES:]
-            body = self.codec.apply_cipher(body, nonce, self.signing_key(sender))
-        if (message := unpack(decoder, body)) is None:
+        if (message := unpack(decoder, encoded[1:])) is None:
             self._endpoint.count_drop(DropReason.MALFORMED, sender)
         else:
             deliver(sender, message)

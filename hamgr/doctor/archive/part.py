@@ -4,7 +4,6 @@ For a request from another node, the agent runs this module as a unit. The part 
 because the datagrams that carry it are only authenticated.
 """
 
-import hmac
 import os
 import re
 import subprocess
@@ -15,10 +14,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec import MsgspecError, json
 
+from hamgr.adapters import encryption
 from hamgr.adapters.store import Configuration
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
@@ -34,7 +32,7 @@ COMMAND_TIMEOUT_S = 45
 LINES_MAX = 20000
 FILE_CHARS_MAX = 4 << 20
 _PART_BYTES_MAX = 128 << 20
-_NONCE_BYTES = 12
+_PURPOSE = b"hamgr diagnostic archive"
 _HAMGR = {
     "version.txt": "--version",
     "status.json": "status --json",
@@ -87,21 +85,16 @@ def collect(paths: NodePaths, hours: int) -> Part:
 
 def encrypt(part: Part, key: bytes) -> bytes:
     """Return a part in compressed and encrypted form."""
-    nonce = os.urandom(_NONCE_BYTES)
-    return nonce + _cipher(key).encrypt(nonce, zlib.compress(json.encode(part)), None)
+    return encryption.encrypt(zlib.compress(json.encode(part)), key, _PURPOSE)
 
 
 def decrypt(data: bytes, keys: Sequence[bytes]) -> Part:
     """Return the part that one of the keys has encrypted. Raises ValueError."""
-    for key in keys:
-        with suppress(InvalidTag, MsgspecError, zlib.error):
-            plain = _cipher(key).decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], None)
-            return json.decode(zlib.decompressobj().decompress(plain, _PART_BYTES_MAX), type=Part)
-    raise ValueError("its data cannot be decrypted with this node's key file")
-
-
-def _cipher(key: bytes) -> AESGCM:
-    return AESGCM(hmac.digest(key, b"hamgr diagnostic archive", "sha256"))
+    plain = encryption.decrypt(data, keys, _PURPOSE)
+    try:
+        return json.decode(zlib.decompressobj().decompress(plain, _PART_BYTES_MAX), type=Part)
+    except (MsgspecError, zlib.error) as error:
+        raise ValueError(f"its data is invalid: {error}") from None
 
 
 def _configurations(paths: NodePaths) -> dict[str, str]:
