@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from hamgr.control import OutageCause
 from hamgr.model.drill import DrillResult
+from hamgr.model.probes import GRACE_S
 from hamgr.model.types import GroupName
 from hamgr.monitoring.availability import (
     BOOT_S,
@@ -140,11 +141,13 @@ def build_report(
         outages = store.outages(name, since, until)
         start, end = max(since, first_seen), min(until, last_seen + _GROUP_SEEN_S)
         active = list(intervals(periods, store.outages(name, *context), *context))
-        known = states[name] = clip(served(name, active, entries), start, end)
+        known = clip(served(name, active, entries), start, end)
         own = {series: line for series, line in points.items() if series.group == name}
         failovers = _failovers(periods, outages, clip(active, start, end))
-        if since <= first_seen and _begins_with_first_start(known, failovers):
-            del known[0]
+        if since <= first_seen:
+            first_served = _first_served(clip(active, start, end), known)
+            known = clip(known, min([first_served, *(each.began for each in failovers)]), end)
+        states[name] = known
         failovers += _total_failures(name, cold_starts(active, entries), known, failovers)
         # An outage belongs to the period in which it began, so that periods can be added up.
         failovers = sorted((f for f in failovers if f.began >= since), key=lambda f: f.began)
@@ -223,7 +226,7 @@ def _failovers(
     outages: Sequence[tuple[str, ObservedOutage]],
     known: Sequence[Interval],
 ) -> list[ObservedOutage]:
-    """Return one account of each real outage, from the most reliable observer."""
+    """Return one observation of each real outage, from the most reliable observer."""
 
     def was_online(run: str, outage: ObservedOutage) -> bool:
         end = outage.ended or outage.began
@@ -295,13 +298,19 @@ def _total_failures(
             )
 
 
-def _begins_with_first_start(
-    known: Sequence[Interval], failovers: Sequence[ObservedOutage]
-) -> bool:
-    """Return whether a new group was down at first without having failed, and then came up."""
-    return [part.state for part in known[:2]] == ["down", "up"] and not any(
-        outage.began < known[0].end for outage in failovers
-    )
+def _first_served(active: Sequence[Interval], known: Sequence[Interval]) -> float:
+    """Return when a new group began to serve. That is infinity if it has not started yet."""
+
+    def lasting(parts: Sequence[Interval], seconds: float) -> Iterator[Interval]:
+        return (p for p in parts if p.end - p.start >= seconds or p is parts[-1])
+
+    # The group can seem up between an agent's first heartbeat and its first evaluation.
+    started = next((p.start for p in lasting(active, 1) if p.state == "up"), math.inf)
+    if not any(part.state == "down" and part.start <= started for part in known):
+        return 0
+    # It also seems up from its start until its first probe.
+    working = (p for p in lasting(known, GRACE_S) if p.state != "down" and p.end > started)
+    return next((part.start for part in working), started)
 
 
 def _overlap(outage: ObservedOutage, start: float, end: float) -> bool:

@@ -143,3 +143,30 @@ def test_hung_disk_counts_from_the_last_proof(store: Store, sequel: str, down_s:
     log.update(START + 106, replace(GOOD, problems=problems), {"n1": agent})
     save(store, log)
     assert report(store).down_s == down_s
+
+
+@pytest.mark.parametrize("case", ["late agent", "late check", "agent restart", "never started"])
+def test_time_before_a_group_first_serves_is_no_downtime(store: Store, case: str) -> None:
+    started = None if case == "never started" else 60
+    first = 30 if case == "agent restart" else 0
+    observe(store, "a", [(first, 1000)], outage(first, started, "unknown"))
+    if case == "late agent":
+        observe(store, "b", [(5, 1000)], outage(5.01, 60, "unknown"))
+    elif case == "late check":
+        save(store, record((66, 90, BAD)))
+    elif case == "agent restart":
+        observe(store, "b", [(0, 20)], outage(0, None, "unknown"))
+    summary = build_report(store, START, START + 1000).summary
+    assert (summary.down_s, summary.uptime_percent) == (0, 100 if started else None)
+
+
+@pytest.mark.parametrize(
+    ("started", "failing", "down_s"),
+    [(60, (104, 140), 40), (60, (66, 1000), 938), (0, (6, 42), 40)],
+)
+def test_early_outage_is_downtime(
+    store: Store, started: int, failing: tuple[int, int], down_s: int
+) -> None:
+    observe(store, "a", [(0, 1000)], *([outage(0, started, "unknown")] if started else []))
+    save(store, record((*failing, BAD)))
+    assert report(store).down_s == down_s
