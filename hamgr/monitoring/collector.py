@@ -33,6 +33,7 @@ from hamgr.model.probes import ProbeKind
 from hamgr.model.types import SECOND, GroupName, NodeName
 from hamgr.monitoring.anomalies import AnomalyDetector, SignalReader
 from hamgr.monitoring.event_log import RECENT_MAX, EventLog, is_in_contact, new_entry
+from hamgr.monitoring.incidents import interruptions
 from hamgr.monitoring.integration import RetryLog
 from hamgr.monitoring.report import Report, build_report
 from hamgr.monitoring.samples import Sample, Sampler, Series
@@ -94,6 +95,8 @@ class Collector:
         """The local node's name, which is remembered while the agent is down."""
         self.failover_counts = Counter[tuple[GroupName, OutageCause]]()
         """The outages that this process has seen end."""
+        self.stored_interruptions = frozenset[str]()
+        """The IDs of the recent moves and outages that a report would now contain."""
         self.checkpoint = Checkpoint()
         self._events = EventLog()
         self._copied_revision = 0
@@ -290,6 +293,7 @@ class Collector:
             for timeline, offset in timelines:
                 store.add_timeline(timeline, offset)
             store.add_entries(entries, checkpoint)
+            self.stored_interruptions = interruptions(observation.entries)
             if time.monotonic() > self._pruned_at + PRUNE_S:
                 store.delete_before(observation.time - self.retention_days * 86400)
                 store.limit_size()

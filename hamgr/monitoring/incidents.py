@@ -73,8 +73,17 @@ def incidents(
     return sorted((*map(_incident, related), *changes), key=lambda each: each.began)
 
 
+def interruptions(entries: Sequence[Entry]) -> frozenset[str]:
+    """Return the IDs of the moves and outages."""
+    return frozenset(
+        each.id
+        for each in entries
+        if each.kind in _MOVES or (each.kind is EntryKind.OUTAGE and each.ended > each.began)
+    )
+
+
 def distinct_entries(entries: Sequence[Entry]) -> Iterator[Entry]:
-    """Yield the first account of each event."""
+    """Yield the first entry of each event."""
     seen_until: dict[tuple[str, str, int], float] = {}
     for entry in entries:
         key = "" if entry.epoch else entry.kind, entry.subject, entry.epoch

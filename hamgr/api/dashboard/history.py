@@ -46,6 +46,8 @@ class Excerpt:
 class _Cached:
     excerpt: Excerpt = field(default_factory=Excerpt)
     fresh_until: float = float("-inf")
+    interruptions: frozenset[str] = frozenset()
+    """The moves and outages that were stored when the last read began."""
     reading: asyncio.Task[None] | None = None
 
 
@@ -92,7 +94,10 @@ class History:
         self._cache[key] = cached = self._cache.pop(key, None) or _Cached()
         if len(self._cache) > _RESULTS_MAX:
             del self._cache[next(iter(self._cache))]
-        if time.monotonic() >= cached.fresh_until and (not cached.reading or cached.reading.done()):
+        stored = self._collector.stored_interruptions
+        is_fresh = time.monotonic() < cached.fresh_until and stored <= cached.interruptions
+        if not is_fresh and (not cached.reading or cached.reading.done()):
+            cached.interruptions = stored
             cached.reading = asyncio.create_task(self._refresh(cached, read))
             await asyncio.wait([cached.reading], timeout=_WAIT_S)
         if time.monotonic() > cached.fresh_until + _OVERDUE_S:
