@@ -3,12 +3,17 @@
 import pytest
 from msgspec.structs import replace
 
-from hamgr.model.types import CheckState, Maintenance, ObservedState, Phase
+from hamgr.engine import inspect
+from hamgr.model.records import Request
+from hamgr.model.types import SECOND, CheckState, Maintenance, ObservedState, Phase
 from hamgr.monitoring.roles import is_usable_replica, local_role
 from hamgr.ports import CheckStatus, ServiceDetails
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ServiceRow
+from tests.support.limitations import expect, known_limitation
+from tests.unit.engine.cluster import Cluster, settled
+from tests.unit.engine.test_scripts import _spec
 from tests.unit.status.cluster import on_holder
 
 
@@ -79,3 +84,36 @@ def test_replica_without_a_primary_is_usable_while_it_has_a_lease(serves_reads, 
     details = ServiceDetails(problem="waiting", serves_reads=serves_reads)
     role = role_with("replica", "started", details, delay=0 if has_lease else 10**12)
     assert is_usable_replica(role, None) == (serves_reads and has_lease)
+
+
+@pytest.mark.parametrize(
+    ("settings", "node", "observed", "result"),
+    [
+        ({"services": "s:unit"}, "n1", "unknown", "primary"),
+        ({"services": "s:replica"}, "n1", "unknown", "primary"),
+        ({"services": "s:replica"}, "n2", "started", "replica"),
+        pytest.param(
+            {"services": "s:replica"}, "n2", "unknown", "replica", marks=known_limitation("L14")
+        ),
+        ({"services": "s:unit", "mode": "clone"}, "n2", "started", "clone"),
+        ({"services": "s:unit", "mode": "clone"}, "n2", "unknown", "clone"),
+        ({"services": "s:unit", "mode": "clone"}, "n2", "stopped", "none"),
+    ],
+)
+def test_role_after_an_agent_restart_in_maintenance(settings, node, observed, result):
+    cluster = settled(Cluster(_spec(**settings)))
+    cluster.submit(Request(id="r", kind="maintenance-on"))
+    cluster.advance(2 * SECOND)
+    cluster.boot(node)
+    cluster.advance(3 * SECOND)
+    agent = replace(
+        on_holder(),
+        node=node,
+        spec=cluster.spec,
+        snapshot=inspect.snapshot(cluster.engines[node], cluster.now),
+        service_details={"crm": {"s": ServiceDetails(observed=ObservedState(observed))}},
+    )
+    status = build_status(StatusInputs.from_agent(agent))
+    assert status.groups[0].in_maintenance
+    role = local_role(agent, status, "crm", agent.timeline.now)
+    expect(role.role == result, f"the role is {result}")
