@@ -111,7 +111,14 @@ class CloneRestart:
         for name in [each for each in others if not is_down(inputs, each)] or others:
             if not self._works(inputs, name):
                 return f"{self.group} does not work on {name}"
-        return self._absence(inputs, node)
+        broken = self._broken_balancer(inputs, node) if others else ""
+        return broken or self._absence(inputs, node)
+
+    def _broken_balancer(self, inputs: StatusInputs, node: NodeName) -> str:
+        for name, state in self._backend_states(inputs, node).items():
+            if state == "unknown":
+                return f"the balancer {name} cannot update its backends; see `hamgr status`"
+        return ""
 
     def _unfinished(
         self, inputs: StatusInputs, node: NodeName, request: str, balancers: list[str], began: float
@@ -154,12 +161,15 @@ class CloneRestart:
     def _backend_states(self, inputs: StatusInputs, node: NodeName) -> dict[str, str]:
         """Return the state that each running balancer reports for a node's instance."""
         return {
-            f"{host}/{group}/{name}": backend.state
+            f"{host}/{group}/{name}": state
             for host, status in inputs.agents.items()
             for group, services in status.service_details.items()
             if (view := inputs.group_view(group, host)) is not None and view.up
             for name, details in services.items()
             if details.values.get("backends") == self.group
-            for backend in details.backends
-            if backend.name == node
+            for state in (
+                [each.state for each in details.backends if each.name == node]
+                if details.backends
+                else ["unknown"]
+            )
         }

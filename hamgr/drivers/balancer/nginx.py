@@ -5,6 +5,7 @@ worker therefore checks the backends itself, counts connections in /proc, and re
 """
 
 import grp
+import logging
 import os
 import signal
 import socket
@@ -18,8 +19,10 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from hamgr.drivers.balancer import nginx_http
-from hamgr.drivers.balancer.messages import Setup
+from hamgr.drivers.balancer.messages import POOL_FILE, Setup
 from hamgr.drivers.balancer.pool import Backend, Pool
 from hamgr.drivers.balancer.provider import ProviderError, Traffic
 from hamgr.drivers.balancer.proxy import (
@@ -30,9 +33,12 @@ from hamgr.drivers.balancer.proxy import (
 )
 from hamgr.drivers.balancer.settings import Algorithm, NginxSettings
 from hamgr.drivers.units import jobs
+from hamgr.drivers.units.definition import Profile
 from hamgr.drivers.units.processes import children
 from hamgr.files import write_file
 from hamgr.model.types import MILLISECOND
+
+log = logging.getLogger(__name__)
 
 STREAM_MODULE = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
 RELOAD_TIMEOUT_S = 10.0
@@ -40,6 +46,8 @@ ANSWER_TIMEOUT_S = 10.0
 REWEIGHT_INTERVAL_S = 5.0
 """The shortest time between a reload and another one that changes only weights."""
 LOG_BYTES_MAX = 1 << 20
+UNREAD_BYTES_MAX = 16 << 20
+_TRIM = 'while sleep 5; [ -e "$1" ]; do find "$2" -size "+$3c" -exec truncate -cs "<$3" {} +; done'
 _WORKER_TITLE = "nginx: worker process"
 _OLD_WORKER_TITLE = "nginx: worker process is shutting down"
 _BALANCE: dict[str, str] = {
@@ -209,6 +217,17 @@ class Nginx(Proxy[NginxSettings]):
         self.run_job(jobs.start(self.unit, self.command("-e", "stderr", "-c", self.config_file)))
         if not wait_until(lambda: bool(self._workers()), RELOAD_TIMEOUT_S):
             raise ProviderError("nginx has started no worker process; see the system log")
+        self._limit_log()
+
+    def _limit_log(self) -> None:
+        """Start a unit that limits the log while no worker reads it. It ends with the service."""
+        name = self.unit.name.replace("hamgr-server-", "hamgr-trim-", 1)
+        unit = replace(self.unit, name=name, kind="log trimmer", profile=Profile(port=0))
+        arguments = (self.directory / POOL_FILE, self._log.file, UNREAD_BYTES_MAX)
+        try:
+            self.run_job(jobs.start(unit, ["/bin/sh", "-c", _TRIM, "sh", *map(str, arguments)]))
+        except (ProviderError, OSError) as error:
+            log.warning("%s will grow while no agent runs: %s", self._log.file, error)
 
     def reload(self) -> None:
         """Signal the master process, and wait until its old workers accept no more connections."""
@@ -326,7 +345,7 @@ class _AccessLog:
         """Add the new lines to `totals`. Requests that were retried count once per attempt."""
         with suppress(FileNotFoundError), self.file.open("r+b") as file:
             size = os.fstat(file.fileno()).st_size
-            file.seek(max(self._offset, size - 16 * LOG_BYTES_MAX))
+            file.seek(max(self._offset, size - UNREAD_BYTES_MAX))
             data = file.read()
             self._offset = file.tell()
             if self._offset > LOG_BYTES_MAX:

@@ -129,6 +129,7 @@ class Reconciler:
         with self._lock:
             observation, provider = self._observation(), self.provider
             if not self.is_started or (provider.is_shared and not observation.is_quorate):
+                self._forget_states()
                 return
             provider.use(self._update.setup)
             pool = self._desired(observation)
@@ -137,6 +138,7 @@ class Reconciler:
             try:
                 self._describe(*self._apply(pool))
             except (ProviderError, OSError) as error:
+                self._forget_states()
                 self.interval_s = max(provider.transition_interval_s, 1.0)
                 problems.append(f"cannot update the backends: {error}")
             try:
@@ -285,6 +287,10 @@ class Reconciler:
             values={"backends": source, "unserved": provider.unserved or None}, backends=rows
         )
         self.report = Report(details, in_use)
+
+    def _forget_states(self) -> None:
+        """Report no backends, because their state is unknown. They may still be in use."""
+        self.report = replace(self.report, details=replace(self.report.details, backends=()))
 
     def _row(self, backend: Backend, traffic: Traffic) -> BackendStatus:
         if backend.is_active and backend.name in self._unchecked:

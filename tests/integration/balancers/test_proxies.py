@@ -12,7 +12,10 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
+from hamgr.attributes.store import Lifetime
+from hamgr.drivers.balancer.nginx import UNREAD_BYTES_MAX
 from hamgr.drivers.balancer.settings import parse_endpoint
+from hamgr.drivers.draining import attribute_name
 from hamgr.drivers.units.processes import main_process, members, send_signal
 from hamgr.model.types import ObservedState
 from tests.integration.balancers.client import request
@@ -258,6 +261,34 @@ def test_connections_to_a_former_primary_are_closed_even_after_a_reload(balancer
         balancer.configure(f'{text}idle_timeout = "3h"')
         balancer.wait_states(n1="out", n2="up")
         assert ask(new) == "n2"
+
+
+def test_backends_have_no_state_while_the_proxy_cannot_be_changed(balancer, listen, port):
+    balancer.start(keys(listen, port))
+    balancer.wait_states(**ALL_UP)
+    send_signal(members(balancer.unit.cgroup), signal.SIGKILL)
+    wait_until(lambda: balancer.details.problem, "the error appears")
+    assert not balancer.backends
+    in_use = attribute_name(balancer.service.key)
+    assert balancer.driver.context.attributes.get("n1", in_use, Lifetime.REBOOT)
+    assert balancer.act("start").ok
+    balancer.wait_states(**ALL_UP)
+
+
+@pytest.mark.parametrize("balancer", ["nginx"], indirect=True)
+def test_statistics_log_is_limited_without_an_agent(balancer, listen, port):
+    balancer.start(keys(listen, port))
+    trimmer = balancer.unit.cgroup.replace("hamgr-server-", "hamgr-trim-")
+    balancer.restart_agent()
+    log = balancer.directory / "lb@app/access.log"
+    log.write_bytes(bytes(2 * UNREAD_BYTES_MAX))
+    wait_until(lambda: log.stat().st_size <= UNREAD_BYTES_MAX, "the log is shortened")
+    balancer.configure(keys(listen, port))
+    balancer.wait_states(**ALL_UP)
+    spread(listen)
+    wait_until(lambda: sum(row.requests for row in balancer.details.backends) == 30, "all count")
+    assert members(trimmer) and balancer.act("stop").ok
+    wait_until(lambda: not members(trimmer), "the unit ends")
 
 
 def test_port_is_not_shared_with_another_proxy(balancer, listen, port):

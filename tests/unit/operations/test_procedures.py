@@ -1,10 +1,12 @@
 """Stop orders and operations (rules 34 and 35), with faults between their steps."""
 
 import pytest
+from msgspec.structs import replace
 
 from hamgr.model.types import SECOND, Role
 from hamgr.operations.drill_cleanup import DrillCleanup
 from hamgr.operations.groups import RestartGroup, StartCluster, StartGroup, StopCluster, StopGroup
+from hamgr.ports import ServiceDetails
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from tests.unit.engine.test_scripts import SERVICE_KINDS
@@ -29,6 +31,19 @@ def move(cluster, group, node):
     cluster.advance(3 * SECOND)
     assert cluster.request(name).state == "done"
     cluster.lines.clear()
+
+
+@pytest.mark.parametrize("restarts", [0, 1])
+def test_rolling_restart_waits_for_a_balancer_that_reports_no_backends(start, restarts):
+    def amend(status):
+        is_broken = len(cluster.nodes_logging("RUN stop")) >= restarts
+        details = {"lb": {"s": ServiceDetails(values={"backends": "app"})}}
+        return replace(status, service_details=details) if is_broken else status
+
+    cluster = start(groups="app,lb", services="s:unit", clone="app")
+    cluster.amend_status = amend
+    assert cluster.operate(RestartGroup("app")).state == "failed"
+    assert len(cluster.nodes_logging("RUN stop")) == restarts
 
 
 def test_stop_includes_dependents_and_replicas_and_is_never_healthy(start):
