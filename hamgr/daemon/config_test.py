@@ -219,14 +219,14 @@ def _findings(found: Sequence[Diagnosis]) -> Findings:
 def _run_as(user: str, test: Callable[[], Findings]) -> Findings:
     """Run a test in a child, as `user` unless that is empty. The child's answer is not trusted."""
     try:
-        account = pwd.getpwnam(user) if user else None
+        user_entry = pwd.getpwnam(user) if user else None
     except KeyError:
         return Findings([f"user {user} does not exist; install its package, or set `user`"])
     reader, writer = os.pipe()
     if (child := os.fork()) == 0:
         try:
             with open(writer, "wb") as pipe:
-                pipe.write(json.encode(_guarded(account, test)))
+                pipe.write(json.encode(_guarded(user_entry, test)))
         finally:
             os._exit(0)
     os.close(writer)
@@ -239,11 +239,11 @@ def _run_as(user: str, test: Callable[[], Findings]) -> Findings:
         return Findings(["the driver's test ended without a result"])
 
 
-def _guarded(account: pwd.struct_passwd | None, test: Callable[[], Findings]) -> Findings:
+def _guarded(user_entry: pwd.struct_passwd | None, test: Callable[[], Findings]) -> Findings:
     try:
         os.chdir("/")
-        if account is not None:
-            change_user(account)
+        if user_entry is not None:
+            change_user(user_entry)
         return test()
     except Exception as error:  # third-party code can raise anything
         return Findings([f"the driver cannot test the settings: {error}"])

@@ -160,7 +160,7 @@ def dotted(path: KeyPath) -> str:
 
 
 def closest_match(name: str, known: Iterable[str]) -> str:
-    """Return the entry of `known` that is most similar to `word`, or "" if none is similar."""
+    """Return the entry of `known` that is most similar to `name`, or "" if none is similar."""
     return next(iter(get_close_matches(name.lower(), list(known), n=1)), "")
 
 

@@ -70,8 +70,10 @@ def _prose(text: str) -> Markup:
 
 def _message(text: str) -> Markup:
     """Capitalize a message only if its first word cannot be the name of a node or group."""
-    is_word = text.startswith(("the ", "no ", "service ", "job ", "backups of ", "configuration "))
-    return _prose(text[0].upper() + text[1:] if is_word else text)
+    may_capitalize = text.startswith(
+        ("the ", "no ", "service ", "job ", "backups of ", "configuration ")
+    )
+    return _prose(text[0].upper() + text[1:] if may_capitalize else text)
 
 
 def _sentence(text: str) -> Markup:

@@ -23,9 +23,9 @@ from hamgr.options.secrets import (
 )
 
 _FILE_BYTES_MAX = 1 << 16
-_WORD = re.compile(r"[^\s\"'/:@?&=,;]{8,}")
+_TOKEN = re.compile(r"[^\s\"'/:@?&=,;]{8,}")
 """A part of a URL, an option or a command that is long enough to be masked by itself."""
-_PLAIN_WORD = re.compile(r"[a-z_.-]+|[\d.]+")
+_PLAIN_TOKEN = re.compile(r"[a-z_.-]+|[\d.]+")
 _FREE_TEXT = re.compile(r"environment|.*directives|.*command|body")
 _FOREIGN_TABLES = ("parameters", "options", "attributes")
 _URL_PATH = re.compile(r"(\w://[^/\s]*/)(\S+)")
@@ -125,7 +125,7 @@ class Redaction:
 
     def _add_possible_secrets(self, text: str) -> None:
         self._secrets.update(
-            each for each in _WORD.findall(text) if not _PLAIN_WORD.fullmatch(each)
+            each for each in _TOKEN.findall(text) if not _PLAIN_TOKEN.fullmatch(each)
         )
 
 

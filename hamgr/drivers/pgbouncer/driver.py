@@ -225,8 +225,8 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings]):
         if instances is None or not topology.quorate or name in topology.maintenance:
             return None
         last = self._primaries.get(service.key)
-        is_unheard = last in topology.online and all(each.node != last for each in instances)
-        return None if is_unheard else 0
+        is_unreported = last in topology.online and all(each.node != last for each in instances)
+        return None if is_unreported else 0
 
     async def _call(
         self, service: Service, action: str, timeout_s: float, within_s: float = 0.0

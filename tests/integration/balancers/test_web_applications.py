@@ -267,17 +267,17 @@ def test_drain_tells_clients_to_close_although_the_reload_fails(balancer, listen
         file.with_suffix(".new").mkdir()
     with ThreadPoolExecutor() as pool, closing(HTTPConnection(listen, timeout=30)) as kept:
 
-        def is_told_to_close():
+        def response_announces_close():
             kept.request("GET", "/")
             response = kept.getresponse()
             response.read()
             return response.will_close
 
-        assert not is_told_to_close()
+        assert not response_announces_close()
         drain = pool.submit(quiesce, balancer, 30)
         with pytest.raises(TimeoutError):
             drain.result(2)
-        wait_until(is_told_to_close, "a response announces the close")
+        wait_until(response_announces_close, "a response announces the close")
         assert drain.result() == ""
     release(balancer)
 

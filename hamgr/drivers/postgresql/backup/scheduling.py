@@ -68,7 +68,10 @@ class ExtraRuns:
             if drill.schedule and not drill.runs:
                 context.start_job(group, drill.name)
         # A drill from before the recoverable period has read none of that period's backups.
-        proof, start = drill.last_success, details.get(backups.RECOVERABLE_FROM)
-        if not (proof and start) or proof.started_at < datetime.fromisoformat(start).timestamp():
+        success, start = drill.last_success, details.get(backups.RECOVERABLE_FROM)
+        if (
+            not (success and start)
+            or success.started_at < datetime.fromisoformat(start).timestamp()
+        ):
             return {}
-        return {backups.LAST_PROVEN_RESTORE: format_time(int(proof.ended_at))}
+        return {backups.LAST_PROVEN_RESTORE: format_time(int(success.ended_at))}
