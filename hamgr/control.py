@@ -646,25 +646,29 @@ class RecorderCommand(_Command, frozen=True, tag="recorder"):
     count: int = 100
 
 
-ControlCommand = (
-    StatusCommand
-    | WatchCommand
-    | RequestCommand
+LongCommand = (
+    RequestCommand
     | ActionCommand
-    | WebStateCommand
-    | ConfigurationCommand
     | ApplyCommand
     | RebuildCommand
     | RecoverCommand
-    | StopCommand
-    | ReloadCommand
-    | RecorderCommand
-    | ExplainCommand
-    | AttributesCommand
     | FenceTestCommand
     | JobCommand
     | ArchiveCommand
     | DrillCommand
     | CheckpointCommand
     | DatabaseCommand
+)
+"""The commands that can report progress before their result."""
+ControlCommand = (
+    StatusCommand
+    | WatchCommand
+    | WebStateCommand
+    | ConfigurationCommand
+    | StopCommand
+    | ReloadCommand
+    | RecorderCommand
+    | ExplainCommand
+    | AttributesCommand
+    | LongCommand
 )

@@ -43,6 +43,7 @@ from hamgr.control import (
     FenceTestCommand,
     FenceTestResult,
     JobCommand,
+    LongCommand,
     RebuildCommand,
     RecorderCommand,
     RecoverCommand,
@@ -86,19 +87,6 @@ Progress = Callable[[str], None]
 """Sends a progress message to the client."""
 AttributesHandler = Callable[[AttributesCommand], tuple[Attribute, ...]]
 """Executes an `attributes` command. Raises ValueError if the command is invalid."""
-_LongCommand = (
-    RequestCommand
-    | ActionCommand
-    | ApplyCommand
-    | RebuildCommand
-    | RecoverCommand
-    | FenceTestCommand
-    | JobCommand
-    | ArchiveCommand
-    | DrillCommand
-    | CheckpointCommand
-    | DatabaseCommand
-)
 
 
 class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
@@ -325,7 +313,7 @@ class ControlServer:
             except TimeoutError:
                 continue
 
-    async def _execute_with_progress(self, command: _LongCommand, client: _Client) -> None:
+    async def _execute_with_progress(self, command: LongCommand, client: _Client) -> None:
         """Run a slow command, and send its progress messages followed by its result."""
         messages: asyncio.Queue[str | None] = asyncio.Queue()
 
@@ -342,7 +330,7 @@ class ControlServer:
         finally:
             task.cancel()
 
-    def _call_handler(self, command: _LongCommand, progress: Progress) -> Awaitable[Any]:
+    def _call_handler(self, command: LongCommand, progress: Progress) -> Awaitable[Any]:
         handlers = self._handlers
         match command:
             case RequestCommand(request=request, within_s=within_s):

@@ -13,7 +13,16 @@ from hamgr.agent.disk import DiskWorker
 from hamgr.agent.tasks import spawn
 from hamgr.model.effects import Op, Write
 from hamgr.model.events import Event, RecordRead, WriteAnswered, ZooKeeperChanged
-from hamgr.model.records import CONFIG, HISTORY, LEADER, PLAN, ROOT, History, Plan, Record, Root
+from hamgr.model.records import (
+    FIXED,
+    HISTORY,
+    PLAN,
+    ROOT,
+    History,
+    Plan,
+    Record,
+    Root,
+)
 from hamgr.model.types import Instant, OpKind, Outcome
 from hamgr.ports import Coordinator, LocalRecords, Post, RejectedRecord, Store
 
@@ -119,7 +128,7 @@ class RecordSource:
             self.zookeeper.read(())
 
     def _post_local(self, paths: tuple[str, ...]) -> None:
-        for path in paths or dict.fromkeys((ROOT, LEADER, PLAN, CONFIG, *self._local)):
+        for path in paths or dict.fromkeys((*FIXED, *self._local)):
             if self._local and not path.startswith(HISTORY):
                 version, record = self._local.get(path, (-1, None))
                 self._post(RecordRead(path=path, record=record, version=version))

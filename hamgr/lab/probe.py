@@ -7,7 +7,6 @@ import sys
 import time
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from types import TracebackType
 
 from hamgr.lab import probe_client
 from hamgr.lab.json_lines import JsonLinesProcess, Line
@@ -25,12 +24,7 @@ class Probe:
     def __enter__(self) -> "Probe":
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._lines.close()
 
     @property

@@ -2,7 +2,6 @@
 
 import sys
 from collections.abc import Collection, Mapping
-from types import TracebackType
 from typing import NamedTuple
 
 from hamgr.lab.json_lines import JsonLinesProcess, Line
@@ -46,12 +45,7 @@ class AddressWatch:
     def __enter__(self) -> "AddressWatch":
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:

@@ -35,6 +35,10 @@ CONFIG = "config"
 MEMBERS = "members"
 REQUESTS = "requests"
 HISTORY = "history"
+ESSENTIAL = (ROOT, LEADER, PLAN)
+"""The paths of the records that only an operator's rebuild may replace if they are rejected."""
+FIXED = (*ESSENTIAL, CONFIG)
+"""The paths of the records that a cluster has once."""
 
 LOG_LINES_KEPT = 12
 """How many lines of its log an operation keeps when it has ended."""

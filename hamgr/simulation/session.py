@@ -19,7 +19,7 @@ from typing import Any
 
 from hamgr.model.effects import Write
 from hamgr.model.events import Event, RecordRead, WriteAnswered, ZooKeeperChanged
-from hamgr.model.records import CONFIG, LEADER, PLAN, ROOT, member_path
+from hamgr.model.records import FIXED, member_path
 from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND, Duration, NodeName, Outcome
 from hamgr.simulation.clock import Action, Scheduler
 from hamgr.simulation.connection import FOLDERS, Connection, folder_of
@@ -30,7 +30,6 @@ SESSION_TIMEOUT = 4 * SECOND
 PING_SHARE = 3
 """Pings per session timeout. The connection is closed if one is unanswered at the next."""
 SESSIONS = "sessions"
-FIXED = (ROOT, LEADER, PLAN, CONFIG)
 
 
 class ConnectionState(enum.Enum):

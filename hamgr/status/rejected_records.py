@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 
-from hamgr.model.records import LEADER, MEMBERS, PLAN, ROOT
+from hamgr.model.records import ESSENTIAL, MEMBERS
 from hamgr.model.types import Rejection
 from hamgr.ports import RejectedRecord
 from hamgr.status.model import (
@@ -41,7 +41,7 @@ def _text_and_remedy(path: str, record: RejectedRecord) -> tuple[str, str]:
         )
     if record.kind in _REMEDIES:
         remedy = _REMEDIES[record.kind]
-    elif path in (ROOT, LEADER, PLAN):
+    elif path in ESSENTIAL:
         remedy = f"{_INTRUDER}, then {_REBUILD}"
     elif path.startswith(f"{MEMBERS}/"):
         remedy = f"{_INTRUDER}; the node's agent repairs it, or else {_REBUILD}"

@@ -42,11 +42,11 @@ from hamgr.adapters.zookeeper.rejections import Rejections
 from hamgr.adapters.zookeeper.servers import ServerList
 from hamgr.adapters.zookeeper.session import DEADLINE_S, NotAnswered, Session
 from hamgr.adapters.zookeeper.shared_records import Owner, SharedRecords
-from hamgr.adapters.zookeeper.tree import FIXED, TimedHistoryEntry, Tree, record_read
+from hamgr.adapters.zookeeper.tree import TimedHistoryEntry, Tree, record_read
 from hamgr.model.codec import encode
 from hamgr.model.effects import Op, Write
 from hamgr.model.events import RecordRead, WriteAnswered, ZooKeeperChanged
-from hamgr.model.records import HISTORY, MEMBERS, REQUESTS, ROOT, Root, member_path
+from hamgr.model.records import FIXED, HISTORY, MEMBERS, REQUESTS, ROOT, Root, member_path
 from hamgr.model.types import NodeName, OpKind, Outcome
 from hamgr.ports import Post, RejectedRecord
 

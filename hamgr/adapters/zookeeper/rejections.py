@@ -26,7 +26,7 @@ from hamgr.adapters.zookeeper.records import (
 )
 from hamgr.adapters.zookeeper.session import NotAnswered
 from hamgr.adapters.zookeeper.tree import Tree
-from hamgr.model.records import HISTORY, LEADER, MEMBERS, PLAN, REQUESTS, ROOT
+from hamgr.model.records import ESSENTIAL, HISTORY, MEMBERS, REQUESTS, ROOT
 from hamgr.model.types import Rejection
 from hamgr.ports import RejectedRecord
 
@@ -110,7 +110,7 @@ class Rejections:
 
     def _is_automatic(self, path: str) -> bool:
         """Return whether the agents repair a record without an operator, who would know of it."""
-        return path not in (ROOT, LEADER, PLAN)
+        return path not in ESSENTIAL
 
     def _may_log(self) -> bool:
         now = time.monotonic()

@@ -32,9 +32,9 @@ from hamgr.model.codec import encode
 from hamgr.model.drill import DrillResult
 from hamgr.model.events import RecordRead
 from hamgr.model.records import (
-    CONFIG,
+    ESSENTIAL,
+    FIXED,
     HISTORY,
-    LEADER,
     MEMBERS,
     PLAN,
     REQUESTS,
@@ -47,7 +47,6 @@ from hamgr.model.types import SECOND, NodeName, Rejection, RequestState
 from hamgr.ports import FenceTestRecord
 
 BASE = "/hamgr"
-FIXED = (ROOT, LEADER, PLAN, CONFIG)
 FOLDERS = (MEMBERS, REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, FENCE_TESTS, DRILLS, JOBS)
 _DIGITS_MAX = 18
 """The maximum length of a history entry's numeric name. Longer names are ignored."""
@@ -259,7 +258,7 @@ class Tree:
             path
             async for path in self._paths()
             if self.has_own_root
-            and path not in (ROOT, LEADER, PLAN)
+            and path not in ESSENTIAL
             and await self.remove_if_rejected(path, repairable_only=False)
         ]
 
