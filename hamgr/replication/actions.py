@@ -72,7 +72,7 @@ def observed_state(member: Member) -> ObservedState:
 def serves_reads(member: Member, now: Instant) -> bool:
     """Return whether a waiting replica is as current as the primary, or its absence, allows.
 
-    A worker that has started in maintenance waits although its server streams.
+    In maintenance, a server that was restarted by hand can stream although the member waits.
     """
     local = member.local
     return (

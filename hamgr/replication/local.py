@@ -241,6 +241,24 @@ class LocalState:
         return any(branch.timeline == self.seen.timeline for branch in self.stored.history)
 
     @property
+    def is_last_promoted(self) -> bool:
+        """Whether the server is the primary that this node promoted under the promised ballot."""
+        record, position = self.stored.sync_set, self.position
+        return (
+            self.seen.primary
+            and record is not None
+            and position is not None
+            and record.primary == self.node
+            and record.ballot == position.ballot == self.stored.promised
+        )
+
+    @property
+    def streams_promised_branch(self) -> bool:
+        """Whether the server receives the branch that the history has for the promised ballot."""
+        current = self.stored.promised, self.seen.streaming
+        return any((last.ballot, last.timeline) == current for last in self.stored.history[-1:])
+
+    @property
     def position(self) -> Position | None:
         """The end of the local log, or None if the data cannot be trusted (rule R3)."""
         return None if self.has_lost_data else self._end

@@ -191,10 +191,20 @@ class Member:
         """Whether the driver may end a hold of the clients."""
         return self._stage is Stage.PRIMARY or self.is_demoted
 
+    @property
+    def _uses_ballot(self) -> bool:
+        """Whether the member acts under `_ballot`, which a higher promise must end (rule R1)."""
+        return self.goal is Goal.PRIMARY or self._stage is Stage.UNCONFIRMED
+
+    @property
+    def _is_new_in_maintenance(self) -> bool:
+        """Whether this process has no role, and no monitor will give it one."""
+        return self.paused and self._stage is Stage.UNKNOWN
+
     def is_obsolete(self, action: Action, now: Instant) -> bool:
         """Return whether the action in progress should be aborted."""
         if isinstance(action, Promote | SetSyncReplicas):
-            return self.goal is not Goal.PRIMARY or self.is_suspended
+            return not self._uses_ballot or self.is_suspended
         if isinstance(action, Fetch):
             return self.goal is not Goal.REPLICA or self.local.primary(now) is None
         is_stopping = self.goal is Goal.STOPPED and now >= self._repair_began + REWIND_GRACE
@@ -205,7 +215,7 @@ class Member:
         local = self.local
         if local.node not in local.policy.members:
             return State.WITNESS
-        if self.is_primary:
+        if self.is_primary or self._stage is Stage.UNCONFIRMED:
             return State.PRIMARY
         if self.is_restoring:
             return State.PROMOTING
@@ -219,6 +229,8 @@ class Member:
             return State.STOPPED
         if not local.is_recovered:
             return State.STARTING if local.seen.running else State.STOPPED
+        if self._is_new_in_maintenance and local.streams_promised_branch:
+            return State.STREAMING
         return State.STREAMING if self._follower.is_streaming else State.WAITING
 
     def report(self, now: Instant) -> Report:
@@ -390,20 +402,15 @@ class Member:
 
     def resume_as_primary(self) -> None:
         """Take charge of a primary that an earlier process promoted, unless it was superseded."""
-        stored, seen = self.stored, self.local.seen
-        record, position = stored.sync_set, self.local.position
-        if (
-            seen.primary
-            and record is not None
-            and position is not None
-            and (record.primary, record.ballot) == (self.local.node, stored.promised)
-            and position.ballot == stored.promised
-        ):
-            self._apply(StageEvent.FOUND_PRIMARY)
-            self._ballot, self._may_be_primary = stored.promised, True
-            self._manager = SyncSetManager(None)
+        if self.local.is_last_promoted:
+            self._take_charge(StageEvent.FOUND_PRIMARY)
         else:
             self._fail(_NOT_PROMOTED)
+
+    def _take_charge(self, event: StageEvent) -> None:
+        self._apply(event)
+        self._ballot, self._may_be_primary = self.stored.promised, True
+        self._manager = SyncSetManager(None)
 
     def accept_loss(self, now: Instant) -> str:
         """Allow this node's promotion even if commits are lost. Return a refusal, or ""."""
@@ -495,7 +502,7 @@ class Member:
         if report.should_move:
             self.flush.primary_moves()
         self._recovery = self._recovery or (0, now)  # The first observation may hang.
-        if self.goal is Goal.PRIMARY and self.stored.promised > self._ballot:
+        if self._uses_ballot and self.stored.promised > self._ballot:
             self._fail(f"superseded by a promotion under epoch {self.stored.promised.epoch}")
         if report.state is State.PRIMARY and report.promised == self.stored.promised:
             self._forced_until = self._restore_until = 0
@@ -524,6 +531,8 @@ class Member:
             self._failures = 0 if now > self._retry_at + RETRY.longest else self._failures
             self.error = self.error if now < self._retry_at else ""
         self._review_suspension(now)
+        if self._is_new_in_maintenance and self.local.is_last_promoted and not seen.in_recovery:
+            self._take_charge(StageEvent.FOUND_IN_MAINTENANCE)
         if self.goal is not Goal.UNKNOWN and (not self.paused or self._is_held):
             self.action = self._next_action(now)
         elif self._manager is not None and not self.disk_error:
@@ -678,7 +687,8 @@ class Member:
         local = self.local
         seen, record = local.seen, self.stored.sync_set
         assert record is not None
-        if not (self.is_serving and local.position):
+        is_found = self._stage is Stage.UNCONFIRMED and seen.primary and not seen.in_recovery
+        if not ((self.is_serving or is_found) and local.position):
             return None
         local.primary_position = Position(self._ballot, seen.offset)
         reports = {report.node: report for report in (*local.peers(now), self.report(now))}

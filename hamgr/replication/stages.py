@@ -17,6 +17,8 @@ class Stage(Enum):
     """How a member manages its server. The server itself may not have followed yet."""
 
     UNKNOWN = auto()
+    UNCONFIRMED = auto()
+    """A primary was found in maintenance. Until a monitor, only its sync set is maintained."""
     STOPPED = auto()
     REPLICA = auto()
     RESTORING = auto()
@@ -38,12 +40,15 @@ class StageEvent(Enum):
     PROMOTED = auto()
     FOUND_PRIMARY = auto()
     """An earlier process has promoted the server under the ballot that is still promised."""
+    FOUND_IN_MAINTENANCE = auto()
+    """The same, but the engine has not said whether this node is the holder."""
     SUSPEND = auto()
     RESUMED = auto()
 
 
 GOALS = {
     Stage.UNKNOWN: Goal.UNKNOWN,
+    Stage.UNCONFIRMED: Goal.UNKNOWN,
     Stage.STOPPED: Goal.STOPPED,
     Stage.REPLICA: Goal.REPLICA,
     Stage.RESTORING: Goal.PRIMARY,
@@ -57,7 +62,12 @@ GOALS = {
 # so it keeps its ballot.
 _STEP_DOWN = {StageEvent.STOP: Stage.STOPPED, StageEvent.DEMOTE: Stage.REPLICA}
 STAGE_TRANSITIONS = {
-    Stage.UNKNOWN: {**_STEP_DOWN, StageEvent.FOUND_PRIMARY: Stage.PRIMARY},
+    Stage.UNKNOWN: {
+        **_STEP_DOWN,
+        StageEvent.FOUND_PRIMARY: Stage.PRIMARY,
+        StageEvent.FOUND_IN_MAINTENANCE: Stage.UNCONFIRMED,
+    },
+    Stage.UNCONFIRMED: {**_STEP_DOWN, StageEvent.FOUND_PRIMARY: Stage.PRIMARY},
     Stage.STOPPED: _STEP_DOWN,
     Stage.REPLICA: {
         **_STEP_DOWN,

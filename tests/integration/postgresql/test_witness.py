@@ -28,6 +28,25 @@ def test_replica_takes_over_and_commits_alone(cluster: Cluster) -> None:
         assert cluster.sync_set() == {*cluster.nodes} - {old}
 
 
+def test_sync_set_is_maintained_after_agents_restart_in_maintenance(cluster: Cluster) -> None:
+    with cluster.checked():
+        primary, [replica] = cluster.primary(), cluster.replicas()
+        server = cluster.postmaster(primary)
+        cluster.hamgr(primary, "maintenance", "on", "--yes")
+        cluster.lab.stop_agent(primary)
+        cluster.lab.start_agent(primary)
+        assert cluster.primary() == primary
+        cluster.lab.stop_agent(replica)
+        cluster.wait(lambda: cluster.sync_set() == {primary}, "the replica to leave")
+        cluster.lab.start_agent(replica)
+        cluster.wait(lambda: replica in cluster.sync_set(), "the replica to join")
+        cluster.kill_server(replica)
+        cluster.wait(lambda: cluster.sync_set() == {primary}, "the replica to leave again")
+        cluster.wait_writing(cluster.writers[0])
+        cluster.hamgr(primary, "maintenance", "off", "--yes")
+    assert cluster.postmaster(primary) == server
+
+
 def test_strict_mode_makes_commits_wait_for_the_replica(cluster: Cluster) -> None:
     cluster.apply(SYNCHRONOUS, 'replication = "strict"')
     with cluster.checked():

@@ -243,6 +243,12 @@ def kill_trusted_during_start(stack: ExitStack) -> None:
     stack.enter_context(patch.object(Member, "_may_start_server", lambda _: False))
 
 
+def superseded_primary_found(stack: ExitStack) -> None:
+    """A worker that starts in maintenance takes charge of any primary."""
+    is_primary = property(lambda local: local.seen.primary)
+    stack.enter_context(patch.object(LocalState, "is_last_promoted", is_primary))
+
+
 def replaced_data_counted(stack: ExitStack) -> None:
     """A member's data counts whatever its origin."""
     stack.enter_context(patch.object(election, "is_replaced", lambda *_: False))
@@ -290,6 +296,7 @@ MUTANTS: dict[str, Callable[[ExitStack], None]] = {
         asynchronous_primary_suspended,
         sync_set_shrunk_while_suspended,
         kill_trusted_during_start,
+        superseded_primary_found,
         replaced_data_counted,
         positions_kept_after_restore,
     )

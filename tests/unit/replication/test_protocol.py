@@ -6,7 +6,9 @@ from contextlib import ExitStack
 import pytest
 from msgspec.structs import replace
 
-from hamgr.model.types import SECOND
+from hamgr.model.effects import RunService
+from hamgr.model.types import SECOND, ServiceAction
+from hamgr.replication import actions
 from hamgr.replication.member import RECOVERY_WAIT, SAVE_INTERVAL, Member, Score
 from hamgr.replication.model import (
     Data,
@@ -939,7 +941,39 @@ def test_restore_is_refused_beside_a_primary_and_without_the_voters() -> None:
     assert member(run, "n1").is_primary
 
 
+def restart_in_maintenance(run: Adversary, *names: str) -> None:
+    for name in names:
+        run.site.start_worker(name).paused = True
+
+
+def monitor(run: Adversary, name: str, *, active: bool = True) -> actions.Result | None:
+    effect = RunService(
+        run=1,
+        group="g",
+        service="db",
+        action=ServiceAction.MONITOR,
+        epoch=1,
+        timeout=20 * SECOND,
+        active=active,
+    )
+    return actions.poll(member(run, name), effect, run.now)
+
+
+def find_replaced_primary_in_maintenance() -> None:
+    run = started()
+    isolate(run, "n1")
+    run.promote("n2")
+    for _ in range(2):  # Only the second worker starts with the new ballot.
+        restart_in_maintenance(run, "n1")
+        assert commits_during(run, 10)
+        run.heal()
+        run.wait(4)
+        if member(run, "n1").state() is State.PRIMARY:
+            raise Violation("two primaries", "n1 reports as the primary of n2's ballot")
+
+
 SCENARIOS: dict[str, Callable[[], object]] = {
+    "superseded-primary-found": find_replaced_primary_in_maintenance,
     "replaced-data-counted": absent_member_is_forced_after_a_restore,
     "positions-kept-after-restore": absent_member_is_forced_after_a_restore,
     "resumed-on-earlier-reports": grant_to_replaced_primary,
@@ -1088,6 +1122,55 @@ def test_last_member_commits_alone_without_waiting_for_the_failed_primary() -> N
     run.switch_off("n1")
     run.promote("n2")
     assert commits_during(run, 2)
+
+
+@pytest.mark.parametrize("policy", [THREE, WITNESSED])
+def test_workers_that_start_in_maintenance_maintain_the_sync_set(policy: Policy) -> None:
+    run = started(policy)
+    restart_in_maintenance(run, *run.site.nodes)
+    run.wait(8)
+    assert run.site.obstacle() == ""
+    for name in policy.members[1:]:
+        run.cut("log", "n1", name)
+    run.wait(8)
+    assert commits_during(run, 1)
+    run.heal()
+    run.wait(8)
+    assert run.site.obstacle() == ""
+    run.switch_off("n1")
+    for name in ("n2", "n3"):
+        run.site.kill_worker(name)
+    run.wait(1)
+    run.promote("n2")
+    assert commits_during(run, 8)
+
+
+@pytest.mark.parametrize("is_holder", [True, False])
+def test_primary_found_in_maintenance_keeps_its_role_only_on_the_holder(is_holder: bool) -> None:
+    run = started()
+    restart_in_maintenance(run, "n1")
+    run.wait(2)
+    assert not member(run, "n1").admits_clients  # It may have been suspended.
+    member(run, "n1").paused = False
+    monitor(run, "n1", active=is_holder)
+    run.wait(2)
+    assert run.site.servers["n1"].primary is member(run, "n1").is_serving is is_holder
+
+
+@pytest.mark.parametrize("upgraded", [("n1",), ("n1", "n2")])
+def test_upgraded_primary_changes_the_sync_set_only_with_a_majority(
+    upgraded: tuple[str, ...],
+) -> None:
+    run = started()
+    for old in run.site.nodes.keys() - upgraded:
+        member(run, old).paused = True
+        for new in upgraded:
+            run.cut("reports", old, new)
+            run.cut("reports", new, old)
+    restart_in_maintenance(run, *upgraded)
+    assert all(commits_during(run, 1) for _ in range(10))
+    record = member(run, "n1").stored.sync_set
+    assert record and record.members == (upgraded if len(upgraded) > 1 else THREE.members)
 
 
 def test_sync_set_is_maintained_in_maintenance() -> None:
