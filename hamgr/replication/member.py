@@ -242,6 +242,8 @@ class Member:
             and (self._recovery is None or now - self._recovery[1] < RECOVERY_WAIT)
         )
         report = self.local.report(self.state(), problem, is_recovering=is_recovering)
+        if self.goal is Goal.STOPPED:
+            report = replace(report, is_leaving=True)
         # A candidate must not expect a server that is about to stop to acknowledge its commits.
         if self._is_held and not self.is_primary:
             report = replace(report, position=None)

@@ -258,6 +258,8 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     origin: Ballot | None = None
     """See `Stored.origin`. None if the member has never been part of the database."""
     archive: dict[str, int] = {}
+    is_leaving: bool = False
+    """The engine has ordered the server to stop."""
 
 
 class SyncReplicas(NamedTuple):

@@ -159,10 +159,12 @@ class SyncSetManager:
         if policy.mode is Mode.ASYNCHRONOUS:
             return {record.primary}
         working = set()
-        for node in policy.members:
-            if node == record.primary or node in policy.never_promote:
-                continue
+        replicas = {*policy.members} - {record.primary, *policy.never_promote}
+        for node in replicas:
             report = reports.get(node)
+            # Several replicas stay, so that a stopped cluster can start without this node.
+            if report is not None and report.is_leaving and len(replicas) == 1:
+                continue
             follows = report is not None and report.state is State.STREAMING and report.position
             if node not in self._progress:
                 self._progress[node] = _Progress(now)

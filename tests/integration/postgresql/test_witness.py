@@ -47,6 +47,15 @@ def test_sync_set_is_maintained_after_agents_restart_in_maintenance(cluster: Clu
     assert cluster.postmaster(primary) == server
 
 
+def test_commits_do_not_wait_for_a_replica_that_is_shut_down(cluster: Cluster) -> None:
+    patient = f'{SYNCHRONOUS}\nreplica_timeout = "300s"'
+    cluster.apply(SYNCHRONOUS, patient)
+    with cluster.checked():
+        cluster.lab.stop_agent(*cluster.replicas())
+        cluster.wait_writing(cluster.writers[0])
+    cluster.apply(patient, SYNCHRONOUS)
+
+
 def test_strict_mode_makes_commits_wait_for_the_replica(cluster: Cluster) -> None:
     cluster.apply(SYNCHRONOUS, 'replication = "strict"')
     with cluster.checked():

@@ -1173,6 +1173,21 @@ def test_upgraded_primary_changes_the_sync_set_only_with_a_majority(
     assert record and record.members == (upgraded if len(upgraded) > 1 else THREE.members)
 
 
+@pytest.mark.parametrize(
+    ("policy", "waits"),
+    [(WITNESSED, False), (replace(WITNESSED, mode=Mode.STRICT), True), (THREE, True)],
+)
+def test_commits_continue_when_the_only_replica_is_stopped(policy: Policy, waits: bool) -> None:
+    run = started(policy)
+    for name in policy.members[1:]:
+        member(run, name).stop()
+    run.wait(1)
+    assert bool(commits_during(run, 1)) is not waits
+    for name in policy.members[1:]:
+        member(run, name).run_as_replica()
+    assert run.recover() == ""
+
+
 def test_sync_set_is_maintained_in_maintenance() -> None:
     run = started(WITNESSED)
     for name in run.site.nodes:
