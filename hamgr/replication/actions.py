@@ -42,7 +42,7 @@ def poll(member: Member, run: RunService, now: Instant) -> Result | None:
         case ServiceAction.PROBE:
             return Result(True, _found(member))
         case ServiceAction.MONITOR:
-            return _monitor(member, run.active)
+            return _monitor(member, run, now)
         case ServiceAction.PROMOTE if member.goal is not Goal.PRIMARY:
             return Result(False, _after_refusal(member), member.failure)
         case ServiceAction.PROMOTE:
@@ -99,10 +99,10 @@ def _found(member: Member) -> ObservedState:
     return ObservedState.STARTED if is_started else ObservedState.STOPPED
 
 
-def _monitor(member: Member, active: bool) -> Result | None:
+def _monitor(member: Member, run: RunService, now: Instant) -> Result | None:
     """Check the role. A member that has just been created also learns its role this way."""
     seen = member.local.seen
-    if not active:
+    if not run.active:
         if member.goal is Goal.UNKNOWN:
             member.run_as_replica()
         return Result(True, ObservedState.STARTED)
@@ -114,4 +114,9 @@ def _monitor(member: Member, active: bool) -> Result | None:
         return Result(True, ObservedState.PROMOTED)
     if member.is_primary and member.flush.is_stalled:
         return Result(True, ObservedState.PROMOTED)  # Rule R12 decides whether a move can help.
-    return Result(True, ObservedState.PROMOTED) if seen.ready or member.is_restarting else None
+    if seen.ready or member.is_restarting:
+        return Result(True, ObservedState.PROMOTED)
+    # The engine would repeat a monitor that times out, because a timeout proves no fault.
+    if member.silent_since is not None and now - member.silent_since >= run.timeout // 2:
+        return Result(False, ObservedState.FAILED, "the server accepts no new connections")
+    return None

@@ -90,6 +90,8 @@ class Member:
         self.action: Action | None = None
         """The action in progress."""
         self.flush = FlushMonitor()
+        self.silent_since: Instant | None = None
+        """Since when the server has ignored new connections although its disk works."""
         self._is_killed = False
         """The server runs no more code, although its processes may still wait for a disk."""
         self._stopping_since: Instant | None = None
@@ -472,6 +474,8 @@ class Member:
         )
         if self.flush.is_suspect:
             self._review_suspension(now)
+        is_silent = local.seen.ignores_connections and not self.flush.is_suspect
+        self.silent_since = (self.silent_since or now) if is_silent else None
         is_managed = local.examined and (self._is_held or not self.paused)
         is_awaited = (self.goal is Goal.REPLICA and not self.is_demoted) or (
             self.goal is Goal.STOPPED and not self.is_stopped

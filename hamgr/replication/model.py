@@ -145,6 +145,8 @@ class Observation(Struct, frozen=True, kw_only=True):
     """A server process exists."""
     ready: bool = False
     """The server answers queries."""
+    ignores_connections: bool = False
+    """The server has been ready, but no longer answers a new connection."""
     primary: bool = False
     """The server is not a replica, or was started by someone else and may not be one."""
     timeline: int = 0

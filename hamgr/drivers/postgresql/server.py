@@ -239,6 +239,7 @@ class PostgresServer:
             except (ServerError, OSError) as error:
                 # A new copy would not help a server that does not answer.
                 seen, self._error = replace(seen, copy_reason=""), str(error)
+                seen = replace(seen, ignores_connections=bool(self._periodic.connection_error))
         if not is_managed:
             await self._forget_server()
             if self._seen.running and not seen.running:

@@ -106,14 +106,14 @@ class Machine:
             settings=PostgresqlDriver.worker_settings(settings),
         )
 
-    async def act(self, action: str, epoch: int = 0) -> Result:
+    async def act(self, action: str, epoch: int = 0, timeout_s: int = 60) -> Result:
         run = RunService(
             run=1,
             group="g",
             service="db",
             action=ServiceAction(action),
             epoch=epoch,
-            timeout=60 * SECOND,
+            timeout=timeout_s * SECOND,
             active=bool(epoch),
             planned=True,
         )
@@ -515,6 +515,22 @@ def test_monitor_does_not_succeed_while_the_postmaster_hangs(machine: Machine) -
             finally:
                 os.kill(pid, signal.SIGCONT)
             assert (await monitor).ok
+
+    asyncio.run(scenario())
+
+
+def test_monitor_fails_without_a_timeout_if_the_postmaster_stays_hung(machine: Machine) -> None:
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            assert (pid := main_process(machine.unit.cgroup))
+            send_signal([pid], signal.SIGSTOP)
+            try:
+                await machine.wait(lambda own: "pg_isready" in own.details.get(ERROR, ""))
+                result = await machine.act("monitor", 1, timeout_s=4)
+                assert result[:2] == (False, ObservedState.FAILED)
+            finally:
+                send_signal([pid], signal.SIGCONT)
 
     asyncio.run(scenario())
 

@@ -1188,6 +1188,23 @@ def test_commits_continue_when_the_only_replica_is_stopped(policy: Policy, waits
     assert run.recover() == ""
 
 
+def test_time_with_hung_disks_does_not_count_against_a_silent_primary(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    run = started()
+    silent = replace(run.site.servers["n1"].observe(), ready=False, ignores_connections=True)
+    monkeypatch.setattr(run.site.servers["n1"], "observe", lambda: silent)
+    run.wait(1)
+    for name in THREE.members:
+        run.hang_disk(name)
+    run.wait(30)
+    run.heal()
+    run.wait(8)
+    assert monitor(run, "n1") is None
+    run.wait(3)
+    assert (result := monitor(run, "n1")) and not result.ok
+
+
 def test_sync_set_is_maintained_in_maintenance() -> None:
     run = started(WITNESSED)
     for name in run.site.nodes:
