@@ -25,6 +25,8 @@ log = logging.getLogger(__name__)
 CONNECTION_CHECK_S = 5.0
 CHECKPOINT_DELAY_ROUNDS = 8
 """For how many rounds a new primary's checkpoint waits for a replica to stream."""
+HUNG_SENDER_TIMEOUTS = 3
+"""A WAL sender hangs if it has read no reply for this many times `wal_sender_timeout`."""
 DIAGNOSIS_S = 2.0
 """The time between two examinations of a replica that neither streams nor replays."""
 UNEXPLAINED_S = 15.0
@@ -74,6 +76,8 @@ class PeriodicWork:
         self._verifier = ""
         self._load_time: list[Row] = []
         self._unreachable_addresses: frozenset[str] = frozenset()
+        self._replies: dict[Row, float] = {}
+        """When each WAL sender was first seen with its latest reply."""
         self._checkpoint: asyncio.Task[None] | None = None
         self._checkpoint_rounds = 0
         self._slot_bytes_max = math.inf
@@ -206,6 +210,22 @@ class PeriodicWork:
                 [REPLICATION_USER, list(failed)],
             )
         self._unreachable_addresses = unreachable
+
+    async def find_hung_senders(self) -> list[int]:
+        """Return the members' WAL senders that have missed their timeout. Raises ServerError."""
+        rows = await self._session.query(
+            "SELECT pid, reply_time::text, setting::int FROM pg_stat_replication, pg_settings "
+            "WHERE name = 'wal_sender_timeout' AND state IN ('catchup', 'streaming') "
+            "AND application_name = ANY(%s)",
+            [list(map(replica_name, self._configuration.service.policy.members))],
+        )
+        now = time.monotonic()
+        self._replies = {row: self._replies.get(row, now) for row in rows}
+        return [
+            pid
+            for (pid, _, timeout_ms), since in self._replies.items()
+            if 0 < HUNG_SENDER_TIMEOUTS * timeout_ms / 1000 < now - since
+        ]
 
     async def _maintain_user(self) -> None:
         key, session = self._configuration.service.keys[0], self._session

@@ -109,11 +109,13 @@ class Postmaster:
                     )
         return 0
 
-    def terminate(self, own_pid: int) -> None:
+    def terminate(self, own_pid: int, *, resume: bool = False) -> None:
         """End a child of the postmaster, given the process ID that the server shows for it."""
         pid = find_member(self._cgroup, own_pid) or own_pid
         if (process := self.find()) and pid in children(process.pid):
             send_signal([pid], signal.SIGTERM)
+            if resume:  # A stopped process handles no signal.
+                send_signal([pid], signal.SIGCONT)
 
     async def wait_for_reload(self, within_s: float) -> None:
         """Wait until the postmaster has passed on an earlier `reload`. Raises ServerError, OSError.

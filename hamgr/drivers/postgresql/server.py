@@ -513,6 +513,7 @@ class PostgresServer:
                 await self._periodic.run(self._seen)
                 rounds += 1
                 if rounds % FILE_CHECK_ROUNDS == 1:
+                    await self._end_hung_senders()
                     await self._periodic.check_files()
                     await self._periodic.fit_retention()
                     await self._periodic.read_certificate()
@@ -522,6 +523,12 @@ class PostgresServer:
                 self._periodic_error = ""
             except (ServerError, OSError) as error:
                 self._periodic_error = str(error)
+
+    async def _end_hung_senders(self) -> None:
+        """Free the slots that they occupy. SIGKILL would make the whole server exit."""
+        for pid in await self._periodic.find_hung_senders():
+            log.warning("ending the hung WAL sender %d, so that its replica can reconnect", pid)
+            self._postmaster.terminate(pid, resume=True)
 
     def _mark_as_replica(self) -> None:
         """Create standby.signal. A primary has it too, so that no restart makes it writable."""

@@ -138,6 +138,20 @@ def test_unarchived_wal_and_volumes_survive_a_rewind_and_a_copy(cluster: Cluster
     cluster.hamgr(old, "clear", "--yes")
 
 
+def test_hung_wal_senders_are_replaced(cluster: Cluster) -> None:
+    primary = cluster.primary()
+    server = cluster.postmaster(primary)
+
+    def senders() -> set[str]:
+        query = "SELECT pid FROM pg_stat_replication WHERE state = 'streaming'"
+        return set(cluster.sql(primary, query))
+
+    hung = senders()
+    pause(cluster, primary, "walsender")
+    cluster.wait(lambda: len(senders() - hung) == 2, "new WAL senders")
+    assert cluster.postmaster(primary) == server
+
+
 def test_switchover_leaves_no_gap_in_the_archive(cluster: Cluster) -> None:
     new, old = cluster.primary(), cluster.replicas()[0]
     cluster.path(old, HOLD).touch()
