@@ -14,17 +14,21 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec import DecodeError, json
+
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.drivers.postgresql import volumes
 from hamgr.drivers.postgresql.layout import Layout
 from hamgr.drivers.postgresql.transfer import transfer
 from hamgr.drivers.postgresql.volumes import WAL, Inventory
 from hamgr.drivers.replicated.system import ServerError, run
-from hamgr.files import make_directory, sync_directory, sync_tree
+from hamgr.files import make_directory, sync_directory, sync_tree, write_file
 
 log = logging.getLogger(__name__)
 
 STAGED = "hamgr-new"
+_LINKS, _ANCHOR = "hamgr-links", "hamgr-anchor"
+"""The saved links, and a hard link to PG_VERSION. Its link count tells a deletion from a move."""
 
 
 async def create(layout: Layout, user: str) -> None:
@@ -41,6 +45,32 @@ async def create(layout: Layout, user: str) -> None:
     sync_directory(layout.data.parent)
 
 
+def save_links(layout: Layout) -> None:
+    """Save the data's links beside it, for a copy after its deletion. Blocks."""
+    file, anchor = layout.sibling(_LINKS), layout.sibling(_ANCHOR)
+    version = layout.data / "PG_VERSION"
+    with suppress(OSError):  # A copy then treats the locations as those of another database.
+        links = {link: str(path) for link, path in sorted(volumes.linked(layout.data).items())}
+        content = json.encode(links)
+        if not version.exists() or not (links or file.exists()):
+            return
+        is_saved = file.exists() and file.read_bytes() == content
+        if not (is_saved and anchor.exists() and anchor.samefile(version)):
+            anchor.unlink(missing_ok=True)
+            write_file(file, content)
+            anchor.hardlink_to(version)
+
+
+def _own_links(layout: Layout) -> dict[str, Path]:
+    """Return the links of the data, even if it was deleted. Data that was moved still uses them."""
+    saved: dict[str, str] = {}
+    with suppress(FileNotFoundError, DecodeError):
+        if not any(layout.data.glob("*")) and layout.sibling(_ANCHOR).stat().st_nlink == 1:
+            saved = json.decode(layout.sibling(_LINKS).read_bytes(), type=dict[str, str])
+    usable = {link: Path(path) for link, path in saved.items() if os.access(path, os.W_OK)}
+    return usable or volumes.linked(layout.data)
+
+
 def plan(
     layout: Layout, source: Inventory, keep: bool, purpose: str = "the copy"
 ) -> dict[str, Path]:
@@ -49,7 +79,7 @@ def plan(
     Blocks. Raises OSError, or ServerError if the copy does not fit or could not be installed.
     """
     _require_replaceable(layout)
-    data, own = layout.data, volumes.linked(layout.data)
+    data, own = layout.data, _own_links(layout)
     locations = {link: own.get(link, path.resolve()) for link, path in source.tablespaces.items()}
     for link, path in locations.items():
         if path.is_relative_to(data):
@@ -67,7 +97,7 @@ def plan(
         for link, path in locations.items()
     ]
     for path in filter(Path.exists, own.values()) if keep else ():
-        if path.stat().st_dev != data.stat().st_dev:
+        if path.stat().st_dev != data.parent.stat().st_dev:
             needs.append((data, volumes.size(path)))
     volumes.require_space(purpose, needs)
     return locations
@@ -116,7 +146,7 @@ def install(layout: Layout, keep: bool) -> None:
     version = (staging / "PG_VERSION").read_text().strip()
     # The data directory is replaced last, because a repetition needs its links.
     kept = {}
-    for link, location in volumes.linked(data).items():
+    for link, location in _own_links(layout).items():
         entries = volumes.contents(link, location, version)
         if keep and entries:
             kept[link] = old.with_name(f"{old.name}.{link.replace('/', '-')}")
@@ -136,7 +166,10 @@ def install(layout: Layout, keep: bool) -> None:
     staging.rename(data)
     sync_directory(data.parent)
     for link, location in kept.items():
-        _relink(old / link, location)
+        if old.exists():
+            _relink(old / link, location)
+        else:
+            log.warning("kept old files in %s; remove them when you no longer need them", location)
     if not keep:
         _remove(old)
 

@@ -46,7 +46,8 @@ async def rewind(
     data, keep_from, kept = layout.data, action.keep_from, None
     await archiver.preserve(is_rebuild=True)
     control = await ControlData.read(layout.bin, data)
-    source = await volumes.read_inventory(conninfo)
+    # pg_rewind would find an unreadable file only after it has made the data unusable.
+    source = await volumes.read_inventory(conninfo, open_files=True)
     needs_checkpoint = await _needs_checkpoint(control, conninfo)
     await run_blocking(lambda: rebuild.discard_staging(layout))
     async with archiver.lock:

@@ -14,6 +14,7 @@ from hamgr.drivers.postgresql import (
     adoption,
     listeners,
     programs,
+    rebuild,
     reserves,
     tls_files,
     volumes,
@@ -518,6 +519,7 @@ class PostgresServer:
                     await self._periodic.fit_retention()
                     await self._periodic.read_certificate()
                     await run_blocking(partial(scratch.discard_leftover, self._files))
+                    await run_blocking(partial(rebuild.save_links, self._layout))
                     if self._seen.streaming or self._seen.primary:
                         await self._repairs.discard_unfinished_copy()
                 self._periodic_error = ""

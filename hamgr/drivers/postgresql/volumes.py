@@ -23,7 +23,7 @@ RETENTION_MIN, RETENTION_MAX = 128 * MB, 10240 * MB
 CHECK_FILE = "pgsql_tmp.hamgr"
 """pg_basebackup, pg_rewind and pg_checksums skip files with this prefix."""
 _LISTING_TIMEOUT_S = 120.0
-_SIZES = """
+_FILES = """
 WITH RECURSIVE files (path, size, isdir) AS (
     SELECT '.' COLLATE "C", 0::bigint, true
     UNION ALL
@@ -32,8 +32,15 @@ WITH RECURSIVE files (path, size, isdir) AS (
         pg_ls_dir(path, true, false) AS name, pg_stat_file(path || '/' || name, true) AS file
     WHERE name NOT IN ('lost+found', 'pgsql_tmp')
 )
+"""
+_SIZES = f"""{_FILES}
 SELECT coalesce(substring(path FROM '^./(pg_wal/[^/]+|pg_tblspc/[^/]+)'), ''), sum(size)::bigint
 FROM files WHERE NOT isdir GROUP BY 1
+"""
+# pg_rewind reads neither these paths nor empty files, which include sockets and pipes.
+_OPEN_ALL = f"""{_FILES}
+SELECT count(pg_read_binary_file(path, 0, 0, true)) FROM files WHERE NOT isdir AND size > 0
+AND path !~ '/pgsql_tmp|^./pg_(dynshmem|notify|replslot|serial|snapshots|stat_tmp|subtrans)/'
 """
 
 
@@ -47,12 +54,17 @@ class Inventory(NamedTuple):
     version: int
 
 
-async def read_inventory(conninfo: str) -> Inventory:
-    """Ask a source for its inventory, with the privileges of pg_rewind. Raises ServerError."""
+async def read_inventory(conninfo: str, *, open_files: bool = False) -> Inventory:
+    """Ask a source for its inventory, with the privileges of pg_rewind.
+
+    Raises ServerError; with `open_files` also if the source cannot read one of its files.
+    """
     session = Session(f"{conninfo} options='-c statement_timeout=0 -c jit=off'")
     try:
         [(version,)] = await session.query("SHOW server_version_num")
         sizes = await session.query(_SIZES, timeout_s=_LISTING_TIMEOUT_S)
+        if open_files:
+            await session.query(_OPEN_ALL, timeout_s=_LISTING_TIMEOUT_S)
         rows = await session.query("SELECT oid, pg_tablespace_location(oid) FROM pg_tablespace")
     finally:
         session.close()

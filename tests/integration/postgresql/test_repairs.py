@@ -152,6 +152,47 @@ def test_hung_wal_senders_are_replaced(cluster: Cluster) -> None:
     assert cluster.postmaster(primary) == server
 
 
+def test_unreadable_file_on_the_primary_only_delays_a_rewind(cluster: Cluster) -> None:
+    old = cluster.primary()
+    copies = count(cluster, old, "copying")
+    files = [cluster.path(node) / "left-by-root" for node in cluster.replicas()]
+    try:
+        for file in files:
+            file.touch(0o600)
+            file.write_text("text")
+        pause(cluster, old, "walsender")
+        complete_files(cluster, old, 1)
+        send_signal([cluster.postmaster(old), *children(cluster.postmaster(old))], signal.SIGKILL)
+        cluster.wait(lambda: files[0].name in cluster.member(old).get("problem", ""), "a report")
+    finally:
+        for file in files:
+            file.unlink()
+    cluster.wait_replicating()
+    assert count(cluster, old, "copying") == copies
+    cluster.hamgr(old, "clear", "--yes")
+
+
+def test_copy_restores_the_links_of_a_deleted_data_directory(cluster: Cluster) -> None:
+    node = next(each for each in cluster.replicas() if each in LINKED)
+    data = cluster.path(node)
+    cluster.wait(lambda: (data / "PG_VERSION").stat().st_nlink > 1, "the anchor")
+    cluster.wait(lambda: TABLESPACE in data.with_suffix(".hamgr-links").read_text(), "the links")
+    cluster.lab.stop_agent(node)
+    moved = data.rename(data.with_name("moved"))
+    cluster.lab.start_agent(node)
+    command = ("database", "reinit", GROUP, node, "--yes")
+    cluster.wait(lambda: TABLESPACE in cluster.lab.hamgr(node, *command).stderr, "a refusal")
+
+    shutil.rmtree(moved)
+    cluster.wait(lambda: not cluster.lab.hamgr(node, *command).returncode, "the copy")
+    cluster.wait_replicating()
+    assert cluster.sql(node, "TABLE spaced") == ["7"]
+    assert os.readlink(data / "pg_wal") == WAL
+    for pattern in ("pg_wal/archive_status", "pg_tblspc-*/PG_*"):
+        [kept] = data.parent.glob(f"main.kept-*.{pattern}")
+        shutil.rmtree(kept.parent)
+
+
 def test_switchover_leaves_no_gap_in_the_archive(cluster: Cluster) -> None:
     new, old = cluster.primary(), cluster.replicas()[0]
     cluster.path(old, HOLD).touch()
