@@ -23,7 +23,7 @@ from hamgr.model.types import NodeName
 from hamgr.operations.execution import OperationError
 from hamgr.operations.restore import RestoreDatabase
 from hamgr.options.times import format_period, format_time
-from hamgr.replication.backups import BACKUP_JOB, DRILL_JOB, Task, TaskKind
+from hamgr.replication.backups import BACKUP_JOB, DRILL_JOB, REPEATED, Task, TaskKind
 from hamgr.status.formatting import format_size
 from hamgr.status.inputs import StatusInputs
 
@@ -58,6 +58,8 @@ def _run_job(
             raise DatabaseError(f"{target} has no `backup` table; add one to the configuration")
         with screen.progress(name, quiet=as_json) as show:
             run = jobs.run(run_dir, target.group, name, arguments, show)
+            again = (*arguments, REPEATED)
+            run = jobs.repeat_if_interrupted(run_dir, target.group, name, run, again, show)
     if as_json:
         screen.echo_json(run=run)
     if run.state is not RunState.SUCCEEDED:

@@ -5,17 +5,19 @@ All functions raise AgentRefused if nothing was done, and AgentDown if the outco
 
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused, Progress
 from hamgr.control import ErrorCode
-from hamgr.model.jobs import JobReply, JobRequest, Run
+from hamgr.model.jobs import JobReply, JobRequest, Run, RunState
 from hamgr.model.types import GroupName
 
 POLL_S = 0.25
 SILENCE_S = 60.0
 """How long `follow` waits without a reply, which covers a failover or a restart of the agent."""
+REPETITIONS_MAX = 3
 _CALL_S = 20.0
 
 
@@ -28,6 +30,30 @@ def run(
 ) -> Run:
     """Run a job, and return the finished run."""
     return follow(run_dir, group, name, start(run_dir, group, name, arguments), progress)
+
+
+def repeat_if_interrupted(
+    run_dir: Path,
+    group: GroupName,
+    name: str,
+    last: Run,
+    arguments: Sequence[str],
+    progress: Progress,
+) -> Run:
+    """Repeat an interrupted run on the next holder, if one appears. Return the last run."""
+    for _ in range(REPETITIONS_MAX):
+        if last.state is not RunState.INTERRUPTED:
+            break
+        progress(f"{last.message}; waiting for the next holder")
+        queued, deadline = None, time.monotonic() + SILENCE_S
+        while queued is None:
+            if time.monotonic() > deadline:
+                return last
+            time.sleep(POLL_S)
+            with suppress(AgentDown, AgentRefused):
+                queued = start(run_dir, group, name, arguments)
+        last = follow(run_dir, group, name, queued, progress)
+    return last
 
 
 def start(run_dir: Path, group: GroupName, name: str, arguments: Sequence[str] = ()) -> Run:

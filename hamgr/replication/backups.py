@@ -16,6 +16,8 @@ BACKUP_NEEDED = "backup_needed"
 UNARCHIVED_BYTES = "unarchived_bytes"
 BACKUP_JOB, DRILL_JOB = "{}-backup", "{}-restore-drill"
 """The names of a service's jobs."""
+REPEATED = "repeated"
+"""An argument of these jobs: the operator made the request to an earlier primary."""
 
 
 class Backup(Struct, frozen=True, kw_only=True):

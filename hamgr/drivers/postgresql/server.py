@@ -21,6 +21,7 @@ from hamgr.drivers.postgresql import (
     wal,
 )
 from hamgr.drivers.postgresql.backup import scratch
+from hamgr.drivers.postgresql.backup.access import AccessCheck
 from hamgr.drivers.postgresql.backup.monitor import BackupMonitor
 from hamgr.drivers.postgresql.backup.tasks import PostgresBackups
 from hamgr.drivers.postgresql.configuration import Configuration, Role
@@ -113,6 +114,7 @@ class PostgresServer:
         self._repairs = Repairs(files, self._periodic.archiver)
         self._archive_state = self._periodic.archiver.state
         self._monitor = BackupMonitor(files, self._periodic.archiver)
+        self._access = AccessCheck(files, self._monitor)
         self.backups = PostgresBackups(files, self._archive_state, self._monitor, self._repairs)
         self._archive_task: asyncio.Task[None] | None = None
         self._periodic_task: asyncio.Task[None] | None = None
@@ -170,7 +172,7 @@ class PostgresServer:
             ARCHIVE_ERROR: periodic.archiver.problem,
             UNARCHIVED_BYTES: str(periodic.archiver.waiting_bytes or ""),
             **self._monitor.details(),
-            WARNING: periodic.refusals.connections or periodic.slot_warning,
+            WARNING: periodic.refusals.connections or periodic.slot_warning or self._access.warning,
             WRITE_ERROR: periodic.refusals.writes,
             ERROR: next(filter(None, errors), ""),
         }
@@ -251,6 +253,7 @@ class PostgresServer:
         if seen.ready:  # In maintenance, no periodic work sets `serves_copies`.
             is_settled = self._periodic.serves_copies or self._files.service.paused
             self._monitor.update(is_primary=seen.primary and is_settled)
+            self._access.update(is_replica=not seen.primary)
         self._seen = seen
         return seen
 
@@ -472,6 +475,7 @@ class PostgresServer:
         self._session.close()
         self._end_finder.reset()
         self._monitor.update(is_primary=False)
+        self._access.update(is_replica=False)
         self._unused = None
         await self._stop_periodic()
         self._periodic.reset()

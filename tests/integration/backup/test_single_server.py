@@ -29,12 +29,13 @@ from hamgr.replication.backups import (
     BACKUP_NEEDED,
     RECOVERABLE_FROM,
     RECOVERABLE_UNTIL,
+    REPEATED,
     Task,
     TaskKind,
     TaskResult,
     TaskState,
 )
-from hamgr.replication.summary import ARCHIVE_ERROR
+from hamgr.replication.summary import ARCHIVE_ERROR, WARNING
 from tests.integration.install.disks import LoopMount
 from tests.integration.postgresql.cluster import DEBIAN_VERSION, WAIT_S, programs
 from tests.integration.postgresql.test_single_server import Machine
@@ -618,3 +619,38 @@ async def test_recovery_preloads_the_libraries_that_are_installed(machine: Backe
         await machine.result(TaskKind.COPY, directory=str(place), port=5433)
         loaded = machine.program("postgres", "-C", name, "-D", place)
         assert loaded.split(",") == ["pg_stat_statements", "pg_prewarm"]
+
+
+@in_event_loop
+async def test_replica_reports_that_it_cannot_use_the_repository(machine: BackedUp) -> None:
+    async def expect_warning(is_expected: bool) -> None:
+        assert (await machine.act("monitor")).ok
+        await machine.wait(lambda own: (WARNING in own.details) is is_expected)
+
+    async with machine.backed_up():
+        assert (await machine.act("demote", 1)).ok
+        for key in ("wrong", "right"):
+            machine.secrets["encryption_key_file"] = key
+            await expect_warning(key == "wrong")
+        [archive] = machine.repository.glob("archive/*")
+        for mode in (0o550, 0o750):
+            archive.chmod(mode)
+            await expect_warning(mode == 0o550)
+        machine.repository.rename(machine.base / "unmounted")
+        machine.directory("repository")
+        await expect_warning(True)
+        await machine.promote(2)
+        await machine.wait(lambda own: WARNING not in own.details)
+
+
+@in_event_loop
+async def test_repeated_request_does_not_begin_a_new_repository(
+    machine: BackedUp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HAMGR_TRIGGER", "request")
+    async with machine.backed_up():
+        assert await machine.job("backup", REPEATED)
+        machine.repository.rename(machine.base / "unmounted")
+        machine.directory("repository")
+        assert not await machine.job("backup", REPEATED)
+        assert not list(machine.repository.glob("backup/*"))

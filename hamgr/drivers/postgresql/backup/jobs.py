@@ -1,6 +1,6 @@
 """The commands of the backup job and of the restore drill. They run on the primary, as its user.
 
-Usage: python -m hamgr.drivers.postgresql.backup.jobs DIRECTORY (backup [full] | drill)
+Usage: python -m hamgr.drivers.postgresql.backup.jobs DIRECTORY (backup [full] [repeated] | drill)
 """
 
 import asyncio
@@ -36,6 +36,7 @@ from hamgr.drivers.replicated.system import ServerError
 from hamgr.files import write_file
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_time
+from hamgr.replication.backups import REPEATED
 
 WORKER_WAIT_S = 60.0
 ARCHIVE_WAIT_S = 300.0
@@ -51,7 +52,7 @@ async def back_up(
     stanza = await repository.read_stanza()
     if stanza is None:
         # An empty mount point must not silently become the repository.
-        if os.environ.get("HAMGR_TRIGGER") != "request":
+        if os.environ.get("HAMGR_TRIGGER") != "request" or REPEATED in arguments:
             raise ServerError("the repository is empty; mount it, or run `hamgr database backup`")
         await repository.create_stanza()
     if not await _wait((files.directory / PERMIT_FILE).exists):
