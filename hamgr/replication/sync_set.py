@@ -160,7 +160,7 @@ class SyncSetManager:
             return {record.primary}
         working = set()
         replicas = {*policy.members} - {record.primary, *policy.never_promote}
-        for node in replicas:
+        for node in sorted(replicas):
             report = reports.get(node)
             # Several replicas stay, so that a stopped cluster can start without this node.
             if report is not None and report.is_leaving and len(replicas) == 1:
