@@ -131,6 +131,9 @@ class Observation(Struct, frozen=True, kw_only=True, array_like=True):
     """The server is not read-only, if the database itself permits several writers (M19)."""
     unreplicated: str = ""
     """A set of marks for changes that only a full copy passes on (M25)."""
+    server_id: str = ""
+    listed_ids: tuple[str, ...] = ()
+    """The `server_id` of each server that the group lists, if none of them may join (M1)."""
 
 
 class Report(Struct, frozen=True, kw_only=True, array_like=True):
@@ -293,6 +296,11 @@ def _choose_join(own: Report, working: Sequence[Report]) -> Choice:
         return Choice(
             problem=f"this member has data that the group lacks ({errant[:_SHOWN_MAX]}); recover "
             "what you need from it, and then run `hamgr database reinit`"
+        )
+    if any(own.server.server_id in peer.server.listed_ids for peer in working):
+        return Choice(
+            problem="waiting until the group has expelled this member's previous process; if that "
+            f"lasts, check that no other server has the ID {own.server.server_id}"
         )
     sources = [peer for peer in working if peer.server.transactions]
     if not sources:

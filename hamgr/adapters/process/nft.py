@@ -1,10 +1,16 @@
 """Applies the scripts of `hamgr.adapters.net.nftables` through a command runner."""
 
 import asyncio
+import shutil
 
 from hamgr.adapters.process.client import CommandResult, CommandRunner
 
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
+
+
+def has_nft() -> bool:
+    """Return whether nft is installed."""
+    return shutil.which("nft", path=_PATH) is not None
 
 
 async def run_nft(runner: CommandRunner, script: str, timeout_s: float, *options: str) -> None:

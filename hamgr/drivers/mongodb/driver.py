@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from hamgr.adapters.process.nft import has_nft
 from hamgr.drivers.mongodb import parameters
 from hamgr.drivers.mongodb.settings import MANAGED_OPTIONS, MongodbSettings
 from hamgr.drivers.self_electing import settings as shared
@@ -37,6 +38,15 @@ class MongodbDriver(SelfElectingDriver[MongodbSettings]):
             limits=limits | settings.limits,
             working_directory=settings.data_directory,
         )
+
+    @classmethod
+    def missing_prerequisites(
+        cls, services: Sequence[ServiceConfig[MongodbSettings]]
+    ) -> Iterator[Diagnosis]:
+        """Yield what keeps the services from running on this machine."""
+        yield from super().missing_prerequisites(services)
+        for service in () if has_nft() else services:
+            yield Diagnosis(service.key, "driver", "nft is missing", "install the package nftables")
 
     @classmethod
     def test_settings(

@@ -117,6 +117,8 @@ class MongodbServer(OnlineJoinServer):
         self._tls = MemberTls(self._private)
         self._loaded = ""
         """The version of hamgr's certificates that the server is known to use."""
+        self._may_be_frozen = self._may_be_blocked = True  # An earlier worker may have done that.
+        self._starts = 0
 
     def configure(self, configure: Configure) -> None:
         """Use a new configuration."""
@@ -330,8 +332,30 @@ class MongodbServer(OnlineJoinServer):
         """Return the data directory and the journal, which may be a link to another volume."""
         return [self.data, self.data / "journal"]
 
-    def abstain(self, must_abstain: bool) -> None:
+    async def abstain(self, must_abstain: bool) -> None:
         """Keep the member out of elections. It still votes, and copies a newer member's oplog."""
+        starts = self._starts
+        if must_abstain or self._may_be_frozen:
+            self._may_be_frozen = True
+            await run_blocking(partial(self._set_frozen, must_abstain))
+            self._may_be_frozen = must_abstain
+        if starts == self._starts:
+            await self.unblock_peers()
+
+    async def unblock_peers(self) -> None:
+        """Let the server connect to the other members."""
+        starts = self._starts
+        if self._may_be_blocked and len(self.config.policy.members) > 1:
+            await self._unit.block_peers(False)
+            self._may_be_blocked = starts != self._starts
+
+    def _set_frozen(self, must_abstain: bool) -> None:
+        if self.has_argument(self._examine_argument):
+            return
+        if "setName" not in self._hello:
+            with _translated("reading the configuration"):
+                if self._privileged().local["system.replset"].find_one() is None:
+                    return  # Such a server refuses a freeze, and will copy only a primary.
         if not self._hello.get("isWritablePrimary"):
             command(self._privileged(), "replSetFreeze", ABSTAIN_S if must_abstain else 0)
         elif must_abstain:
@@ -382,7 +406,12 @@ class MongodbServer(OnlineJoinServer):
 
     async def start(self) -> None:
         """Start the server as a member, or for the examination of its data."""
-        await self.launch(await run_blocking(self._prepare_start))
+        arguments = await run_blocking(self._prepare_start)
+        if len(self.config.policy.members) > 1:
+            # No option starts a server frozen, so it must not ask for votes before `abstain`.
+            self._starts, self._may_be_blocked = self._starts + 1, True
+            await self._unit.block_peers(True)
+        await self.launch(arguments)
 
     def _prepare_start(self) -> list[str]:
         is_initialized, key = self.is_initialized(), self._key()
@@ -449,6 +478,8 @@ class MongodbServer(OnlineJoinServer):
         arguments.append("--setParameter=shutdownTimeoutMillisForSignaledShutdown=1000")
         if any(":" in address for address in self.config.addresses[self.config.node]):
             arguments.append("--ipv6")
+        # Otherwise an empty member could copy an outdated one, and be elected with its vote.
+        arguments.append("--setParameter=initialSyncSourceReadPreference=primary")
         # Otherwise any local user could create the first account.
         arguments.append("--setParameter=enableLocalhostAuthBypass=false")
         if settings.tls is None:

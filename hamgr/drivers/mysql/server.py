@@ -282,7 +282,9 @@ class MysqlServer(OnlineJoinServer):
             is_ready = (own is None or own.state == "OFFLINE") and is_read_only
             is_ready = is_ready and self.has_argument(options.MARKER)
             return Observation(
-                phase=Phase.OUTSIDE if is_ready else Phase.FAILED, transactions=known
+                phase=Phase.OUTSIDE if is_ready else Phase.FAILED,
+                transactions=known,
+                server_id=uuid,
             )
         phase, problem = _phase_in_group(own, members, bool(is_read_only))
         credential, stack = self._tls(session).credential(), session.value(_STACK)
@@ -296,6 +298,7 @@ class MysqlServer(OnlineJoinServer):
             problem=problem,
             credential=credential,
             transport=stack,
+            listed_ids=tuple(member.uuid for member in members),
             donor_problem=self._donor_problem,
             client_settings={name: int(value) for name, value in self._client_settings},
         )

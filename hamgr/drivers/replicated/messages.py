@@ -89,8 +89,21 @@ class ReadJournal(Struct, frozen=True, tag=True):
     since: float
 
 
+class BlockPeers(Struct, frozen=True, tag=True):
+    """An event: refuse or permit the server's new connections to its port on other machines.
+
+    The answer is the error, or "". A block outlasts the worker and the agent (rule M11).
+    """
+
+    number: int
+    is_blocked: bool
+
+
+UnitRequest = StartUnit | ReadJournal | BlockPeers
+
+
 class UnitAnswer(Struct, frozen=True, tag=True):
-    """The agent's answer to the `StartUnit` or `ReadJournal` with this number."""
+    """The agent's answer to the `UnitRequest` with this number."""
 
     number: int
     text: str

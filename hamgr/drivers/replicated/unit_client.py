@@ -9,10 +9,18 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from hamgr.drivers.replicated.messages import Configure, ReadJournal, StartUnit, UnitAnswer
+from hamgr.drivers.replicated.messages import (
+    BlockPeers,
+    Configure,
+    ReadJournal,
+    StartUnit,
+    UnitAnswer,
+    UnitRequest,
+)
 from hamgr.drivers.replicated.system import ServerError
 
 START_TIMEOUT_S = 60.0
+BLOCK_TIMEOUT_S = 20.0
 JOURNAL_TIMEOUT_S = 3.0
 JOURNAL_WINDOW_S = 60.0
 """The age up to which lines of the log may explain why a server has exited."""
@@ -41,9 +49,16 @@ class UnitClient:
             await asyncio.wait([self._start], timeout=START_TIMEOUT_S)
             self._start = None
 
-    async def journal(self) -> str:
-        """Return the recent log of the last server, or "" if it cannot be read in time."""
-        since = max(self._started_at, time.time() - JOURNAL_WINDOW_S)
+    async def block_peers(self, is_blocked: bool) -> None:
+        """See `BlockPeers`. Calls take effect in their order. Raises ServerError."""
+        answer = self._ask(BlockPeers(next(self._numbers), is_blocked))
+        await asyncio.wait([answer], timeout=BLOCK_TIMEOUT_S)
+        if error := answer.result() if answer.done() else "the agent does not answer":
+            raise ServerError(f"cannot filter the connections to the other members: {error}")
+
+    async def journal(self, since: float = 0.0) -> str:
+        """Return the last server's recent log from a Unix time on, or "" after a timeout."""
+        since = max(since, self._started_at, time.time() - JOURNAL_WINDOW_S)
         with suppress(TimeoutError):
             answer = self._ask(ReadJournal(next(self._numbers), since))
             return await asyncio.wait_for(answer, JOURNAL_TIMEOUT_S)
@@ -59,7 +74,7 @@ class UnitClient:
         if (future := self._answers.pop(answer.number, None)) is not None:
             future.get_loop().call_soon_threadsafe(resolve, future)
 
-    def _ask(self, request: StartUnit | ReadJournal) -> "asyncio.Future[str]":
+    def _ask(self, request: UnitRequest) -> "asyncio.Future[str]":
         answer = self._answers[request.number] = asyncio.get_running_loop().create_future()
         self._push(request)
         return answer

@@ -1,18 +1,21 @@
-"""The agent's side of a database's worker, for which it starts the unit and reads the journal."""
+"""The agent's side of a database's worker, for which it does what only root may do."""
 
 import asyncio
+import pwd
 import socket
 from collections.abc import Callable
 from contextlib import closing, suppress
 
+from hamgr.adapters.net.nftables import delete_table, filter_chain, replace_table
 from hamgr.adapters.process.client import CommandRunner
+from hamgr.adapters.process.nft import run_nft
 from hamgr.adapters.process.worker import Worker, WorkerError
-from hamgr.drivers.replicated.messages import ReadJournal, StartUnit, Status, UnitAnswer
-from hamgr.drivers.units.definition import Unit
+from hamgr.drivers.replicated.messages import BlockPeers, StartUnit, Status, UnitAnswer, UnitRequest
+from hamgr.drivers.units.definition import Profile, Unit
 
 REQUESTS_MAX = 8
 TIMEOUT_S = 10.0
-"""The time for reading the journal, and for delivering an answer."""
+"""The time for reading the journal, for running nft, and for delivering an answer."""
 _TAIL = 'exec >&0; "$@" | tail -c 131072'
 
 
@@ -36,12 +39,13 @@ class UnitWorker(Worker):
             self._cancel_requests()
             on_lost(reason)
 
-        events = Status | StartUnit | ReadJournal
+        events = Status | UnitRequest
         super().__init__(
             runner, name, handler, event_type=events, on_event=self._dispatch, on_lost=lost
         )
         self._unit, self._on_status, self._on_start = unit, on_status, on_start
         self._requests: set[asyncio.Task[None]] = set()
+        self._filtering = asyncio.Lock()
 
     async def replace(self) -> None:
         """Replace the process, and return when its requests can no longer start the unit."""
@@ -61,7 +65,7 @@ class UnitWorker(Worker):
         for task in self._requests:
             task.cancel()
 
-    def _dispatch(self, event: Status | StartUnit | ReadJournal) -> None:
+    def _dispatch(self, event: Status | UnitRequest) -> None:
         if isinstance(event, Status):
             self._on_status(event)
         elif self._supervisor is not None and len(self._requests) < REQUESTS_MAX:
@@ -69,7 +73,7 @@ class UnitWorker(Worker):
             self._requests.add(task)
             task.add_done_callback(self._requests.discard)
 
-    async def _serve(self, request: StartUnit | ReadJournal, unit: Unit) -> None:
+    async def _serve(self, request: UnitRequest, unit: Unit) -> None:
         from hamgr.drivers.units import jobs
 
         text = ""
@@ -77,10 +81,14 @@ class UnitWorker(Worker):
             if isinstance(request, StartUnit):
                 self._on_start()
                 await jobs.start(unit, request.argv)
+            elif isinstance(request, BlockPeers):
+                async with self._filtering:
+                    script = await asyncio.to_thread(_block_script, unit.profile, request)
+                    await run_nft(self._runner, script, TIMEOUT_S)
             else:
                 await asyncio.sleep(jobs.JOURNAL_DELAY_S)
                 text = await self._output(jobs.journal_command(unit, request.since))
-        except OSError as error:
+        except (OSError, KeyError) as error:
             text = str(error)
         if self._supervisor is not None:  # A call would start a closed worker again.
             with suppress(WorkerError):
@@ -95,3 +103,13 @@ class UnitWorker(Worker):
             self._runner.start(command, {}, TIMEOUT_S, lambda result: None, stdin_socket=theirs)
         with closing(writer):
             return (await asyncio.wait_for(reader.read(), TIMEOUT_S)).decode(errors="replace")
+
+
+def _block_script(profile: Profile, request: BlockPeers) -> str:
+    """Return the script for nft. Raises KeyError if the server's user does not exist."""
+    table = f"inet hamgr_peers_{profile.port}"
+    if not request.is_blocked:
+        return delete_table(table)
+    user = pwd.getpwnam(profile.user).pw_uid
+    rule = f"oif != lo meta skuid {user} tcp dport {profile.port} reject with tcp reset"
+    return replace_table(table, [filter_chain("output", -10, [rule])])

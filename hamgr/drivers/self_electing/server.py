@@ -34,6 +34,8 @@ SWITCHOVER_S = 15.0
 """The time that the primary gets to finish its transactions and hand over."""
 _ADOPTED = ".hamgr-adopted"
 _CAUSE_MAX = 400
+_CAUSE_BEFORE_S = 2.0
+"""How long a server may still answer after it has logged a fatal error."""
 _FLOCK = struct.Struct("hhqqi4x")
 """struct flock of Linux on 64-bit machines (fcntl(2))."""
 
@@ -55,6 +57,8 @@ class Server(ABC):
 
     def __init__(self, configure: Configure, unit: UnitClient) -> None:
         self._unit = unit
+        self.worked_at = 0.0
+        """The Unix time at which the server was last seen working."""
         self._outside_pid = 0
         self._exit_error: str | None = ""
         """The result of `exit_error`, or None while the server is expected to run."""
@@ -72,12 +76,15 @@ class Server(ABC):
     def compare(self, seen: Observation, record: DataRecord) -> Comparison | None:
         """Compare the data that `observe` has just seen with `record`; None if it is unknown."""
 
-    def abstain(self, must_abstain: bool) -> None:  # noqa: B027 - optional
+    async def abstain(self, must_abstain: bool) -> None:  # noqa: B027 - optional
         """Keep the member from being the primary, or end that. Called after each observation.
 
         A database needs this if it can elect a primary without a bootstrap (rule M11). The effect
         must last until it is ended or the server exits, because the worker can fail.
         """
+
+    async def unblock_peers(self) -> None:  # noqa: B027 - optional
+        """End the block by which `start` prevents an election until the first `abstain`."""
 
     @abstractmethod
     async def start(self) -> None:
@@ -185,7 +192,7 @@ class Server(ABC):
     async def exit_error(self) -> str:
         """Return why the server that this worker started has exited, or "" if it was meant to."""
         if self._exit_error is None and not await run_blocking(self.pid):
-            lines = (await self._unit.journal()).splitlines()
+            lines = (await self._unit.journal(self.worked_at - _CAUSE_BEFORE_S)).splitlines()
             # The first errors have the cause. Later ones describe the abort.
             errors = [error for line in lines if (error := self.error_in(line))]
             cause = " / ".join(errors[:3] or lines[-3:])[:_CAUSE_MAX] or "no log is available"

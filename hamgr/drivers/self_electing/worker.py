@@ -242,16 +242,21 @@ class Runtime(BaseRuntime[Report, Server]):
         return refusal
 
     async def _watch(self, server: Server) -> None:
-        member, may_be_abstaining = self._member, True
+        member = self._member
         while True:
             await self._observe(server)
-            must_abstain = member.must_abstain(time.monotonic_ns())
-            is_in_group = member.report.server.phase in (*WORKING, Phase.RECOVERING)
-            if is_in_group and must_abstain is not None and (must_abstain or may_be_abstaining):
-                may_be_abstaining = True
-                with contextlib.suppress(ServerError, OSError):  # The next round tries again.
-                    await run_blocking(partial(server.abstain, must_abstain))
-                    may_be_abstaining = must_abstain
+            seen, must_abstain = member.report.server, None
+            if seen.phase in (*WORKING, Phase.RECOVERING):
+                must_abstain = member.must_abstain(time.monotonic_ns())
+            elif seen.phase is Phase.OUTSIDE:
+                must_abstain = True
+            with contextlib.suppress(ServerError, OSError):  # The next round tries again.
+                if must_abstain is not None:
+                    await server.abstain(must_abstain)
+                elif seen.is_outside_unit or (
+                    seen.phase is Phase.STOPPED and not member.report.action
+                ):
+                    await server.unblock_peers()
             await asyncio.sleep(POLL_S)
 
     async def _supervise(self, server: Server) -> None:
@@ -471,6 +476,8 @@ def _observe(server: Server) -> Observation:
         is_outside = bool(server.outside_pid())
         if is_running := bool(server.pid()):
             observation = replace(server.observe(), is_outside_unit=is_outside)
+            if observation.phase in WORKING:
+                server.worked_at = time.time()
         else:
             observation = Observation(phase=Phase.STOPPED)
         required = FREE_BYTES_MIN if is_running else FREE_BYTES_TO_START

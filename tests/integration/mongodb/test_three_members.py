@@ -3,6 +3,8 @@
 import json
 import shutil
 import signal
+import time
+from contextlib import suppress
 
 import pytest
 
@@ -59,6 +61,38 @@ class TestThreeMembers(ThreeMembers):
         assert any(b"unreplicated" in file.read_bytes() for file in rollback.glob("*/*.bson"))
         shutil.rmtree(rollback)
         wait_for(lambda: not has_rollback(), "the report to end")
+
+    def test_member_gets_no_votes_until_its_worker_has_compared_its_data(
+        self, cluster: StandaloneMongodb
+    ):
+        def is_secondary():
+            with suppress(*cluster.product.errors):
+                return run(cluster, replica, "hello")["secondary"]
+
+        replica = cluster.replicas()[0]
+        old = replica.processes(cluster.server_pattern)
+        replica.run(
+            "nft 'add table inet test; add chain inet test out { type filter hook output priority "
+            f"0; }}; add rule inet test out ip daddr 127.0.0.1 tcp dport {cluster.product.port} "
+            "meta skuid != 0 tcp flags syn reject'"  # The worker, but not this test.
+        )
+        try:
+            replica.signal(old, signal.SIGKILL)
+            wait_for(lambda: set(replica.processes(cluster.server_pattern)) - set(old), "the start")
+            wait_for(is_secondary, "the server")
+            for _ in range(10):
+                with pytest.raises(cluster.product.errors):
+                    run(cluster, replica, "replSetStepUp")
+                time.sleep(0.5)
+        finally:
+            replica.run("nft delete table inet test")
+
+    def test_empty_members_elect_and_copy_the_intact_one(self, cluster: StandaloneMongodb):
+        empty = cluster.replicas()
+        cluster.site.power_off(empty)
+        for node in empty:
+            cluster.erase_data(node)
+        cluster.site.heal()
 
     def test_member_with_a_wrong_password_reports_it_and_rejoins_once_it_is_corrected(
         self, cluster: StandaloneMongodb

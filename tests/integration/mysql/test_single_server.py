@@ -4,6 +4,7 @@ import asyncio
 import shutil
 import socket
 import subprocess
+import time
 from pathlib import Path
 from uuid import uuid4
 
@@ -12,6 +13,7 @@ import pytest
 from hamgr.adapters import certificates
 from hamgr.drivers.mysql.settings import arguments
 from hamgr.drivers.replicated.messages import Operate, Operation
+from hamgr.drivers.units.jobs import journal_command
 from hamgr.files import sync_directory
 from hamgr.model.types import ObservedState
 from hamgr.replication.summary import WRITE_ERROR
@@ -215,6 +217,28 @@ def test_primary_that_refuses_only_its_clients_is_reported(primary: Machine):
                 await primary.wait(lambda: WRITE_ERROR not in primary.member.details)
 
     asyncio.run(scenario())
+
+
+@pytest.mark.timeout(900)
+def test_error_that_the_server_survived_is_not_the_cause_of_its_exit(machine: Machine):
+    def problems():
+        return "".join(status.summary.members[0].problem for status in machine.statuses)
+
+    async def scenario():
+        async with machine.running():
+            await machine.act("start")
+            await machine.wait_primary()
+            as_root(machine.data, "SET GLOBAL admin_ssl_cert = '/unrelated'")
+            with pytest.raises(machine.database.errors):
+                as_root(machine.data, "ALTER INSTANCE RELOAD TLS FOR CHANNEL mysql_admin")
+            logged = time.time()
+            await machine.wait(lambda: machine.statuses[-1].last_flush > logged + 5)
+            machine.kill()
+            await machine.wait(lambda: "journalctl" in problems())
+
+    asyncio.run(scenario())
+    assert b"/unrelated" in subprocess.check_output(journal_command(machine.unit(), 0))
+    assert "/unrelated" not in problems()
 
 
 @pytest.mark.timeout(900)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from hamgr.model.types import SECOND
 from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
-from hamgr.replication.membership import WORKING, Action, Member, Observation, Phase
+from hamgr.replication.membership import WORKING, Action, Member, Observation, Phase, choose
 from tests.unit.replication import test_membership
 from tests.unit.replication.test_membership import report
 
@@ -213,3 +213,11 @@ def test_standalone_server_is_stopped_only_if_it_can_serve_again(third, restarts
     member = test_membership.member(own, report("n2"), *third)
     member.is_adoptable, member.is_adopted = True, is_adopted
     assert bool(member.decide(0)) == (restarts or is_adopted) != bool(member.report.problem)
+
+
+@pytest.mark.parametrize(("listed", "joins"), [(("a", "b"), False), (("b",), True)])
+def test_member_joins_only_after_its_expulsion(listed, joins):
+    own = report("n1", Phase.OUTSIDE, "g:1", server_id="a")
+    peers = {"n2": report("n2", Phase.PRIMARY, "g:1-2", listed_ids=listed)}
+    choice = choose(NODES, own, peers)
+    assert bool(choice.step) == joins != bool(choice.problem)
