@@ -12,6 +12,7 @@ import hmac
 import json
 import socket
 import tempfile
+import threading
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
@@ -208,15 +209,21 @@ class MongodbServer(OnlineJoinServer):
         if not self.has_argument(self._key_argument):
             return self._local(self.password)
         key = self._login_address, f"key {(self._private / 'key').read_text()}"
-        if key not in self._clients:
-            self._clients[key] = self._as_member(QUERY_S)
-        return self._clients[key]
+        if (client := self._clients.get(key)) is None:
+            client = self._clients[key] = self._as_member(QUERY_S)
+        return client
 
     def _local(self, password: str = "", host: str = "") -> Client:
         key = host or (self._login_address if password else self._loopback), password
-        if key not in self._clients:
-            self._clients[key] = self._connect(*key, QUERY_S)
-        return self._clients[key]
+        if (client := self._clients.get(key)) is None:
+            client = self._clients[key] = self._connect(*key, QUERY_S)
+        return client
+
+    def _discard_clients(self) -> None:
+        """Forget the signed cluster time, which a server cannot verify until it reaches its set."""
+        while self._clients:
+            # Closing waits for the stopped server.
+            threading.Thread(target=self._clients.popitem()[1].close, daemon=True).start()
 
     def _remote(self, host: str) -> Client:
         """Return a new client of hamgr's account. The caller closes it."""
@@ -419,6 +426,7 @@ class MongodbServer(OnlineJoinServer):
         if not is_initialized:
             self._record_origin(_EMPTY)
         self._system = ""
+        self._discard_clients()
         if is_initialized and not self._origin:
             return self._private_arguments(self._examine_argument)
         (self._private / "key").write_text(key)

@@ -9,6 +9,7 @@ from contextlib import suppress
 import pytest
 
 from hamgr.drivers.mongodb.server import NODE_TAG, is_local
+from hamgr.lab.spec import LabError
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mongodb.vendor import StandaloneMongodb
 from tests.support.databases.three_members import ThreeMembers, adopted
@@ -66,7 +67,7 @@ class TestThreeMembers(ThreeMembers):
         self, cluster: StandaloneMongodb
     ):
         def is_secondary():
-            with suppress(*cluster.product.errors):
+            with suppress(LabError):
                 return run(cluster, replica, "hello")["secondary"]
 
         replica = cluster.replicas()[0]
@@ -81,7 +82,7 @@ class TestThreeMembers(ThreeMembers):
             wait_for(lambda: set(replica.processes(cluster.server_pattern)) - set(old), "the start")
             wait_for(is_secondary, "the server")
             for _ in range(10):
-                with pytest.raises(cluster.product.errors):
+                with pytest.raises(LabError, match="CommandFailed"):
                     run(cluster, replica, "replSetStepUp")
                 time.sleep(0.5)
         finally:
