@@ -1,6 +1,7 @@
 """Finds the programs and directories of a PostgreSQL service on this machine."""
 
 import re
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -10,6 +11,7 @@ from hamgr.drivers.postgresql.settings import PostgresqlSettings
 DEBIAN_PROGRAMS = Path("/usr/lib/postgresql")
 DEBIAN_CONFIG = Path("/etc/postgresql")
 DEBIAN_DATA = Path("/var/lib/postgresql")
+_INCLUDE_DEPTH_MAX = 10
 MINIMAL_WAL = (
     "the server last ran with wal_level = minimal, so it cannot start as a replica",
     "set wal_level = replica in postgresql.conf, and restart the server by hand",
@@ -106,6 +108,24 @@ def parameter_value(line: str) -> str:
     """Return the value in a line of a configuration file, or ""."""
     match = re.match(r"\s*[\w.]+\s*=?\s*(?:'([^']*)'|([^\s#]+))", line)
     return (match[1] or match[2] or "") if match else ""
+
+
+def file_parameters(file: Path, depth: int = 0) -> Iterator[tuple[str, str]]:
+    """Yield name and value of each parameter in a file and its includes, in order.
+
+    `postgres -C` would be too slow.
+    """
+    if depth > _INCLUDE_DEPTH_MAX:
+        return
+    with suppress(OSError):  # The server reports a file that it needs and cannot read.
+        for line in file.read_text(errors="surrogateescape").splitlines():
+            name = "" if line.startswith("#") else parameter_name(line)
+            if name.startswith("include"):
+                path = file.parent / parameter_value(line)
+                for each in sorted(path.glob("[!.]*.conf")) if name == "include_dir" else [path]:
+                    yield from file_parameters(each, depth + 1)
+            elif name:
+                yield name, parameter_value(line)
 
 
 def read_parameter(file: Path, name: str) -> str:

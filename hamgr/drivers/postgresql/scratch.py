@@ -16,8 +16,8 @@ from pathlib import Path
 
 from hamgr.drivers.postgresql import tls
 from hamgr.drivers.postgresql.checks import Service
-from hamgr.drivers.postgresql.layout import Layout, find_layout
-from hamgr.drivers.postgresql.settings import PostgresqlSettings
+from hamgr.drivers.postgresql.layout import Layout, file_parameters, find_layout
+from hamgr.drivers.postgresql.settings import MANAGED_PARAMETERS, PostgresqlSettings
 from hamgr.drivers.replicated.identity import Identity
 from hamgr.drivers.replicated.system import ServerError, last_lines
 from hamgr.drivers.settings import Diagnosis
@@ -92,7 +92,7 @@ class _Server:
             "\n".join([f"local postgres {settings.user} peer", *settings.pg_hba, ""])
         )
         # Values can be confidential, so they are not passed on the command line.
-        with open(self._data / "postgresql.conf", "w") as file:
+        with open(self._data / "postgresql.conf", "w", errors="surrogateescape") as file:
             for name, value in self._parameters().items():
                 escaped = str(value).replace("\\", "\\\\").replace("'", "\\'")
                 file.write(f"{name} = '{escaped}'\n")
@@ -100,13 +100,13 @@ class _Server:
         self._start_and_connect()
 
     def _parameters(self) -> dict[str, object]:
-        """Return `parameters`, and the TLS settings that the real server would have."""
+        """Return the settings that the real server would have, except those that hamgr manages."""
         layout, settings = self._layout, self._service.settings
-        values: dict[str, object] = dict(tls.ssl_parameters(layout.config / "postgresql.conf"))
+        values: dict[str, object] = dict(file_parameters(layout.config / "postgresql.conf"))
         if own := settings.tls:
             values |= {"ssl": "on", "ssl_cert_file": own.cert_file, "ssl_key_file": own.key_file}
         values |= settings.parameters
-        values |= tls.ssl_parameters(layout.data / "postgresql.auto.conf")
+        values |= file_parameters(layout.data / "postgresql.auto.conf")
         issued = Identity(layout.sockets / f"hamgr-{'.'.join(self._service.key)}").pem_file
         if not tls.is_true(values.get("ssl")) and issued.exists():
             values |= tls.issued_parameters(issued)
@@ -114,7 +114,7 @@ class _Server:
         for name, value in values.items():
             if re.fullmatch(r"ssl_\w+_(file|dir)", name) and value:
                 values[name] = layout.data / str(value)
-        return values
+        return {name: value for name, value in values.items() if name not in MANAGED_PARAMETERS}
 
     def _check_memory(self) -> None:
         def read(name: str) -> str:

@@ -5,11 +5,10 @@ Members verify either kind by SCRAM channel binding (RFC 5802, section 6): both 
 know the replication password and see the same certificate, and neither sends the password.
 """
 
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from pathlib import Path
 
-from hamgr.drivers.postgresql.layout import Layout, parameter_name, parameter_value
+from hamgr.drivers.postgresql.layout import Layout, file_parameters
 from hamgr.drivers.replicated.identity import Identity, authority_secrets
 from hamgr.drivers.replicated.messages import Configure
 
@@ -19,7 +18,6 @@ CONNECTION_OPTIONS = {
     # By default, libpq would also verify the certificate against ~/.postgresql/root.crt.
     "sslrootcert": "/nonexistent",
 }
-_INCLUDE_DEPTH_MAX = 10
 
 
 def is_true(value: object) -> bool:
@@ -60,22 +58,4 @@ def issued_parameters(pem_file: Path) -> dict[str, object]:
 
 
 def _ssl_values(file: Path) -> list[str]:
-    return [value for name, value in ssl_parameters(file) if name == "ssl"]
-
-
-def ssl_parameters(file: Path, depth: int = 0) -> Iterator[tuple[str, str]]:
-    """Yield name and value of each TLS parameter in a file and its includes, in order.
-
-    `postgres -C` would be too slow.
-    """
-    if depth > _INCLUDE_DEPTH_MAX:
-        return
-    with suppress(OSError):  # The server reports a file that it needs and cannot read.
-        for line in file.read_text(errors="surrogateescape").splitlines():
-            name = "" if line.startswith("#") else parameter_name(line)
-            if name.startswith("ssl"):
-                yield name, parameter_value(line)
-            elif name.startswith("include"):
-                path = file.parent / parameter_value(line)
-                for each in sorted(path.glob("[!.]*.conf")) if name == "include_dir" else [path]:
-                    yield from ssl_parameters(each, depth + 1)
+    return [value for name, value in file_parameters(file) if name == "ssl"]

@@ -11,8 +11,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from hamgr.drivers.postgresql.layout import Layout
-from hamgr.drivers.postgresql.tls import ssl_parameters
+from hamgr.drivers.postgresql.layout import Layout, file_parameters
 from hamgr.files import make_directory, sync_directory, write_file
 
 _DEFAULTS = {"ssl_cert_file": "server.crt", "ssl_key_file": "server.key"}
@@ -25,9 +24,9 @@ def find(layout: Layout, parameters: Mapping[str, object]) -> list[Path]:
     """
     values = {
         **_DEFAULTS,
-        **dict(ssl_parameters(layout.config / "postgresql.conf")),
+        **dict(file_parameters(layout.config / "postgresql.conf")),
         **parameters,
-        **dict(ssl_parameters(layout.data / "postgresql.auto.conf")),
+        **dict(file_parameters(layout.data / "postgresql.auto.conf")),
     }
     return [
         layout.data / str(value)

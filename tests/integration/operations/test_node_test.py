@@ -75,6 +75,17 @@ def test_postgresql(directory: Path, keys: str, cause: str) -> None:
     assert not any(directory.iterdir())
 
 
+@pytest.mark.parametrize("file", ["included.conf", "postgresql.auto.conf"])
+@pytest.mark.parametrize("connections", [20, 40])
+def test_postgresql_with_its_own_files(directory: Path, file: str, connections: int) -> None:
+    main = f"data_directory = '{directory}'\ninclude_if_exists 'included.conf'\n"
+    (directory / "postgresql.conf").write_text(main)
+    (directory / file).write_text("superuser_reserved_connections = 30\n")
+    service = f'driver = "postgresql"\npromotable = true\ndata_directory = "{directory}"\n'
+    found = errors(f"{service}parameters.max_connections = {connections}", directory)
+    assert bool(found) == ("reserved_connections" in found) == (connections < 30), found
+
+
 @pytest.mark.parametrize(
     ("product", "parameters", "cause"),
     [
