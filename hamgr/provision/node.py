@@ -68,6 +68,12 @@ def create_cluster(
     if is_new or (in_place and not _has_been_set_up(node, config)):
         if refusals := parse(text).refusals:
             raise ProvisionError("\n".join(map(str, refusals)))
+        if node.read(config.cluster.key_file) is None and _saved(node).revision:
+            raise ProvisionError(
+                f"{node.locate(files.APPLIED).parent} has the state of an earlier cluster, which "
+                "the agent would use, so nothing was changed; to return to that cluster, run "
+                f"`hamgr join`; {_START_OVER}"
+            )
         _create_secrets(node, config)
     _add_local_files(node, name, config)
     (node.replace if in_place else node.create)(files.CONFIG, text, PUBLIC)

@@ -416,6 +416,7 @@ async def test_damaged_last_file_only_shortens_the_period(machine: BackedUp, key
         assert machine.rows() == [1]
 
 
+@pytest.mark.sample("Backups")
 @in_event_loop
 async def test_copy_and_drill_never_write_to_the_real_tablespaces(machine: BackedUp) -> None:
     space, wal = machine.directory("space"), machine.base / "wal"

@@ -219,6 +219,7 @@ def test_standby_and_resume_move_only_necessary_groups_and_keep_constraints(pair
         assert ran_exclusively(pair.app, f"{name}s", since)
 
 
+@pytest.mark.sample("Placement")
 def test_stickiness_above_preference_prevents_failback(pair: Pair) -> None:
     lab = pair.lab
     run_operation(pair.app, "n1", "standby", "n2")
@@ -294,6 +295,7 @@ def broken(lab: Lab) -> Iterator[Callable[[str, bool], None]]:
         set_broken(node, False)
 
 
+@pytest.mark.sample("Placement")
 def test_colocated_groups_stay_as_last_resort_until_a_node_is_eligible(
     pair: Pair, broken: Callable[[str, bool], None]
 ) -> None:

@@ -121,6 +121,14 @@ def test_only_files_without_secrets_are_readable_by_others() -> None:
     assert public == {"hamgr.toml", "ca.pem", "zoo.cfg", "myid"}
 
 
+def test_init_refuses_the_state_of_an_earlier_cluster() -> None:
+    applied = json.dumps({"revision": 3, "document": PREPARED})
+    files.write_file(at("n1", files.APPLIED), files.File(applied, files.PRIVATE))
+    before = snapshot()
+    assert "hamgr join" in run("n1", "init", *CLUSTER, status=1).output
+    assert snapshot() == before
+
+
 def test_repeating_the_commands_changes_nothing() -> None:
     three_nodes()
     before = snapshot()

@@ -680,7 +680,7 @@ def test_restored_primary_that_committed_alone_is_not_promoted() -> None:
     assert not try_promotion(run, "n1")
 
 
-@pytest.mark.xfail(raises=Violation, reason="R10 assumes that a reachable node knows the position")
+@pytest.mark.xfail(raises=Violation, reason="limitations.md: S15")
 def test_restored_machine_is_not_promoted_with_a_witness_that_was_down() -> None:
     run = started(WITNESSED)
     run.wait(1)
