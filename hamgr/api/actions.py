@@ -76,9 +76,11 @@ def action_router(source: AgentSource) -> Router:
     queue, refusals = RequestQueue(4), RefusalLog("token")
 
     async def forward(request: HttpRequest, **fields: Any) -> records.Request | None:
-        origin = request.headers.get("origin")
-        if origin is not None and not _is_same_origin(origin, request.headers.get("host", "")):
-            raise PermissionDeniedException("a page of another origin may not request actions")
+        if not _is_same_origin(request):
+            raise PermissionDeniedException(
+                "a page of another origin may not request actions; a reverse proxy must pass the "
+                "Host header with its port (NGINX: `proxy_set_header Host $http_host;`)"
+            )
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
         command = ActionCommand(
             # Only the agent knows whether a missing token matters, or actions are off anyway.
@@ -157,7 +159,12 @@ def _response(answer: records.Request | None) -> Response[OperationResult]:
     return Response(result, status_code=_STATUS_CODES[result.state])
 
 
-def _is_same_origin(origin: str, host: str) -> bool:
+def _is_same_origin(request: HttpRequest) -> bool:
+    origin, host = request.headers.get("origin"), request.headers.get("host", "")
+    # A proxy may change Host. No page can set Sec-Fetch-Site, but browsers send it only over HTTPS
+    # and to loopback.
+    if origin is None or request.headers.get("sec-fetch-site") == "same-origin":
+        return True
     try:
         return bool(host) and urlsplit(origin).netloc.lower() == host.lower()
     except ValueError:

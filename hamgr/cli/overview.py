@@ -7,10 +7,11 @@ from datetime import datetime
 from rich.text import Text
 
 from hamgr.cli.layout import printable, styled_table, wrap
+from hamgr.control import OutageCause
 from hamgr.model.types import InstanceState
 from hamgr.ports import BackendState
 from hamgr.replication import backups
-from hamgr.status.formatting import format_duration, plural
+from hamgr.status.formatting import format_duration, listed, plural
 from hamgr.status.model import (
     ClusterStatus,
     GroupRow,
@@ -54,11 +55,14 @@ def summary(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
             break
         lines += entry
     if last := status.last_failover:
+        # An agent counts only from when it noticed that a service had failed.
+        bound = "at least " if last.cause is OutageCause.LOCAL_FAILURE else ""
+        others = f"; also {listed(last.also_moved, 2)}" if last.also_moved else ""
         lines.append(
             line(
                 f"last failover: {last.group} from {last.origin} to {last.target}, "
                 f"{format_duration(last.ago_s)} ago ({CAUSES[last.cause]}), "
-                f"down for {format_duration(last.down_s)}"
+                f"down for {bound}{format_duration(last.down_s)}{others}"
             )
         )
     elif status.voters_reachable is not None:

@@ -1,5 +1,6 @@
 """Corrects the periods in which a group was active by what the event log says about its clients."""
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
@@ -7,9 +8,13 @@ from typing import Literal, NamedTuple
 
 from hamgr.model.event_log import Entry, EntryKind
 from hamgr.model.types import GroupName
+from hamgr.monitoring.store import ObservedOutage
+from hamgr.status.codes import ProblemCode
 
 BOOT_S = 300.0
 """How long after the agents the web processes of a cold start are in contact, at most."""
+_PLAN_S = 3.0
+"""How long an agent that starts or stops may be in contact without knowing the plan."""
 
 State = Literal["up", "down", "unknown"]
 
@@ -56,6 +61,29 @@ def cold_starts(active: Sequence[Interval], entries: Sequence[Entry]) -> Iterato
         latest = (after.end if after.state == "down" else gap.end) + BOOT_S
         if is_stopped and any(gap.end <= each.began <= latest for each in observed):
             yield gap._replace(state="down")
+
+
+def was_left_running(outage: ObservedOutage, booted: float, entries: Sequence[Entry]) -> bool:
+    """Return whether an outage is only the time that a new agent needed to find a running group.
+
+    hamgr neither stops nor starts a group in maintenance. A machine that `booted` meanwhile may
+    have done both.
+    """
+    if outage.origin or outage.ended is None:
+        return False
+    began, ended, key = outage.began, outage.ended, f"{ProblemCode.MAINTENANCE}/{outage.group}"
+    if not (maintenance := [each for each in entries if each.subject == key]):
+        return False
+    observed = [each for each in entries if each.kind is EntryKind.OBSERVED]
+    before = max((min(e.ended, began) for e in observed if e.began <= began), default=0)
+    after = min((max(e.began, ended) for e in observed if e.ended >= ended), default=math.inf)
+    failures = (e for e in entries if e.kind is EntryKind.OUTAGE and e.subject == outage.group)
+    return (
+        booted <= before
+        and any(each.began <= before <= each.ended + _PLAN_S for each in maintenance)
+        and any(each.began - _PLAN_S <= after <= each.ended for each in maintenance)
+        and not any(max(each.began, began) < min(each.ended, ended) for each in failures)
+    )
 
 
 def overlay(*layers: Iterable[Interval]) -> list[Interval]:

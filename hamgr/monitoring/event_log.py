@@ -13,6 +13,7 @@ from hamgr.control import AgentStatus, Outage, OutageCause, Timeline
 from hamgr.model.event_log import PAGE, TEXT_MAX, Entry, EntryKind
 from hamgr.model.probes import GRACE_S
 from hamgr.model.types import SECOND, GroupName, InstanceState, Instant, NodeName
+from hamgr.status.formatting import format_duration
 from hamgr.status.model import ClusterStatus, GroupRow, Problem, ProblemCode, RequirementState
 
 RECENT_MAX = 600
@@ -24,6 +25,8 @@ _CAUSE_WAIT_S = 3.0
 """How long the entry for a move waits for an agent to report the cause."""
 _OVERDUE_S = 3.0
 """A working primary has a more recent proof that it can commit."""
+_POLL_ERROR_S = 1.0
+"""How much longer an outage can seem because its end is noticed only at the next poll."""
 _PAGE_POLLS = 2
 """Peers poll at the same rate, so they could miss a page that is offered only once."""
 
@@ -87,8 +90,10 @@ class EventLog:
         local = agents.get(status.node or "")
         failovers = self._newly_ended(local.timeline) if local else ()
         for outage in failovers:
-            self._add_move(outage, now)
-            if stall := self._stalls.pop(outage.group, None):
+            key, stall = (EntryKind.OUTAGE, outage.group), self._stalls.pop(outage.group, None)
+            unserved = filter(None, (stall, previous.get(key), self._open.get(key)))
+            self._add_move(outage, now, max((now - each.began for each in unserved), default=0))
+            if stall:
                 self.add(replace(stall, ended=now))
         self._follow_commits(status, now)
         for group in status.groups:
@@ -184,7 +189,7 @@ class EventLog:
                 self._moved_at.pop(name),
             )
 
-    def _add_move(self, outage: Outage, ended: float) -> None:
+    def _add_move(self, outage: Outage, ended: float, unserved_s: float = 0) -> None:
         is_planned = outage.cause is OutageCause.PLANNED
         kind = EntryKind.SWITCHOVER if is_planned else EntryKind.FAILOVER
         if outage.origin == outage.target or not outage.epoch:
@@ -196,7 +201,7 @@ class EventLog:
         ):
             return
         began = ended - ((outage.ended or outage.began) - outage.began) / SECOND
-        entry = new_entry(kind, outage.group, began, describe(outage))
+        entry = new_entry(kind, outage.group, began, describe(outage, unserved_s))
         self.add(
             replace(entry, ended=ended, epoch=0 if kind is EntryKind.RESTART else outage.epoch)
         )
@@ -224,8 +229,11 @@ def is_in_contact(agent: AgentStatus | None, status: ClusterStatus) -> bool:
     )
 
 
-def describe(outage: Outage) -> str:
-    """Return one sentence about an outage that has ended."""
+def describe(outage: Outage, unserved_s: float = 0) -> str:
+    """Return one sentence about an outage that has ended.
+
+    An agent counts only from when it noticed a failure. `unserved_s` is what the probes show.
+    """
     if outage.cause is OutageCause.UNKNOWN:
         return (
             f"{outage.group} moved from {outage.origin} to {outage.target} while this node was "
@@ -238,7 +246,12 @@ def describe(outage: Outage) -> str:
         if outage.origin == outage.target
         else f"moved from {outage.origin} to {outage.target}"
     )
-    return f"{outage.group} {event} and was down for {seconds:.2f} s ({cause})"
+    duration = f"{seconds:.2f} s"
+    if unserved_s > seconds + _POLL_ERROR_S:
+        duration = f"at least {format_duration(unserved_s)}"
+    elif outage.cause is OutageCause.LOCAL_FAILURE:
+        duration = f"at least {duration}"
+    return f"{outage.group} {event} and was down for {duration} ({cause})"
 
 
 def new_entry(kind: EntryKind, subject: str, at: float, text: str) -> Entry:

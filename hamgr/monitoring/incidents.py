@@ -7,12 +7,14 @@ from msgspec import Struct
 from hamgr.model.event_log import Entry, EntryKind
 from hamgr.model.types import GroupName
 from hamgr.monitoring.availability import Interval
-from hamgr.status.formatting import format_duration
+from hamgr.status.formatting import format_duration, listed
 
 _RELATED_S = 10.0
 """Events that are at most this far apart belong to one incident."""
 _BRIEF_S = 10.0
 """A shorter problem without an outage is part of normal operation."""
+_CONTACT_S = 1.0
+"""How much the record of the contact with the majority can lag behind that of an outage."""
 _MOVES = (EntryKind.FAILOVER, EntryKind.SWITCHOVER, EntryKind.RESTART)
 
 
@@ -26,19 +28,23 @@ class Incident(Struct, frozen=True, kw_only=True):
     down_s: dict[GroupName, float] = {}
     problems: tuple[str, ...] = ()
     """The keys of the problems that began with it."""
+    down_until: dict[GroupName, float] = {}
+    """When each group was last seen down. The problems can last longer."""
+    is_confirmed: bool = True
+    """False if the node has had no contact with a majority since the outage began."""
 
     @property
     def text(self) -> str:
         """The cause and the outage, in one line."""
         down = ", ".join(f"{name} {format_duration(s)}" for name, s in self.down_s.items())
         if down:
-            return f"{self.cause}; outage: {down}"
+            return f"{self.cause}; {'' if self.is_confirmed else 'possible '}outage: {down}"
         lasted = f" (for {format_duration(self.ended - self.began)}); no outage"
         return self.cause + (lasted if self.problems else "")
 
 
 def incidents(
-    entries: Sequence[Entry], states: Mapping[GroupName, Sequence[Interval]]
+    entries: Sequence[Entry], states: Mapping[GroupName, Sequence[Interval]], last_contact: float
 ) -> list[Incident]:
     """Return the incidents, oldest first. `entries` must be ordered by their beginning."""
     distinct = list(distinct_entries(entries))
@@ -70,7 +76,8 @@ def incidents(
         for each in distinct
         if each.kind is EntryKind.CONFIGURATION
     )
-    return sorted((*map(_incident, related), *changes), key=lambda each: each.began)
+    disturbances = (_incident(each, last_contact) for each in related)
+    return sorted((*disturbances, *changes), key=lambda each: each.began)
 
 
 def interruptions(entries: Sequence[Entry]) -> frozenset[str]:
@@ -93,16 +100,28 @@ def distinct_entries(entries: Sequence[Entry]) -> Iterator[Entry]:
         seen_until[key] = max(seen_until.get(key, 0), entry.ended)
 
 
-def _incident(events: Sequence[Entry]) -> Incident:
+def _incident(events: Sequence[Entry], last_contact: float) -> Incident:
     down_s: dict[GroupName, float] = {}
     outages = [each for each in events if each.kind is EntryKind.OUTAGE]
     for each in outages:
         down_s[each.subject] = down_s.get(each.subject, 0) + each.ended - each.began
-    texts = (each.text for each in (*(e for e in events if e.kind in _MOVES), *(outages or events)))
+    moves = [each for each in events if each.kind in _MOVES]
+    cause = next(filter(None, (each.text for each in (*moves, *(outages or events)))), "")
+    moved = dict.fromkeys(each.subject for each in moves if each.kind is not EntryKind.RESTART)
+    if others := [name for name in moved if name != moves[0].subject]:
+        cause += f"; {listed(others)} also moved"
+    is_confirmed = bool(cause) or not all(
+        each.began > last_contact - _RELATED_S and each.ended > last_contact + _CONTACT_S
+        for each in outages
+    )
+    if not is_confirmed:
+        cause = f"no majority is reachable, so the state of {listed(down_s)} is unknown here"
     return Incident(
         began=events[0].began,
         ended=max(each.ended for each in events),
-        cause=next(filter(None, texts), f"no node was running {', '.join(down_s)}"),
+        cause=cause or f"no node was running {listed(down_s)}",
+        down_until={each.subject: each.ended for each in outages},
+        is_confirmed=is_confirmed,
         down_s=down_s,
         problems=tuple(dict.fromkeys(e.subject for e in events if e.kind is EntryKind.PROBLEM)),
     )

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from hamgr.control import OutageCause
 from hamgr.model.drill import DrillResult
+from hamgr.model.event_log import Entry, EntryKind
 from hamgr.model.probes import GRACE_S
 from hamgr.model.types import GroupName
 from hamgr.monitoring.availability import (
@@ -23,6 +24,7 @@ from hamgr.monitoring.availability import (
     cold_starts,
     overlay,
     served,
+    was_left_running,
 )
 from hamgr.monitoring.incidents import Incident, incidents
 from hamgr.monitoring.samples import Metric, Series
@@ -135,12 +137,15 @@ def build_report(
     points = store.points(since, until, step_s) if measured else {}
     # A power cut of all nodes is recognized by what precedes and follows it.
     context = store.surrounding(since, until)
-    periods, entries = store.periods(*context), store.entries(context[0], context[1] + BOOT_S)
+    periods, entries = (
+        store.periods(*context),
+        store.entries(context[0] - BOOT_S, context[1] + BOOT_S),
+    )
     groups, states = [], {}
     for name, (first_seen, last_seen) in seen.items():
         outages = store.outages(name, since, until)
         start, end = max(since, first_seen), min(until, last_seen + _GROUP_SEEN_S)
-        active = list(intervals(periods, store.outages(name, *context), *context))
+        active = _activity(periods, store.outages(name, *context), entries, context)
         known = clip(served(name, active, entries), start, end)
         own = {series: line for series, line in points.items() if series.group == name}
         failovers = _failovers(periods, outages, clip(active, start, end))
@@ -162,9 +167,41 @@ def build_report(
         summary=_summary(states, store.checkpoint()),
         groups=tuple(groups),
         incidents=tuple(
-            incidents([e for e in entries if e.ended >= since and e.began <= until], states)
+            incidents(
+                [e for e in entries if e.ended >= since and e.began <= until],
+                states,
+                _last_contact(periods, entries),
+            )
         ),
     )
+
+
+def _activity(
+    periods: Sequence[ObservedPeriod],
+    outages: Sequence[tuple[str, ObservedOutage]],
+    entries: Sequence[Entry],
+    context: tuple[float, float],
+) -> list[Interval]:
+    """Return when a group was active. That is unknown while all agents restart in maintenance."""
+    booted = {period.run: period.booted for period in periods}
+    real = [
+        (run, outage)
+        for run, outage in outages
+        if not was_left_running(outage, booted.get(run, math.inf), entries)
+    ]
+    seen = list(intervals(periods, outages, *context))
+    if len(real) == len(outages):
+        return seen
+    return overlay(
+        (part for part in intervals(periods, real, *context) if part.state == "down"),
+        (part._replace(state="unknown") if part.state == "down" else part for part in seen),
+    )
+
+
+def _last_contact(periods: Sequence[ObservedPeriod], entries: Sequence[Entry]) -> float:
+    """Return when an observer was last in contact with a majority."""
+    observed = (each.ended for each in entries if each.kind is EntryKind.OBSERVED)
+    return max((*observed, *(each.end for each in periods if each.online)), default=0)
 
 
 def _summary(states: Mapping[GroupName, list[Interval]], checkpoint: Checkpoint) -> Summary:

@@ -64,6 +64,8 @@ class ObservedPeriod(NamedTuple):
     """The agent was in contact with a majority of the voters."""
     start: float
     end: float
+    booted: float
+    """When the monotonic clock of the agent's machine began."""
 
 
 class Point(NamedTuple):
@@ -248,10 +250,13 @@ class Store:
     def periods(self, since: float, until: float) -> list[ObservedPeriod]:
         """Return the periods of observation that overlap the given one."""
         rows = self._db.execute(
-            'SELECT run, online, start, "end" FROM period WHERE "end" > ? AND start < ?',
+            'SELECT run, online, start, "end", id FROM period WHERE "end" > ? AND start < ?',
             (since, until),
         )
-        return [ObservedPeriod(run, bool(online), start, end) for run, online, start, end in rows]
+        return [
+            ObservedPeriod(run, bool(online), start, end, start - instant / SECOND)
+            for run, online, start, end, instant in rows
+        ]
 
     def outages(
         self, group: GroupName, since: float, until: float

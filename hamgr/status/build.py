@@ -72,7 +72,7 @@ def build_status(inputs: StatusInputs) -> ClusterStatus:
         jobs=job_rows(inputs),
         notes=tuple(find_notes(inputs, nodes, groups)),
         counters=agent.counters if agent is not None else {},
-        last_failover=min(_failovers(inputs), key=lambda each: each.ago_s, default=None),
+        last_failover=_last_failover(inputs),
         met=tuple(requirements[len(problems) :]),
         problems=problems,
         health=overall_health(problems),
@@ -82,6 +82,18 @@ def build_status(inputs: StatusInputs) -> ClusterStatus:
     if agent is not None and agent.snapshot is not None:
         status = _with_agent(status, agent, agent.snapshot)
     return status
+
+
+def _last_failover(inputs: StatusInputs, related_s: float = 10.0) -> LastFailover | None:
+    moves = list(_failovers(inputs))
+    if (last := min(moves, key=lambda each: each.ago_s, default=None)) is None:
+        return None
+    related = {
+        each.group
+        for each in moves
+        if each.origin == last.origin and each.ago_s <= last.ago_s + last.down_s + related_s
+    }
+    return replace(last, also_moved=tuple(sorted(related - {last.group})))
 
 
 def _failovers(inputs: StatusInputs) -> Iterator[LastFailover]:

@@ -1,5 +1,7 @@
 """Text helpers shared by problem messages and command output."""
 
+from collections.abc import Iterable
+
 
 def format_duration(seconds: float | None) -> str:
     """Format a duration as 31 ms, 4.2 s, 12m05s, 3h07m or 2d04h; None becomes "-"."""
@@ -16,6 +18,14 @@ def format_duration(seconds: float | None) -> str:
     if hours < 24:
         return f"{hours}h{minutes:02}m"
     return f"{hours // 24}d{hours % 24:02}h"
+
+
+def listed(names: Iterable[str], limit: int = 3) -> str:
+    """Join names as in a sentence, and count those beyond the limit."""
+    known = list(names)
+    if len(known) > limit + 1:
+        known[limit:] = [f"{len(known) - limit} more"]
+    return " and ".join(filter(None, (", ".join(known[:-1]), *known[-1:])))
 
 
 def plural(count: int, noun: str) -> str:

@@ -243,6 +243,8 @@ class LastFailover(Struct, frozen=True, kw_only=True):
     ago_s: float
     down_s: float
     """The time for which the group was active on no node."""
+    also_moved: tuple[GroupName, ...] = ()
+    """The other groups that left the same node at about the same time."""
 
 
 class JournalEntry(Struct, frozen=True, kw_only=True):

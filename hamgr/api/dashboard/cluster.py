@@ -1,6 +1,6 @@
 """Arranges one observation for display. The status has already decided what is a problem."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import cached_property
 from typing import NamedTuple
 
@@ -13,7 +13,7 @@ from hamgr.operations import tracking
 from hamgr.ports import DetailValue
 from hamgr.replication.summary import Summary
 from hamgr.status.codes import OUTAGES
-from hamgr.status.formatting import plural
+from hamgr.status.formatting import listed, plural
 from hamgr.status.model import (
     SEVERITIES,
     GroupRow,
@@ -49,14 +49,6 @@ class Database(NamedTuple):
     details: dict[str, DetailValue]
     has_backups: bool
     recoverable: Requirement | None
-
-
-def listed(names: Iterable[str], limit: int = 3) -> str:
-    """Join names as in a sentence, and count those beyond the limit."""
-    known = list(names)
-    if len(known) > limit + 1:
-        known[limit:] = [f"{len(known) - limit} more"]
-    return " and ".join(filter(None, (", ".join(known[:-1]), *known[-1:])))
 
 
 class ClusterView:

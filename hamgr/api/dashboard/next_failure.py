@@ -6,7 +6,7 @@ The simulator is not used: it knows no replication state, and is too costly to r
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from hamgr.api.dashboard.cluster import ClusterView, Label, listed
+from hamgr.api.dashboard.cluster import ClusterView, Label
 from hamgr.config.schema import Config
 from hamgr.config.specs import server_nodes
 from hamgr.model.probes import ProbeKind, Target
@@ -16,6 +16,7 @@ from hamgr.replication.departure import commit_risk, copy_risk, working_members
 from hamgr.replication.model import State
 from hamgr.replication.summary import Summary
 from hamgr.status.build import ACKING_STATES
+from hamgr.status.formatting import listed
 from hamgr.status.model import SEVERITIES, Health, ProblemCode
 
 _PREDICTED = (

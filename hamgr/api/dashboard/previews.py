@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Literal
 
-from hamgr.api.dashboard.cluster import ClusterView, listed
+from hamgr.api.dashboard.cluster import ClusterView
 from hamgr.client.operator_requests import switchover_warnings
 from hamgr.control import file_copy_risk
 from hamgr.engine.inspect import Explanation
@@ -13,6 +13,7 @@ from hamgr.operations.execution import OperationError
 from hamgr.operations.groups import RestartGroup, StartCluster, StartGroup, StopCluster, StopGroup
 from hamgr.operations.procedure import Procedure
 from hamgr.replication.departure import standby_risk
+from hamgr.status.formatting import listed
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import GroupRow
 

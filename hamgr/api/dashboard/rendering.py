@@ -8,12 +8,12 @@ from heroicons.jinja import heroicon_mini
 from jinja2 import DictLoader, Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
-from hamgr.api.dashboard.cluster import STALE_AFTER_S, listed
+from hamgr.api.dashboard.cluster import STALE_AFTER_S
 from hamgr.monitoring.presentation import figures, format_uptime
 from hamgr.replication import backups
 from hamgr.status.codes import DESCRIPTIONS
 from hamgr.status.drills import describe_drill
-from hamgr.status.formatting import format_duration, format_size, plural
+from hamgr.status.formatting import format_duration, format_size, listed, plural
 from hamgr.status.user_impact import CAUSES
 
 _ICONS = {

@@ -7,6 +7,7 @@ import dataclasses
 
 import pytest
 from selenium.webdriver import Keys
+from selenium.webdriver.support.wait import WebDriverWait
 
 from hamgr.model.operation import Checkpoint, OperationState
 from hamgr.model.records import Request
@@ -90,6 +91,7 @@ def test_operation_by_keyboard_shows_its_effect_steps_and_failure(browser, tmp_p
         )
         site.agent.answer = request
         wait_for(browser, "#token:focus").send_keys(TOKEN, Keys.ENTER)
+        WebDriverWait(browser, 60).until(lambda _: site.agent.actions)
         for state, level in ((OperationState.RUNNING, "ready"), (OperationState.FAILED, "failed")):
             checkpoint = Checkpoint(state=state, log=("draining n1", "restarting tryton on n1"))
             requests = (request.with_checkpoint(checkpoint),)
@@ -112,3 +114,20 @@ def test_standby_that_leaves_a_group_is_not_shown_as_a_success(browser, tmp_path
         screenshot(browser, "standby")
         token.send_keys(TOKEN, Keys.ENTER)
         assert "crm" in wait_for(browser, "#result.degraded").text
+
+
+def test_action_whose_effect_has_changed_needs_another_confirmation(browser, tmp_path):
+    with serve(SCENES["failover"], tmp_path) as site:
+        site.agent.answer = Request(id="1", kind="standby", state="done")
+        visit(browser, site.url + "nodes/n1")
+        wait_for(browser, '[data-action="standby"]').click()
+        token = wait_for(browser, "#token:focus")
+        assert "crm moves" not in wait_for(browser, "#preview").text
+        site.agent.change(SCENES["healthy"])
+        wait_for(browser, "#health.healthy")
+        token.send_keys(TOKEN, Keys.ENTER)
+        wait_for(browser, "#result.unknown")
+        assert "crm moves" in wait_for(browser, "#preview").text and not site.agent.actions
+        wait_for(browser, "#token:focus").send_keys(TOKEN, Keys.ENTER)
+        wait_for(browser, "#result.healthy")
+        assert len(site.agent.actions) == 1

@@ -15,9 +15,14 @@ from msgspec.structs import replace
 from hamgr.api.dashboard import previews
 from hamgr.api.dashboard.cluster import STALE_AFTER_S, ClusterView
 from hamgr.api.dashboard.next_failure import losses
+from hamgr.api.dashboard.rendering import environment
 from hamgr.config.specs import server_nodes
 from hamgr.control import Timeline
+from hamgr.model.event_log import EntryKind
+from hamgr.monitoring.availability import Interval
 from hamgr.monitoring.collector import Collector, Observation
+from hamgr.monitoring.event_log import new_entry
+from hamgr.monitoring.incidents import incidents
 from hamgr.monitoring.plots import plot_image
 from hamgr.ports import ServiceDetails
 from hamgr.simulation.prediction import InjectedEvent, predict
@@ -26,7 +31,7 @@ from hamgr.status.initial_state import SCHEMA, InitialState
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ProblemCode, degraded
 from tests.support.dashboard.scenes import CRM, SCENES, VIEWER, Scene
-from tests.support.dashboard.site import RECORDED_S, serve
+from tests.support.dashboard.site import RECORDED_S, TOKEN, serve
 
 NOW = 1.9e9
 HOSTILE = "<img src=x> `<img src=y>` \"'><img src=z>"
@@ -234,3 +239,37 @@ def test_plots_fit_the_data_and_mark_incidents(tmp_path):
     [group] = (each for each in report.groups if each.plots)
     image = base64.b64decode(re.search(r'base64,(.*?)"', plot_image(report, group.plots[0]))[1])
     assert image.count(b'class="incident"') == len(report.incidents) >= 3
+
+
+def test_overview_names_the_moved_groups_and_counts_only_problems(http, tmp_path):
+    with serve(SCENES["failover"], tmp_path) as site:
+        page = http.get(site.url).text
+    footer = re.search(r'id="last-failover">(.*?)<', page)[1]
+    assert "crm" in footer and "web" in footer
+    headline, card = re.findall(r"(\d+) problem", page.partition('id="headline"')[2])[:2]
+    assert headline == card
+
+
+def test_ended_outage_does_not_continue_with_a_later_one():
+    problem = replace(new_entry(EntryKind.PROBLEM, "maintenance/crm", NOW - 99, "on"), ended=NOW)
+    parts = [Interval(NOW - 99, NOW - 90, "down"), Interval(NOW - 9, NOW, "down")]
+    context = {"view": view_of(SCENES["disk"]), "past": {"report": {"until": NOW}}}
+    events = environment().get_template("events.html").make_module(context)
+    found = incidents([problem], {"crm": parts}, NOW)
+    assert ["so far" in events.impact(each) for each in found] == [False, True]
+
+
+def test_browser_can_confirm_the_origin_behind_a_proxy(http, tmp_path):
+    proxied = {"Authorization": f"Bearer {TOKEN}", "Origin": "https://proxy.example:8443"}
+    with serve(Scene(), tmp_path) as site:
+        for headers, code in (
+            ({}, 403),
+            ({"Sec-Fetch-Site": "cross-site"}, 403),
+            ({"Sec-Fetch-Site": "same-site"}, 403),
+            ({"Sec-Fetch-Site": "same-origin", "Host": "rebound.example"}, 403),
+            ({"Sec-Fetch-Site": "same-origin", "Authorization": ""}, 401),
+            ({"Sec-Fetch-Site": "same-origin"}, 202),
+        ):
+            url = site.url + "api/v1/actions/maintenance"
+            assert http.post(url, json={"on": True}, headers=proxied | headers).status_code == code
+        assert len(site.agent.actions) == 1

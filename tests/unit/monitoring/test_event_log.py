@@ -9,13 +9,22 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from hamgr.cli.history import history
-from hamgr.control import Outage, OutageCause, Timeline, WebState
+from hamgr.control import Outage, OutageCause, Period, Timeline, WebState
 from hamgr.model.event_log import EntryKind
-from hamgr.model.types import Maintenance
+from hamgr.model.types import SECOND, Maintenance
 from hamgr.monitoring.event_log import EventLog, new_entry
 from hamgr.monitoring.report import build_report
 from hamgr.monitoring.store import Checkpoint, Store
-from hamgr.status.model import ClusterStatus, GroupRow, Health, ProblemCode, failed, met, unverified
+from hamgr.status.model import (
+    ClusterStatus,
+    GroupRow,
+    Health,
+    ProblemCode,
+    degraded,
+    failed,
+    met,
+    unverified,
+)
 from tests.unit.monitoring.test_report import START, observe, outage, report, times
 from tests.unit.status.cluster import snapshot, status
 
@@ -170,3 +179,53 @@ def test_early_outage_is_downtime(
     observe(store, "a", [(0, 1000)], *([outage(0, started, "unknown")] if started else []))
     save(store, record((*failing, BAD)))
     assert report(store).down_s == down_s
+
+
+@pytest.mark.parametrize("fault", ["", "reboot", "stopped before", "started after", "found down"])
+def test_restart_in_maintenance_is_downtime_only_if_the_group_stopped(
+    store: Store, fault: str
+) -> None:
+    kept = replace(GOOD, problems=(degraded(ProblemCode.MAINTENANCE, "crm", "in maintenance"),))
+    booted = 105 if fault == "reboot" else 0
+    search = replace(outage(120.01 - booted, 125 - booted, "unknown"), origin="")
+    seen = (Period((120 - booted) * SECOND, (1000 - booted) * SECOND),)
+    observe(store, "a", [(0, 100)])
+    store.add_timeline(
+        Timeline(run="b", outages=(search,), running=seen, online=seen), START + booted
+    )
+    log = record(
+        (0, 99, GOOD if fault == "stopped before" else kept),
+        *([(122, 124, BAD)] if fault == "found down" else []),
+        (127, 200, GOOD if fault == "started after" else kept),
+    )
+    save(store, log)
+    group = report(store)
+    assert (round(group.down_s), round(group.unknown_s)) == ((25, 0) if fault else (0, 25))
+    assert len(group.failovers) == bool(fault)
+    assert build_report(store, START + 105, START + 115).summary.down_s == 10 * bool(fault)
+
+
+@pytest.mark.parametrize("hung", [BAD, replace(GOOD, met=(met(*COMMITS, 4),))])
+def test_failover_states_the_time_before_the_agent_noticed_the_failure(hung: ClusterStatus) -> None:
+    log = record((104, 104, hung))
+    move = replace(outage(0, 2, "local_failure"), epoch=2)
+    log.update(START + 114, GOOD, {"n1": status(snapshot(), timeline=Timeline(outages=(move,)))})
+    [entry] = (each for each in log.recent.values() if each.kind is EntryKind.FAILOVER)
+    assert "14.0 s" in entry.text
+
+
+@pytest.mark.parametrize(("count", "named"), [(2, 2), (100, 4)])
+def test_incident_names_the_groups_that_moved(store: Store, count: int, named: int) -> None:
+    moves = (new_entry(EntryKind.FAILOVER, f"app{n}", START + 9, f"app{n}") for n in range(count))
+    store.add_entries(moves, Checkpoint())
+    [incident] = build_report(store, START, START + 1000).incidents
+    assert incident.cause.count("app") == named
+
+
+@pytest.mark.parametrize("online", [[(0, 600)], [(0, 600), (900, 1000)], [(0, 1000)]])
+def test_isolated_node_counts_an_outage_but_does_not_confirm_it(
+    store: Store, online: list[tuple[float, float]]
+) -> None:
+    observe(store, "a", online, outage(600, None), running=[(0, 1000)])
+    [incident] = build_report(store, START, START + 1000).incidents
+    assert (incident.down_s, incident.is_confirmed) == ({"crm": 400}, online[-1][1] == 1000)

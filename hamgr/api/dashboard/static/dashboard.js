@@ -101,25 +101,43 @@ function askForToken(action, asks) {
   byId(asks ? "token" : "close").focus();
 }
 
-async function openPreview(button) {
-  const action = (current = {});
-  byId("preview").replaceChildren(element("h2", button.textContent, "question"));
-  byId("dialog").showModal();
+// Shows the current prediction, and returns whether the one that it replaces covered it.
+async function loadPreview(action) {
+  const response = await get(action.previewUrl, CONTACT_MS);
+  if (!response.ok) throw new Error((await response.json()).detail);
+  const preview = await parse(response);
+  if (action !== current) return false;
+  const texts = (selector) => [...preview.querySelectorAll(selector)].map((each) => each.textContent);
+  const request = preview.getElementById("question").dataset.request ?? "{}";
+  const effect = [request, ...texts(".effect")].join("\n");
+  // The ages and sizes in warnings change all the time.
+  const warnings = texts(".notice").map((text) => text.replace(/(?<=[ (])\d[\w.]*/g, ""));
+  const isCovered = effect === action.effect && warnings.every((each) => action.warnings.includes(each));
+  Object.assign(action, { effect, warnings, endpoint: null }, JSON.parse(request));
+  byId("preview").replaceChildren(...preview.body.childNodes);
+  return isCovered;
+}
+
+// Returns whether the operator has already seen the current effect, and otherwise asks.
+async function checkPreview(action, question) {
   askForToken(action, false);
-  showSteps(action, []);
   showResult(action, "ready", "");
   try {
-    const response = await get(url(`preview?${new URLSearchParams({ ...button.dataset })}`), CONTACT_MS);
-    if (!response.ok) throw new Error((await response.json()).detail);
-    const preview = await parse(response);
-    if (action !== current) return;
-    byId("preview").replaceChildren(...preview.body.childNodes);
-    Object.assign(action, JSON.parse(byId("question").dataset.request ?? "{}"));
-    showResult(action, "idle", "");
-    askForToken(action, Boolean(action.endpoint));
+    if (await loadPreview(action)) return true;
+    showResult(action, question ? "unknown" : "idle", question);
   } catch (error) {
     showResult(action, "failed", `The effect cannot be predicted, and nothing was changed: ${error.message}`);
   }
+  askForToken(action, Boolean(action.endpoint));
+  return false;
+}
+
+function openPreview(button) {
+  const action = (current = { previewUrl: url(`preview?${new URLSearchParams({ ...button.dataset })}`) });
+  byId("preview").replaceChildren(element("h2", button.textContent, "question"));
+  byId("dialog").showModal();
+  showSteps(action, []);
+  checkPreview(action, "");
 }
 
 const query = (path) => get(url(`api/v1/${path}`)).then((reply) => (reply.ok ? reply.json() : null)).catch(() => null);
@@ -160,7 +178,7 @@ async function submit(event) {
   event.preventDefault();
   const action = current;
   const headers = { Authorization: `Bearer ${byId("token").value.trim()}`, "Content-Type": "application/json" };
-  askForToken(action, false);
+  if (!(await checkPreview(action, "Nothing was done, because the predicted effect has changed. Read it again."))) return;
   showResult(action, "ready", "In progress. It continues if you close this dialog.");
   action.following ??= followGroups(action);
   try {
