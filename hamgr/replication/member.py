@@ -408,8 +408,10 @@ class Member:
         """Take charge of a primary that an earlier process promoted, unless it was superseded."""
         if self.local.is_last_promoted:
             self._take_charge(StageEvent.FOUND_PRIMARY)
-        else:
+        elif self.local.seen.running:
             self._fail(_NOT_PROMOTED)
+        else:
+            self._fail(self.local.seen.problem or "the server has exited")
 
     def _take_charge(self, event: StageEvent) -> None:
         self._apply(event)

@@ -6,7 +6,7 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from hamgr.control import AgentStatus
-from hamgr.model.types import GroupName
+from hamgr.model.types import GroupName, ObservedState
 from hamgr.replication.backups import BACKUP_ERROR, RECOVERABLE_UNTIL
 from hamgr.replication.model import State
 from hamgr.replication.summary import ANY_NODE, LAST_FLUSH, PENDING_RESTART, WRITE_ERROR, Summary
@@ -16,14 +16,21 @@ from hamgr.status.model import (
     Problem,
     ProblemCode,
     Requirement,
+    RequirementState,
     ServiceRow,
     degraded,
     failed,
     met,
     unverified,
 )
+from hamgr.status.services import observed
 
 FLUSH_AGE_MAX_S = 6
+_LOST_ROLES = {
+    ObservedState.STOPPED: "is stopped",
+    ObservedState.STARTED: "runs as a replica",
+    ObservedState.FAILED: "does not work",
+}
 
 
 def database_problems(agent: AgentStatus, group: GroupName) -> Iterator[Problem]:
@@ -69,12 +76,13 @@ def database_findings(inputs: StatusInputs, group: GroupRow) -> Iterator[Require
         is_database = (group.name, row.name) in inputs.expected.databases
         if (group.name, row.name) in inputs.expected.backups:
             yield from _recoverable(f"{group.name}/{row.name}", row)
-        if not is_database or row.node not in (group.active or ()) or group.in_maintenance:
+        if not is_database or row.node not in (group.active or ()):
             continue
         subject, agent = f"{group.name}/{row.name}", inputs.agents.get(row.node)
         if agent and (summary := agent.databases.get(group.name, {}).get(row.name)):
-            yield _commits(subject, agent, row, is_only_primary=len(group.active or ()) == 1)
-            if not group.clone and len(summary.members) > 1:
+            commits = _commits(subject, agent, row, is_only_primary=len(group.active or ()) == 1)
+            yield _in_maintenance(commits, agent, group, row) if group.in_maintenance else commits
+            if not (group.clone or group.in_maintenance) and len(summary.members) > 1:
                 yield _has_ready_replica(subject, summary)
 
 
@@ -104,6 +112,28 @@ def _commits(
     return replace(
         (failed if is_only_primary else degraded)(code, subject, text), violated_for_s=age_s
     )
+
+
+def _in_maintenance(
+    commits: Requirement, agent: AgentStatus, group: GroupRow, row: ServiceRow
+) -> Requirement:
+    """Correct a finding by the observed role, because no monitor ends a group that has lost it."""
+    state = observed(agent, group, row)
+    is_brief = state is ObservedState.FAILED and commits.state is RequirementState.MET
+    if state not in _LOST_ROLES or is_brief:
+        return commits
+    text = f"the server of {commits.subject} on {row.node} {_LOST_ROLES[state]}"
+    if state is ObservedState.FAILED and row.problem:
+        text += f": {row.problem}"
+    remedy = f"run `hamgr maintenance off --group {group.name}`, so that hamgr restores the primary"
+    members = agent.databases[group.name][row.name].members
+    finding = failed(commits.code, commits.subject, text, remedy)
+    if not group.vips and any(m.state is State.PRIMARY and m.node != row.node for m in members):
+        # Clients may find the other primary themselves.
+        finding = (degraded if group.clone else unverified)(
+            commits.code, commits.subject, text, remedy
+        )
+    return replace(finding, violated_for_s=commits.violated_for_s)
 
 
 def _has_ready_replica(subject: str, summary: Summary) -> Requirement:

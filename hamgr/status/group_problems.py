@@ -348,6 +348,8 @@ def _can_displace(cluster: ClusterSpec, plan: Plan | None, spec: GroupSpec) -> b
 def _local_eligibility_problems(
     node: NodeName, plan: Plan | None, spec: GroupSpec, group: GroupRow, local: GroupView
 ) -> Iterator[Problem]:
+    if group.in_maintenance and not local.up:
+        return  # No node takes over, and replicas are ineligible because no monitor runs.
     drained = plan is not None and node in plan.standby and local.phase == Phase.INACTIVE
     if local.eligible or node not in spec.nodes or drained or _is_locally_spare(node, group, local):
         return

@@ -69,7 +69,7 @@ def _required(
         yield CODES[target.kind], subject_of(target)
     standby = {node.name for node in nodes if node.standby}
     for spec in inputs.agent.spec.groups:
-        if spec.name in active and not active[spec.name].in_maintenance:
+        if spec.name in active:
             yield from _required_of_services(inputs, spec, active[spec.name], standby)
 
 
@@ -81,16 +81,19 @@ def _required_of_services(
     replicas = [node for node in spec.nodes if node in agents and node not in standby]
     for service in spec.services:
         subject = f"{spec.name}/{service.name}"
-        for node in (*holders, *replicas) if service.promotable else holders:
-            yield ProblemCode.SERVICE_PROBLEM, f"{subject}/{node}"
         if holders and (spec.name, service.name) in expected.balancers:
             yield ProblemCode.NO_BACKEND, subject
+        is_database = holders and (spec.name, service.name) in expected.databases
+        if is_database:
+            yield ProblemCode.NOT_COMMITTING, subject
+        if group.in_maintenance:
+            continue  # Monitors, jobs and failover are suspended.
+        for node in (*holders, *replicas) if service.promotable else holders:
+            yield ProblemCode.SERVICE_PROBLEM, f"{subject}/{node}"
         if holders and (spec.name, service.name) in expected.backups:
             yield ProblemCode.NOT_RECOVERABLE, subject
-        if holders and (spec.name, service.name) in expected.databases:
-            yield ProblemCode.NOT_COMMITTING, subject
-            if len(spec.nodes) > 1 and not spec.clone:
-                yield ProblemCode.NO_READY_REPLICA, subject
+        if is_database and len(spec.nodes) > 1 and not spec.clone:
+            yield ProblemCode.NO_READY_REPLICA, subject
 
 
 def _urgency(each: Requirement) -> tuple[int, bool]:

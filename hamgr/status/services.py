@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from hamgr.control import AgentStatus
 from hamgr.model.snapshot import GroupView, ServiceView
 from hamgr.model.spec import GroupSpec, ServiceSpec
@@ -10,6 +12,7 @@ from hamgr.model.types import (
     SECOND,
     InstanceState,
     NodeName,
+    ObservedState,
     Phase,
 )
 from hamgr.ports import SERVER_START, BackendState, ServiceDetails
@@ -29,6 +32,12 @@ from hamgr.status.model import (
 
 RUNNING_STATES = (InstanceState.STARTED, InstanceState.PROMOTED)
 _NO_DETAILS = ServiceDetails()
+_DOWN = (ObservedState.STOPPED, ObservedState.FAILED)
+
+
+def observed(agent: AgentStatus, group: GroupRow, row: ServiceRow) -> ObservedState:
+    """Return the state that a driver sees without a monitor. It is known only in maintenance."""
+    return agent.service_details.get(group.name, {}).get(row.name, _NO_DETAILS).observed
 
 
 def service_rows(inputs: StatusInputs, group: GroupSpec) -> tuple[ServiceRow, ...]:
@@ -59,6 +68,9 @@ def _row(
     service: ServiceView,
 ) -> ServiceRow:
     details = agent.service_details.get(group.name, {}).get(service.name, _NO_DETAILS)
+    is_unprobed = service.state in (InstanceState.UNKNOWN, InstanceState.STOPPED)
+    if is_unprobed and details.observed is ObservedState.STARTED:
+        service = replace(service, state=InstanceState.STARTED)  # No monitor runs in maintenance.
     if service.state == InstanceState.STOPPED:
         details = _NO_DETAILS
     age = service.last_error_ago
@@ -110,6 +122,10 @@ def service_findings(
                 yield degraded(
                     ProblemCode.SERVICE_PROBLEM, subject, text, remedy if is_blocked else ""
                 )
+            elif view.up and details.observed in _DOWN and not details.problem:
+                remedy = f"start it, or run `hamgr maintenance off --group {group.name}`"
+                text = f"{name} is {details.observed.value}"
+                yield degraded(ProblemCode.SERVICE_PROBLEM, subject, text, remedy)
             elif _is_in_role(spec, view, service):
                 yield met(ProblemCode.SERVICE_PROBLEM, subject)
             elif node in (group.active or ()) and not group.in_maintenance:
@@ -119,7 +135,7 @@ def service_findings(
                 yield from _untried_changes(spec, node, service, details.untried)
     for name, balancer in inputs.expected.balancers:
         if name == group.name:
-            yield from _pool_findings(group, balancer)
+            yield from _pool_findings(inputs, group, balancer)
 
 
 def _is_in_role(group: GroupSpec, view: GroupView, service: ServiceView) -> bool:
@@ -160,6 +176,8 @@ def _driver_problems(
 def _untried_changes(
     group: GroupSpec, node: NodeName, service: ServiceView, untried: tuple[str, ...]
 ) -> Iterator[Problem]:
+    if all(each.name != service.name for each in group.services):
+        return  # A removed service takes part in no failover.
     subject = f"{group.name}/{service.name}"
     if SERVER_START in untried and service.state != InstanceState.STOPPED:
         text = f"{subject} has not started with its changed settings on {node}"
@@ -178,7 +196,7 @@ def _untried_changes(
         )
 
 
-def _pool_findings(group: GroupRow, balancer: str) -> Iterator[Requirement]:
+def _pool_findings(inputs: StatusInputs, group: GroupRow, balancer: str) -> Iterator[Requirement]:
     subject = f"{group.name}/{balancer}"
     rows = [row for row in group.services if row.name == balancer and row.state in RUNNING_STATES]
     known = [row for row in rows if row.backends]
@@ -187,12 +205,16 @@ def _pool_findings(group: GroupRow, balancer: str) -> Iterator[Requirement]:
         for row in known
         if not any(backend.state == BackendState.UP for backend in row.backends)
     ]
+    down = [row.node for row in rows if observed(inputs.agents[row.node], group, row) in _DOWN]
+    finding = failed if len({*empty, *down}) == len(rows) else degraded
+    if down:
+        text = f"the balancer {subject} is stopped or does not answer on {', '.join(down)}"
+        remedy = f"run `hamgr maintenance off --group {group.name}`, so that hamgr restarts it"
+        yield finding(ProblemCode.NO_BACKEND, subject, text, remedy)
     if empty:
         text = f"the balancer {subject} has no working backend on {', '.join(empty)}"
-        yield (failed if len(empty) == len(rows) else degraded)(
-            ProblemCode.NO_BACKEND, subject, text
-        )
-    elif rows and known == rows:
+        yield finding(ProblemCode.NO_BACKEND, subject, text)
+    if rows and known == rows and not (empty or down):
         yield met(ProblemCode.NO_BACKEND, subject)
 
 

@@ -147,6 +147,12 @@ class BalancerDriver(UnitDriver[SettingsT]):
             return ActionResult(effect.action == ServiceAction.MONITOR, reason=str(error))
         return ActionResult(True, state)
 
+    def observed_state(self, service: ServiceKey) -> ObservedState:
+        """Return FAILED for a proxy that has a process, but does not answer its worker."""
+        state = super().observed_state(service)
+        has_failed = self.details.get(service, ServiceDetails()).observed is ObservedState.FAILED
+        return ObservedState.FAILED if has_failed and state is ObservedState.STARTED else state
+
     async def _stop(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
         """Have the worker drain and stop the balancer. If that fails, the agent stops it."""
         worker, setup = self._workers.ensure(service.key), self._update(service).setup

@@ -126,6 +126,8 @@ class Reconciler:
 
     def step(self) -> None:
         """Reconcile the balancer once, and update `report`."""
+        is_unmonitored = self._update.setup.paused and self.is_started
+        failure = self.provider.failure() if is_unmonitored else ""
         with self._lock:
             observation, provider = self._observation(), self.provider
             if not self.is_started or (provider.is_shared and not observation.is_quorate):
@@ -136,6 +138,8 @@ class Reconciler:
             self._remember(pool)
             problems = []
             try:
+                if failure:
+                    raise ProviderError(failure)
                 self._describe(*self._apply(pool))
             except (ProviderError, OSError) as error:
                 self._forget_states()
@@ -146,7 +150,7 @@ class Reconciler:
                     provider.configure(self._checked(pool))
             except (ProviderError, OSError) as error:
                 problems.append(f"the former settings remain in use: {error}")
-            self._report_problems(problems)
+            self._report_problems(problems, has_failed=bool(failure))
 
     def drain(self, request: Drain, cancelled: threading.Event) -> int:
         """Perform `Proxy.drain`. The backends continue to follow the cluster meanwhile."""
@@ -322,7 +326,7 @@ class Reconciler:
             self._rates[name] = (now, requests, rate)
         return rate
 
-    def _report_problems(self, problems: list[str]) -> None:
+    def _report_problems(self, problems: list[str], *, has_failed: bool) -> None:
         if (problem := "; ".join(problems)) and problem != self._problem:
             log.error("%s: %s", self.provider.setup.name, problem)
         self._problem, details = problem, self.report.details
@@ -333,7 +337,9 @@ class Reconciler:
             problems.append(f"the health check fails for {', '.join(down)}")
         elif states and not {Health.UP, Health.STARTING}.intersection(states.values()):
             problems.append("no backend is available")
-        self.report = replace(self.report, details=replace(details, problem="; ".join(problems)))
+        observed = ObservedState.FAILED if has_failed else ObservedState.UNKNOWN
+        details = replace(details, problem="; ".join(problems), observed=observed)
+        self.report = replace(self.report, details=details)
 
 
 def _active_endpoints(pool: Pool) -> set[str]:

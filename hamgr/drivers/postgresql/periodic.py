@@ -101,7 +101,7 @@ class PeriodicWork:
             "(SELECT coalesce(sum(xact_commit + xact_rollback), 0)::bigint FROM pg_stat_database "
             "WHERE datname NOT IN ('postgres', 'template1'))"
         )
-        self.refusals = await find_refusals(self._session)
+        await self.check_refusals()
         await self._reload_if_overridden()
         if is_replica:
             await self._resume_replay()
@@ -115,6 +115,10 @@ class PeriodicWork:
             await self._checkpoint_new_timeline()
         if not is_replica:
             await self.check_archive()
+
+    async def check_refusals(self) -> None:
+        """Find out whether clients can connect and write. Raises ServerError."""
+        self.refusals = await find_refusals(self._session)
 
     async def check_archive(self) -> None:
         """Watch the primary's archiver, and keep its budget. Raises ServerError or OSError."""

@@ -500,12 +500,14 @@ class PostgresServer:
                 await self._periodic.check_connection(self._seen.ready)
                 if self._files.service.paused:
                     if self._seen.ready:
+                        await self._periodic.check_refusals()
                         await self._periodic.maintain_slots(
                             self._seen, is_replica=not self._seen.primary
                         )
                     if self._seen.ready and self._seen.primary:
                         await self._periodic.fit_retention()
                         await self._periodic.check_archive()
+                    self._periodic_error = ""
                     continue
                 if self._files.write():
                     self._postmaster.reload()

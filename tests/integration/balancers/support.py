@@ -94,6 +94,7 @@ class Balancer:
         self.up: dict[str, bool] | None = dict.fromkeys(NODES, True)
         """Whether the group is up on each reachable node. None means that the status is missing."""
         self.epoch = 0
+        self.maintenance: tuple[str, ...] = ()
         self._answers: dict[int, Future[ServiceAnswered]] = {}
         self._numbers = itertools.count(1)
         context = driver_context(self._post, topology=self._topology, state_dir=directory)
@@ -187,6 +188,7 @@ class Balancer:
             nodes=tuple(NODES),
             online=tuple(NODES),
             quorate=up is not None,
+            maintenance=self.maintenance,
             instances=lambda group: instances,
         )
 

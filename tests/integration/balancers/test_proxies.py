@@ -400,6 +400,21 @@ def test_hung_proxy_fails_its_monitor_and_can_be_restarted(balancer, listen, por
     assert balancer.act("monitor").ok and not request(listen).error
 
 
+def test_hung_proxy_is_noticed_in_maintenance(balancer, listen, port):
+    def observed():
+        return balancer.driver.observed_state(balancer.service.key)
+
+    balancer.maintenance = ("lb",)
+    balancer.start(keys(listen, port))
+    balancer.wait_states(**ALL_UP)
+    send_signal(members(balancer.unit.cgroup), signal.SIGSTOP)
+    wait_until(lambda: balancer.details.problem, "a request to the proxy times out")
+    wait_until(lambda: observed() is ObservedState.FAILED, "the proxy has failed")
+    send_signal(members(balancer.unit.cgroup), signal.SIGCONT)
+    balancer.wait_states(**ALL_UP)
+    wait_until(lambda: observed() is ObservedState.STARTED, "the proxy works")
+
+
 def test_interrupted_reload_of_nginx_is_repeated(listen, port):
     with running_balancer("nginx") as balancer:
         balancer.start(keys(listen, port))

@@ -115,5 +115,8 @@ def test_role_after_an_agent_restart_in_maintenance(settings, node, observed, re
     )
     status = build_status(StatusInputs.from_agent(agent))
     assert status.groups[0].in_maintenance
+    assert "node_ineligible" not in {each.code for each in status.problems}
+    if observed == "started":
+        assert [row.state for row in status.groups[0].services if row.node == node] == ["started"]
     role = local_role(agent, status, "crm", agent.timeline.now)
     expect(role.role == result, f"the role is {result}")

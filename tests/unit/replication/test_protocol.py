@@ -1347,3 +1347,19 @@ def test_stop_during_a_start_waits_for_the_server() -> None:
     assert isinstance(replica.decide(Observation(system="1", running=True), 0), Stop)
     replica.completed("", 0)
     assert replica.is_stopped
+
+
+def test_primary_stopped_in_maintenance_fails_alike_after_a_worker_restart() -> None:
+    def failure(*restarted: str) -> str:
+        run = started()
+        member(run, "n1").paused = True
+        restart_in_maintenance(run, *restarted)
+        run.wait(2)
+        run.site.servers["n1"].kill()
+        run.wait(2)
+        member(run, "n1").paused = False
+        monitor(run, "n1")
+        run.wait(1)
+        return member(run, "n1").failure
+
+    assert failure("n1") == failure() != ""

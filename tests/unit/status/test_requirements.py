@@ -19,7 +19,7 @@ from hamgr.control import Outage, OutageCause, Timeline, WebState
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.probes import ProbeStatus
 from hamgr.model.snapshot import ServiceView
-from hamgr.model.types import SECOND
+from hamgr.model.types import SECOND, Maintenance, ObservedState
 from hamgr.ports import BackendStatus, KernelAddress, ServiceDetails
 from hamgr.replication.model import State
 from hamgr.replication.summary import MemberSummary, Summary
@@ -356,3 +356,51 @@ def test_database_with_backups_needs_a_recoverable_period(values, keys):
 def test_untried_change_is_a_problem(name):
     [problem] = status(details(["n3"], "crm", "db", ServiceDetails(untried=(name,)))).problems
     assert (problem.code, problem.is_outage) == ("change_untried", False)
+
+
+def test_removed_service_has_no_untried_change():
+    untried = details(["n3"], "crm", "old", ServiceDetails(untried=("stop",)))
+    assert "change_untried" not in cluster.codes(status(untried, instance("n3", "crm", name="old")))
+
+
+def in_maintenance(each):
+    groups = {g.name: replace(cluster.GROUP, maintenance=Maintenance.ON) for g in SPEC.groups}
+    plan = replace(each.snapshot.plan, groups=groups)
+    return replace(each, snapshot=replace(each.snapshot, plan=plan))
+
+
+@pytest.mark.parametrize(
+    ("subject", "value", "observed", "state"),
+    [
+        ("crm/db", flushed(1), "promoted", None),
+        ("crm/db", flushed(1, "one query failed"), "failed", None),
+        ("crm/db", ServiceDetails(problem="the worker is new"), "unknown", "unknown"),
+        ("crm/db", flushed(7, "hung"), "failed", "violated"),
+        ("crm/db", flushed(7, "commits wait"), "promoted", "violated"),
+        ("crm/db", ServiceDetails(problem="hung before the agent started"), "failed", "violated"),
+        ("crm/db", ServiceDetails(values={"write_error": "x"}), "promoted", "violated"),
+        ("crm/db", flushed(1), "started", "violated"),
+        ("crm/db", flushed(1), "stopped", "violated"),
+        ("lb/tryton", pool("up"), "started", None),
+        ("lb/tryton", ServiceDetails(), "started", "unknown"),
+        ("lb/tryton", pool("down"), "started", "violated"),
+        ("lb/tryton", ServiceDetails(problem="hung"), "failed", "violated"),
+    ],
+)
+def test_what_users_need_is_required_in_maintenance(subject, value, observed, state):
+    change = details(NODES, *subject.split("/"), replace(value, observed=ObservedState(observed)))
+    for node in NODES:
+        problems = status(in_maintenance, change, on=node).problems
+        assert next((each.state for each in problems if each.subject == subject), None) == state
+        assert problems[0].is_outage == (state == "violated")
+
+
+def test_stopped_primary_in_maintenance_precedes_its_port():
+    stopped = details(["n1"], "crm", "db", ServiceDetails(observed=ObservedState.STOPPED))
+    assert status(in_maintenance, stopped, failing(PORT)).problems[0].code == "not_committing"
+
+
+def test_service_that_is_stopped_in_maintenance_is_a_problem():
+    stopped = details(["n3"], "tryton", "pooler", ServiceDetails(observed=ObservedState.STOPPED))
+    assert "service_problem" not in cluster.codes(status(in_maintenance))
+    assert "service_problem" in cluster.codes(status(in_maintenance, stopped))
