@@ -228,9 +228,9 @@ def test_error_that_the_server_survived_is_not_the_cause_of_its_exit(machine: Ma
         async with machine.running():
             await machine.act("start")
             await machine.wait_primary()
-            as_root(machine.data, "SET GLOBAL admin_ssl_cert = '/unrelated'")
+            as_root(machine.data, "SET GLOBAL ssl_cert = '/unrelated'")
             with pytest.raises(machine.database.errors):
-                as_root(machine.data, "ALTER INSTANCE RELOAD TLS FOR CHANNEL mysql_admin")
+                as_root(machine.data, "ALTER INSTANCE RELOAD TLS")
             logged = time.time()
             await machine.wait(lambda: machine.statuses[-1].last_flush > logged + 5)
             machine.kill()
