@@ -324,8 +324,10 @@ class Runtime(BaseRuntime[Report, Server]):
         async with self._observing:
             record = self._member.keeper.record
             observation, comparison = await run_blocking(partial(_compare, server, record))
-            if observation.phase is Phase.STOPPED and not observation.problem:
-                observation = replace(observation, problem=await server.exit_error())
+            if observation.phase is Phase.STOPPED and not observation.is_disk_full:
+                # A query that the exit has interrupted says nothing about its cause.
+                problem = await server.exit_error() or observation.problem
+                observation = replace(observation, problem=problem)
             self._evidence.observed(
                 is_working=observation.phase in WORKING,
                 has_exited=observation.phase is Phase.STOPPED and bool(observation.problem),
