@@ -228,9 +228,12 @@ def test_error_that_the_server_survived_is_not_the_cause_of_its_exit(machine: Ma
         async with machine.running():
             await machine.act("start")
             await machine.wait_primary()
+            [(certificate,)] = as_root(machine.data, "SELECT @@ssl_cert")
             as_root(machine.data, "SET GLOBAL ssl_cert = '/unrelated'")
             with pytest.raises(machine.database.errors):
                 as_root(machine.data, "ALTER INSTANCE RELOAD TLS")
+            # Otherwise the worker's own reloads would repeat the error.
+            as_root(machine.data, f"SET GLOBAL ssl_cert = '{certificate}'")
             logged = time.time()
             await machine.wait(lambda: machine.statuses[-1].last_flush > logged + 5)
             machine.kill()
