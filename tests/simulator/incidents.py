@@ -541,6 +541,18 @@ INCIDENTS: dict[str, Incident] = {
         ),
         nodes=4,
     ),
+    # The holder relies on a voter whose removal neither of them can read.
+    "voter-removal-not-read": Incident(
+        (
+            BIND_ROLES,
+            Step(5, "zk_cut", HOLDER, "", 3000),
+            Step(5, "zk_cut", VOTER, "", 3000),
+            Step(100, "voters", VOTER, "", 3000),
+            Step(800, "cut_both", HOLDER, SUCCESSOR, 2000),
+        ),
+        nodes_max=3,
+        inside=False,
+    ),
     "timing-change-not-read": Incident(
         (
             BIND_ROLES,

@@ -144,7 +144,7 @@ SAFETY = (
         ("replica-is-renamed",),
         detected_by=("leftover",),
     ),
-    Mutant(mutants_plan.voters_change_at_once, ("voters-change-as-holder-is-isolated",), seeds=200),
+    Mutant(mutants_plan.voters_change_at_once, ("voter-removal-not-read",)),
     Mutant(mutants_plan.timing_changes_at_once, ("timing-change-not-read",)),
     Mutant(mutants_service.replica_restarted_during_stop, ("replica-does-not-demote",)),
 )
