@@ -352,7 +352,7 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     untried: tuple[str, ...] = ()
     """What has not run since its settings changed (rule 36.7). hamgr sets this, not the driver."""
     observed: ObservedState = ObservedState.UNKNOWN
-    """In maintenance, the result of `Driver.observed_state`. hamgr sets this too."""
+    """In maintenance, the result of `Driver.observed_state` or the monitor. hamgr sets this too."""
     serves_reads: bool = False
     """Despite `problem`, the replica answers queries and is not known to fall behind a primary."""
 

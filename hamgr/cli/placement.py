@@ -130,7 +130,7 @@ def maintenance(
 ) -> None:
     """Turn maintenance mode on or off.
 
-    In maintenance, hamgr does not monitor, stop, move or fail over a group. Its services and VIPs
+    In maintenance, hamgr does not restart, stop, move or fail over a group. Its services and VIPs
     stay in place even if the agent stops.
     """
     if holder_is_down and mode == "on":

@@ -1,11 +1,13 @@
 """Checks of the assumptions that no cluster manager can enforce (docs/reference/limitations.md)."""
 
 from collections.abc import Iterator
+from ipaddress import ip_interface
 
 from hamgr.config.probes import probe_plan
 from hamgr.config.schema import Config
-from hamgr.doctor.facts import LocalNode, Platform
+from hamgr.doctor.facts import LocalNode, Network, Platform
 from hamgr.doctor.finding import Finding, ok, warning
+from hamgr.drivers.ocf.agent import OcfSettings
 from hamgr.model.types import GroupName
 
 
@@ -66,6 +68,49 @@ def application_access(here: LocalNode) -> Iterator[Finding]:
         )
     else:
         yield ok("cluster", "has an end-to-end check, or no database")
+
+
+def vip_observer(here: LocalNode, network: Network) -> Iterator[Finding]:
+    """Check that the third node can tell which of a group's two nodes is off the VIP's network."""
+    config = here.config
+    subnets = [ip_interface(each).network for link in network.links for each in link.addresses]
+    unobserved = [
+        vip.label
+        for group in config.group.values()
+        if len(group.nodes) == 2 and config.node.keys() - group.nodes == {here.node}
+        for vip in group.vips
+        if not any(ip_interface(vip.address).ip in subnet for subnet in subnets)
+    ]
+    if unobserved:
+        yield warning(
+            ", ".join(unobserved),
+            f"{here.node} has no address on this network, so a VIP that becomes unreachable is "
+            "reported, but not moved",
+            f"connect {here.node} to that network",
+        )
+    else:
+        yield ok(here.node, "is on each network on which it is needed as the third node")
+
+
+def maintenance_monitors(here: LocalNode) -> Iterator[Finding]:
+    """Check that no service is unmonitored in maintenance, unless the operator has chosen that."""
+    undecided = [
+        f"{name}/{service.name}"
+        for name, group in here.config.group.items()
+        for service in group.service
+        if service.promotable and isinstance(service.settings, OcfSettings)
+        if service.settings.monitor_in_maintenance is None
+    ]
+    if undecided:
+        yield warning(
+            ", ".join(undecided),
+            "the resource agent's monitor does not run in maintenance, so the status and the role "
+            "endpoints then miss a stop or a change of the role",
+            "set monitor_in_maintenance = true if that monitor does not change the service, and "
+            "otherwise false; see docs/reference/drivers/ocf.md",
+        )
+    else:
+        yield ok("cluster", "no promotable resource agent lacks monitor_in_maintenance")
 
 
 def _exclusive_groups(here: LocalNode) -> list[GroupName]:

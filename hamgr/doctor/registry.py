@@ -64,6 +64,8 @@ CHECKS: tuple[Check, ...] = (
     assumptions.machine_identity,
     assumptions.failed_stop,
     assumptions.application_access,
+    assumptions.vip_observer,
+    assumptions.maintenance_monitors,
 )
 
 

@@ -243,6 +243,14 @@ class Driver(ABC, Generic[SettingsT]):
         return False
 
     @classmethod
+    def is_monitored_in_maintenance(cls, service: ServiceConfig[SettingsT]) -> bool:
+        """Return whether `monitor` also runs in maintenance, where its result is only reported.
+
+        Return False if that action can change the service, and implement `observed_state`.
+        """
+        return True
+
+    @classmethod
     def offer(cls, settings: SettingsT) -> Offer:
         """Return what a service provides to clients, so that hamgr can verify it."""
         return Offer()
@@ -429,7 +437,7 @@ class Driver(ABC, Generic[SettingsT]):
     def observed_state(self, service: ServiceKey) -> ObservedState:
         """Return the state of a local service as far as it is known without an action.
 
-        The role endpoints use it in maintenance, when no monitor runs. It must not block.
+        The status and the role endpoints use it in maintenance. It must not block.
         """
         return ObservedState.UNKNOWN
 

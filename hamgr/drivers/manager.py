@@ -29,6 +29,7 @@ from hamgr.drivers.base import (
     internal_error,
 )
 from hamgr.drivers.draining import Draining
+from hamgr.drivers.maintenance import MaintenanceMonitors, monitored_services
 from hamgr.drivers.quiescing import Quiescing
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import ACTIONS, DriversConfig, ServiceConfig, ServiceKey
@@ -112,6 +113,7 @@ class DriverManager:
         self._steps = ActionSteps(
             self.checks, self._draining, self._run_driver, self._on_event, self._progressed_at
         )
+        self._monitors = MaintenanceMonitors(node, self._current_topology, self.run, self.cancel)
         self._unusable = self._configure_drivers(config)
         """The error of each driver that cannot run actions, by name."""
         forward_attribute_changes(node, attributes, post)
@@ -151,6 +153,7 @@ class DriverManager:
         if errors := await self._start_drivers():
             raise next(iter(errors.values()))
         self.checks.start()
+        self._monitors.start()
 
     async def start_usable(self) -> None:
         """Start the drivers that work. All actions of the others will fail with their error."""
@@ -162,6 +165,7 @@ class DriverManager:
             self.quiescing.run(effect)
             return
         name = self._running[effect.run] = self._driver_of[effect.group, effect.service]
+        self._monitors.begin(effect)
         if name in self._unusable:
             self._fail(effect, ActionResult(False, reason=str(self._unusable[name])))
             return
@@ -221,7 +225,9 @@ class DriverManager:
                     if group in maintenance and self._node in config.nodes:
                         known = result.setdefault(group, {}).get(service, ServiceDetails())
                         observed = ObservedState(driver.observed_state((group, service)))
-                        result[group][service] = replace(known, observed=observed)
+                        result[group][service] = self._monitors.amend(
+                            (group, service), replace(known, observed=observed)
+                        )
         for (group, service), untried in self._untried.by_service().items():
             known = result.setdefault(group, {}).get(service, ServiceDetails())
             result[group][service] = replace(known, untried=untried)
@@ -337,6 +343,7 @@ class DriverManager:
             with _log_exception(name, "shut down"):
                 await self._drivers[name].close()
 
+        self._monitors.close()
         self._secrets.close()
         self.quiescing.close()
         await asyncio.gather(self._steps.close(), self.checks.close())
@@ -363,6 +370,7 @@ class DriverManager:
         )
         services = registry.by_driver(config.services)
         errors: dict[str, OSError] = {}
+        monitored: list[ServiceConfig[Any]] = []
         # A driver without services is kept, because it may still have actions in progress.
         for name in dict.fromkeys((*self._drivers, *services)):
             with self._collect_error(name, "load its configuration", errors):
@@ -370,6 +378,8 @@ class DriverManager:
                     context = self._context(config.cluster, name)
                     self._drivers[name] = registry.resolve(name)(context)
                 self._drivers[name].configure(services.get(name, ()))
+                monitored += monitored_services(self._drivers[name])
+        self._monitors.configure(monitored)
         return errors
 
     def _local_services(self) -> list[ServiceConfig[Any]]:
@@ -449,6 +459,8 @@ class DriverManager:
             self._running.pop(event.run, None)
             self._untried.end(event.run, ok=event.ok)
             event = replace(event, reason=self._secrets.mask(event.reason))
+            if self._monitors.take_answer(event):
+                return
             if (started_at := self._started_at.pop(event.run, None)) is not None:
                 log.info(
                     "%s: %s of service %s %s after %.3f s",

@@ -258,8 +258,8 @@ class Code(Enum):
         "that it stopped the group",
         WARNING,
     )
-    MAINTENANCE_ON = "entered maintenance; monitoring, failover and the deadman are suspended"
-    MAINTENANCE_OFF = "left maintenance; monitoring, failover and the deadman are active again"
+    MAINTENANCE_ON = "entered maintenance; recovery, failover and the deadman are suspended"
+    MAINTENANCE_OFF = "left maintenance; recovery, failover and the deadman are active again"
 
     # Log: fencing.
     FENCING = "fencing {peer} with {devices}: {cause}", WARNING

@@ -36,7 +36,7 @@ _DOWN = (ObservedState.STOPPED, ObservedState.FAILED)
 
 
 def observed(agent: AgentStatus, group: GroupRow, row: ServiceRow) -> ObservedState:
-    """Return the state that a driver sees without a monitor. It is known only in maintenance."""
+    """Return the state that a driver sees in maintenance, which the engine does not know."""
     return agent.service_details.get(group.name, {}).get(row.name, _NO_DETAILS).observed
 
 
@@ -70,7 +70,7 @@ def _row(
     details = agent.service_details.get(group.name, {}).get(service.name, _NO_DETAILS)
     is_unprobed = service.state in (InstanceState.UNKNOWN, InstanceState.STOPPED)
     if is_unprobed and details.observed is ObservedState.STARTED:
-        service = replace(service, state=InstanceState.STARTED)  # No monitor runs in maintenance.
+        service = replace(service, state=InstanceState.STARTED)
     if service.state == InstanceState.STOPPED:
         details = _NO_DETAILS
     age = service.last_error_ago

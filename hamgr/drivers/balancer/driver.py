@@ -111,6 +111,11 @@ class BalancerDriver(UnitDriver[SettingsT]):
         """Return 0, because a balancer has no data that a second instance could damage."""
         return 0
 
+    @classmethod
+    def is_monitored_in_maintenance(cls, service: ServiceConfig[SettingsT]) -> bool:
+        """Return False, because the worker observes the balancer."""
+        return False
+
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
         self._workers = ServiceWorkers(self._create_worker, self._keep_informed)

@@ -29,6 +29,9 @@ class OcfSettings(Struct, frozen=True, kw_only=True):
     Requires `promotable`, and is on by default for promotable services."""
     check_level: int = 0
     """`OCF_CHECK_LEVEL` for monitors. See the resource agent's documentation for its levels."""
+    monitor_in_maintenance: bool | None = None
+    """Whether the monitor also runs in maintenance, where a failure is only reported. It is on by
+    default, except for promotable services, whose monitors can change the replication."""
     accept_data_loss: bool = False
     """Permits a promotable resource agent for PostgreSQL, MySQL or MariaDB, with which a failover
     can lose acknowledged writes."""

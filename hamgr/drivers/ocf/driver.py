@@ -134,6 +134,12 @@ class OcfDriver(Driver[OcfSettings]):
         """Return the capabilities that the resource agent is known to need."""
         return needed_capabilities(settings.agent)
 
+    @classmethod
+    def is_monitored_in_maintenance(cls, service: OcfService) -> bool:
+        """Return the setting. By default, no monitor may repair a database's replication."""
+        setting = service.settings.monitor_in_maintenance
+        return not service.promotable if setting is None else setting
+
     def __init__(self, context: DriverContext, *, root: Path = OCF_ROOT) -> None:
         """Create the driver. Its files are in `context.run_dir`, so no action waits for a disk."""
         super().__init__(context)

@@ -120,6 +120,10 @@ def diagnose(service: Service) -> Iterator[Diagnosis]:
         if (value := _parameter(service, layout, name)) in bad:
             message = f"{name} is {value}, so {consequence}"
             yield Diagnosis(key, "parameters", message, f"restore the default of {name}")
+    if service.settings.backup is None and _parameter(service, layout, "archive_command"):
+        message = "hamgr cannot read the archive of your archive_command, so it can miss a gap"
+        remedy = "use a `backup` table, or test your restores regularly"
+        yield Diagnosis(key, "parameters", message, remedy, is_error=False)
     if is_adopted(layout) and service.settings.replication != Mode.ASYNCHRONOUS:
         yield from _diagnose_overrides(service, layout)
     if not is_adopted(layout):

@@ -113,6 +113,11 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
             ),
         ]
 
+    @classmethod
+    def is_monitored_in_maintenance(cls, service: ServiceConfig[SettingsT]) -> bool:
+        """Return False, because a monitor can demote the server. The worker observes it."""
+        return False
+
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
         self._workers = ServiceWorkers(self._create_worker, self._keep_configured)

@@ -118,6 +118,11 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
             if not service.clone:
                 yield from diagnose_instances(service.key, service.settings.unit)
 
+    @classmethod
+    def is_monitored_in_maintenance(cls, service: ServiceConfig[SystemdSettings]) -> bool:
+        """Return False, because systemd signals each change."""
+        return False
+
     def __init__(
         self, context: DriverContext, *, address: str = "", directory: Path = DIRECTORY
     ) -> None:

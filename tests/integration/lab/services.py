@@ -11,10 +11,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
+
+from hamgr.control import AgentStatus
 from hamgr.lab.hook_log import HookRun
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
 from hamgr.model.types import MILLISECOND, NEVER, Instant
+from hamgr.monitoring.roles import Role, local_role
+from hamgr.status.build import build_status
+from hamgr.status.inputs import StatusInputs
 from tests.integration.lab.harness import Harness
 
 LONG_WAIT_S = 30.0
@@ -65,7 +71,12 @@ def unit_toml(group: str, name: str) -> str:
 APP = (
     group_toml("app", "n1 n2 n3", 'vips = ["10.77.1.100/24"]\nstop_within = "5s"\n')
     + hook_toml("app", "disk")
-    + ocf_toml("app", "data", "ocf:pacemaker:Stateful", "promotable = true\n")
+    + ocf_toml(
+        "app",
+        "data",
+        "ocf:pacemaker:Stateful",
+        "promotable = true\nmonitor_in_maintenance = true\n",
+    )
     + hook_toml("app", "queue", PROMOTE)
     + unit_toml("app", "cache")
     + ocf_toml("app", "work", "ocf:pacemaker:Dummy")
@@ -184,6 +195,19 @@ def has_state_file(lab: Lab, node: str, service: str, group: str = "app") -> boo
     return any(
         (node_dir(lab, node) / name).exists() for name in (f"{group}-{service}", f"{service}.state")
     )
+
+
+def wait_role(lab: Lab, node: str, group: str, role: str) -> None:
+    """Wait until the role endpoints would report this role. A lab runs no hamgr-web."""
+
+    def current() -> Role | None:
+        if (document := lab.nodes[node].status()) is None:
+            return None
+        agent = msgspec.convert(document, AgentStatus, str_keys=True)
+        status = build_status(StatusInputs.from_agent(agent))
+        return local_role(agent, status, group, agent.timeline.now)
+
+    wait(lambda: (found := current()) is not None and found.role == role, current)
 
 
 def group_status(lab: Lab, node: str, group: str) -> dict[str, Any]:

@@ -56,6 +56,7 @@ from tests.integration.lab.services import (
     unit_overlaps,
     wait,
     wait_for_output,
+    wait_role,
     why_not,
 )
 
@@ -142,7 +143,10 @@ def running(harness: Harness, node: str) -> set[str]:
 
 
 def wait_active_on(harness: Harness, node: str) -> None:
-    """Wait until the group is active on `node` and the other nodes run only the replicas."""
+    """Wait until the group is active on `node` and the other nodes run only the replicas.
+
+    They learn of it only with the next heartbeat, so wait for any output that they give about it.
+    """
     wait(
         lambda: (
             all(
@@ -261,7 +265,7 @@ def test_failed_service_restarts_with_later_services_until_limit_moves_group(
         "app",
         holder,
     )
-    assert "queue failed: exit status 1" in cli_output(harness.lab, target, "explain", "app")
+    wait_for_output(harness.lab, target, "queue failed: exit status 1", "explain", "app")
     assert target == successor
     assert "stop disk" in actions_on(harness.lab, holder, again)
     assert actions_on(harness.lab, target, since) == UP
@@ -281,9 +285,9 @@ def test_failed_start_is_retried_then_group_moves(
         lambda: harness.lab.hook_runs()[-9:],
     )
     final = harness.client.wait_served(LONG_WAIT_S, other_than=[target])
-    output = cli_output(harness.lab, final, "explain", "app")
-    assert "disk failed 2 times: exit status 1" in output and "(last resort)" in output
-    assert "is only a last resort" in cli_output(harness.lab, final, "why-not", "app", target)
+    output = wait_for_output(harness.lab, final, "(last resort)", "explain", "app")
+    assert "disk failed 2 times: exit status 1" in output
+    wait_for_output(harness.lab, final, "is only a last resort", "why-not", "app", target)
     assert ran_exclusively(harness, "disk", since)
     harness.lab.heal_hooks()
     wait_active_on(harness, final)
@@ -318,8 +322,8 @@ def test_failed_stop_blocks_start_on_other_nodes(harness: Harness) -> None:
         lambda: len(finished_hook_runs(harness.lab, "disk", "stop", since, holder)) == 2,
         lambda: harness.lab.hook_runs()[-9:],
     )
-    assert f"injected failure of stop on {holder}" in cli_output(
-        harness.lab, holder, "status", "--verbose"
+    wait_for_output(
+        harness.lab, holder, f"injected failure of stop on {holder}", "status", "--verbose"
     )
     output = cli_output(harness.lab, target, "explain", "app")
     assert (
@@ -329,8 +333,13 @@ def test_failed_stop_blocks_start_on_other_nodes(harness: Harness) -> None:
         f"{holder}: service disk failed to stop: exit status 1: "
         f"injected failure of stop on {holder}" in output
     )
-    assert f"app is moving to {target}: {holder} is handing the group over" in cli_output(
-        harness.lab, target, "why-not", "app", target
+    wait_for_output(
+        harness.lab,
+        target,
+        f"app is moving to {target}: {holder} is handing the group over",
+        "why-not",
+        "app",
+        target,
     )
     assert hook_runs(harness.lab, "disk", "start", since) == [] and harness.client.served_by == ""
     harness.lab.heal_hooks()
@@ -369,6 +378,39 @@ def test_hanging_demote_is_killed_and_service_is_stopped(
     wait_active_on(harness, target)
 
 
+def test_manual_changes_in_maintenance_are_reported_and_not_recovered(harness: Harness) -> None:
+    lab, holder, replica = harness.lab, harness.client.served_by, wait_for_successor(harness)
+    wait_active_on(harness, holder)
+    run_operation(harness, holder, "maintenance", "on")
+    since = time.monotonic_ns()
+    try:
+        lab.stop_agent(replica)
+        lab.start_agent(replica)
+        unpromoted = (node_dir(lab, replica) / "data.state").read_text()
+        for node, role, service, name, content in (
+            (holder, "primary", "disk", "app-disk", None),
+            (holder, "primary", "work", "work.state", None),
+            (holder, "primary", "data", "data.state", unpromoted),
+            (replica, "replica", "queue", "app-queue", None),
+        ):
+            wait_role(lab, node, "app", role)
+            file = node_dir(lab, node) / name
+            original = file.read_text()
+            if content is None:
+                file.unlink()
+            else:
+                file.write_text(content)
+            wait_role(lab, node, "app", "none")
+            wait_for_output(lab, holder, f"service {service} of app on {node}", "status", "--json")
+            file.write_text(original)
+            wait_role(lab, node, "app", role)
+        assert service_actions(lab, since) == []
+    finally:
+        run_operation(harness, holder, "maintenance", "off")
+    wait_active_on(harness, holder)
+    assert actions_on(lab, holder, since) == []
+
+
 def kill_main(harness: Harness, node: str) -> None:
     harness.lab.output(
         node, ["systemctl", "kill", "--kill-whom=main", "--signal=KILL", "cache.service"]
@@ -391,7 +433,7 @@ def test_killed_unit_restarts_once_then_group_moves(
     )
     wait_active_on(harness, holder)
     assert service_changes(harness.lab, holder, "cache", since) == ["failed: killed by SIGKILL"]
-    assert f"app stays on {holder}: {STAYS}" in cli_output(harness.lab, successor, "explain", "app")
+    wait_for_output(harness.lab, successor, f"app stays on {holder}: {STAYS}", "explain", "app")
     again = time.monotonic_ns()
     kill_main(harness, holder)
     assert harness.wait_moved_from(holder) == successor
@@ -399,9 +441,14 @@ def test_killed_unit_restarts_once_then_group_moves(
     assert actions_on(harness.lab, holder, again) == DOWN
     assert actions_on(harness.lab, successor, since) == UP
     reason = "service cache failed 2 times: killed by SIGKILL"
-    assert f"{reason} (last resort)" in cli_output(harness.lab, successor, "explain", "app")
-    assert f"app is not placed on {holder}: {reason}; {holder} is only a last resort" in cli_output(
-        harness.lab, successor, "why-not", "app", holder
+    wait_for_output(harness.lab, successor, f"{reason} (last resort)", "explain", "app")
+    wait_for_output(
+        harness.lab,
+        successor,
+        f"app is not placed on {holder}: {reason}; {holder} is only a last resort",
+        "why-not",
+        "app",
+        holder,
     )
 
 
@@ -429,10 +476,9 @@ def test_unit_that_fails_to_start_is_retried_then_group_moves(
         *DOWN[1:],
     ]
     reason = "service cache failed 2 times"
-    output = cli_output(harness.lab, final, "explain", "app")
-    assert reason in output and "(last resort)" in output
-    assert f"app is not placed on {target}: {reason}" in cli_output(
-        harness.lab, final, "why-not", "app", target
+    assert reason in wait_for_output(harness.lab, final, "(last resort)", "explain", "app")
+    wait_for_output(
+        harness.lab, final, f"app is not placed on {target}: {reason}", "why-not", "app", target
     )
 
 
@@ -451,8 +497,13 @@ def test_hanging_unit_stop_blocks_start_on_other_nodes(
     assert (
         f"moving to {target}: {holder} is handing" in output and f"stays on {holder}" not in output
     )
-    assert f"app is moving to {target}: {holder} is handing the group over" in cli_output(
-        harness.lab, target, "why-not", "app", target
+    wait_for_output(
+        harness.lab,
+        target,
+        f"app is moving to {target}: {holder} is handing the group over",
+        "why-not",
+        "app",
+        target,
     )
     assert reason in cli_output(harness.lab, holder, "status", "--verbose")
     assert {act.node for act in service_actions(harness.lab, since)} == {holder}
@@ -515,7 +566,7 @@ def test_switchover_under_load_loses_no_acknowledged_write(harness: Harness) -> 
         actions_on(harness.lab, holder, since) == DOWN
         and actions_on(harness.lab, target, since) == UP
     )
-    assert f"app stays on {target}: {STAYS}" in cli_output(harness.lab, holder, "explain", "app")
+    wait_for_output(harness.lab, holder, f"app stays on {target}: {STAYS}", "explain", "app")
     assert (
         why_not(harness.lab, target, "app", holder)
         == f"the group is already running on {target} and failback is disabled"

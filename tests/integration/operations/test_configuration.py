@@ -19,7 +19,11 @@ pytestmark = pytest.mark.usefixtures("writer")
 
 FILE, GUIDE = "/etc/hamgr/hamgr.toml", "change-configuration.md"
 VIPS, BUFFERS = 'vips = ["10.0.0.101/24"]', 'parameters.shared_buffers = "16MB"'
-LISTEN, BACKEND, MONITOR = 'listen = "0.0.0.0:6000"', "port = 5432 }", 'command = "/bin/true"'
+LISTEN, BACKEND, MONITOR = (
+    'listen = "0.0.0.0:6000"',
+    "port = 5432 }",
+    'command = "/bin/test ! -e /run/broken"',
+)
 WEB = f"""
 [group.web]
 nodes = ["n1", "n2", "n3"]
@@ -252,11 +256,13 @@ def test_role_endpoints_follow_manual_changes_in_maintenance(cluster: OperatedCl
     primary.run("hamgr maintenance on --yes")
     try:
         for command, code in (
-            ("stop idle", 503),
-            ("start idle", 200),
-            ("stop hamgr-server-web:proxy", 503),
+            ("touch /run/broken", 503),
+            ("rm /run/broken", 200),
+            ("systemctl stop idle", 503),
+            ("systemctl start idle", 200),
+            ("systemctl stop hamgr-server-web:proxy", 503),
         ):
-            proxy.run(f"systemctl {command}")
+            proxy.run(command)
             cluster.wait_role(proxy, "primary", code, "web")
         cluster.wait_role(primary, "primary")
         replica = next(node for node in cluster.others(primary) if node != proxy)

@@ -14,6 +14,7 @@ from hamgr.lab.spec import CLIENT, VIP, namespace
 from tests.integration.balancers.client import browsing
 from tests.integration.balancers.cluster import APPLICATION, FRONT, NODES, balancer, wait_pool
 from tests.integration.field.support import active_nodes
+from tests.integration.lab.services import wait_role
 from tests.integration.postgresql.cluster import GROUP, Cluster, example, running_cluster
 from tests.integration.postgresql.writer import PASSWORD, conninfo
 
@@ -162,6 +163,19 @@ def test_endless_transaction_does_not_prevent_a_switchover(cluster):
             cluster.hamgr(former, "switchover", GROUP, "--yes")
         with pytest.raises(psycopg.OperationalError):
             forgotten.execute("COMMIT")
+
+
+def test_hung_pooler_is_noticed_in_maintenance(cluster):
+    lab, kill = cluster.lab, ["systemctl", "kill", "hamgr-server-pool:pooler", "--signal"]
+    assert lab.hamgr("n1", "maintenance", "on", "--group", "pool", "--yes").returncode == 0
+    try:
+        wait_role(lab, "n1", "pool", "clone")
+        lab.output("n1", [*kill, "STOP"])
+        wait_role(lab, "n1", "pool", "none")
+        lab.output("n1", [*kill, "CONT"])
+        wait_role(lab, "n1", "pool", "clone")
+    finally:
+        assert lab.hamgr("n1", "maintenance", "off", "--group", "pool", "--yes").returncode == 0
 
 
 def test_idle_client_reaches_the_new_primary_after_a_power_cut(cluster):

@@ -107,6 +107,11 @@ nodes = ["n1", "n2"]
 service = [{ name = "db", driver = "postgresql", promotable = true }]
 [group.crm]""",
 )
+STATEFUL = ('"postgresql"', '"ocf", agent = "ocf:pacemaker:Stateful"')
+ELSEWHERE = (
+    "[group.crm]",
+    '[group.dmz]\nnodes = ["n1", "n3"]\nvips = ["10.9.0.1/24"]\n[group.crm]',
+)
 CHECKED = (
     "[group.db]",
     """[check.login]
@@ -121,6 +126,14 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
     ("machine identity", {"here": here(*FENCED), "platform": VIRTUAL}, WARNING, "n2", "UUID"),
     ("failed stop", {"here": here(EXCLUSIVE)}, WARNING, "crm", "n2"),
     ("application access", {"here": here(DATABASE)}, WARNING, "db/db", "application"),
+    ("maintenance monitors", {"here": here(DATABASE, STATEFUL)}, WARNING, "db/db", "monitor"),
+    (
+        "vip observer",
+        {"here": here(ELSEWHERE, ("witness = true", ""))},
+        WARNING,
+        "10.9.0.1/24",
+        "n2",
+    ),
     ("access control", {"here": here(ca_file=None)}, FAULT, "ensemble", "TLS"),
     ("access control", {"here": here(set_acls=False)}, FAULT, "ensemble", "ACLs"),
     (
@@ -865,6 +878,7 @@ def test_harmless_variations_are_not_reported(changes: dict[str, Any]) -> None:
                 "ring links",
                 "ring routes",
                 "vip links",
+                "vip observer",
                 "arp",
                 "reverse path",
                 "nonlocal bind",

@@ -187,8 +187,9 @@ def test_doctor_reports_autostart_and_parameters_that_prevent_a_rewind(debian: P
     assert keys() == ["cluster"]
     assert configuration(settings).disable_autostart()
     assert keys() == []
-    (debian / "data/15/main/postgresql.auto.conf").write_text("full_page_writes = 'off'\n")
-    assert keys() == ["parameters"]
+    for line in ("full_page_writes = 'off'", "archive_command = 'true'"):
+        (debian / "data/15/main/postgresql.auto.conf").write_text(f"{line}\n")
+        assert keys() == ["parameters"]
 
 
 def test_interrupted_write_leaves_the_previous_state(tmp_path: Path) -> None:
