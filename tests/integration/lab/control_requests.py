@@ -23,9 +23,12 @@ def explanation(lab: Lab, node: str, group: str, about: str = "") -> str:
     return "\n".join(reply["explanation"]["lines"]) if reply else ""
 
 
-def wait_for_explanation(lab: Lab, node: str, group: str, text: str) -> None:
+def wait_for_explanation(lab: Lab, node: str, group: str, text: str, about: str = "") -> None:
     """Wait until a node's explanation of a group contains the text."""
-    wait(lambda: text in explanation(lab, node, group), lambda: explanation(lab, node, group))
+    wait(
+        lambda: text in explanation(lab, node, group, about),
+        lambda: explanation(lab, node, group, about),
+    )
 
 
 def wait_until_excluded(lab: Lab, node: str, group: str, down_node: str) -> None:

@@ -162,7 +162,7 @@ def test_clone_survives_lease_expiry_and_stops_in_standby(pair: Pair) -> None:
     wait(
         lambda: not has_state_file(lab, "n3", "lbs", "lb"), lambda: service_states(lab, "n3", "lb")
     )
-    assert "lb runs on n1, n2" in cli_output(lab, "n1", "explain", "lb")
+    wait_for_output(lab, "n1", "lb runs on n1, n2", "explain", "lb")
     assert "lb is not placed on n3: in standby" in cli_output(lab, "n1", "why-not", "lb", "n3")
     run_operation(pair.app, "n1", "resume", "n3")
     wait(lambda: has_state_file(lab, "n3", "lbs", "lb"), lambda: service_states(lab, "n3", "lb"))
@@ -196,16 +196,9 @@ def test_standby_and_resume_move_only_necessary_groups_and_keep_constraints(pair
     assert_in_order(lab, since, "n1", "stop", "webs", "dbs")
     assert_in_order(lab, since, "n3", "start", "dbs", "webs")
     resumed = time.monotonic_ns()
-    with ThreadPoolExecutor() as executor:  # This reason is shown only during the failback delay.
-        output = executor.submit(
-            wait_for_output,
-            lab,
-            "n2",
-            "the delay for failback has not passed yet",
-            "why-not",
-            "db",
-            "n1",
-        )
+    # The reason is shown only during the delay, which can be shorter than the start of a command.
+    with ThreadPoolExecutor() as executor:
+        output = executor.submit(wait_for_explanation, lab, "n2", "db", "delay for failback", "n1")
         run_operation(pair.app, "n2", "resume", "n1")
         output.result()
     wait(lambda: actual_nodes(pair.app) == {**INITIAL, "app": "n2"}, lambda: actual_nodes(pair.app))
