@@ -112,7 +112,8 @@ class Roles(NamedTuple):
                 attribute(self.lab, successor, "master-app-db", holder),
             )
 
-        wait(ready, self.plan, 2 * LONG_WAIT_S)
+        # The resource agent needs several monitors, each of which runs dozens of commands.
+        wait(ready, self.plan, 6 * LONG_WAIT_S)
         holder, successor = self.plan()
         [third] = set(NODES) - {holder, successor}
         wait(
