@@ -17,6 +17,7 @@ from pathlib import Path
 from hamgr.drivers.postgresql import tls
 from hamgr.drivers.postgresql.checks import Service
 from hamgr.drivers.postgresql.layout import Layout, file_parameters, find_layout
+from hamgr.drivers.postgresql.programs import ControlData
 from hamgr.drivers.postgresql.settings import MANAGED_PARAMETERS, PostgresqlSettings
 from hamgr.drivers.replicated.identity import Identity
 from hamgr.drivers.replicated.system import ServerError, last_lines
@@ -79,7 +80,9 @@ class _Server:
 
     def create(self) -> None:
         user = self._service.settings.user
-        self._run("initdb", "-D", self._data, "-U", user, "--no-sync", "-E", "UTF8", "--no-locale")
+        # The smallest WAL files permit all settings. `_check_wal_sizes` uses the real size.
+        options = ("--no-sync", "-E", "UTF8", "--no-locale", "--wal-segsize=1")
+        self._run("initdb", "-D", self._data, "-U", user, *options)
         self._hba.parent.mkdir()
         # A rule can name files relative to the directory of pg_hba.conf.
         for file in self._layout.config.glob("*"):
@@ -97,6 +100,7 @@ class _Server:
                 escaped = str(value).replace("\\", "\\\\").replace("'", "\\'")
                 file.write(f"{name} = '{escaped}'\n")
         self._check_memory()
+        self._check_wal_sizes()
         self._start_and_connect()
 
     def _parameters(self) -> dict[str, object]:
@@ -116,10 +120,20 @@ class _Server:
                 values[name] = layout.data / str(value)
         return {name: value for name, value in values.items() if name not in MANAGED_PARAMETERS}
 
-    def _check_memory(self) -> None:
-        def read(name: str) -> str:
-            return self._run("postgres", "-C", name, "-D", self._data).split()[-1]
+    def _read(self, name: str) -> str:
+        return self._run("postgres", "-C", name, "-D", self._data).split()[-1]
 
+    def _check_wal_sizes(self) -> None:
+        segment_mb = 1
+        with suppress(ServerError):  # A member without data leaves this test to the others.
+            control = ControlData(self._run("pg_controldata", self._layout.data))
+            segment_mb = control.segment_bytes >> 20
+        for name in ("min_wal_size", "max_wal_size"):
+            if int(self._read(name)) < 2 * segment_mb:
+                raise ServerError(f"{name} must be at least {2 * segment_mb} MB, or two WAL files")
+
+    def _check_memory(self) -> None:
+        read = self._read
         memory = dict(re.findall(r"(\w+):\s+(\d+)", Path("/proc/meminfo").read_text()))
         if (needed := int(read("shared_memory_size"))) > (total := int(memory["MemTotal"]) >> 10):
             raise ServerError(f"the server needs {needed} MB of memory, but there are {total} MB")
