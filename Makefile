@@ -11,6 +11,8 @@ PYTEST := $(BIN)/pytest --durations=5 -rs
 SELECT := -p tests.integration.selection tests/integration
 SIMULATE := $(BIN)/python -m tests.simulator
 SIMULATE_COMPILED := PYTHONPATH=build/compiled:. $(BIN)/python -P -m tests.simulator
+UNIT_TESTS = $(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal -m "not slow"
+SIMULATOR_TESTS := $(addprefix tests/unit/simulation/,test_mutants.py test_world.py)
 SUITES := $(filter-out __pycache__,$(notdir $(patsubst %/,%,$(wildcard tests/integration/*/))))
 
 SUITE ?=
@@ -38,7 +40,7 @@ SOAK ?=
 # The Debian release of the package and the installed nodes. The default is this machine's.
 export RELEASE ?=
 
-.PHONY: help demo demo-vip demo-lab demo-vip-lab demo-simulated check format docs deb test test-integration test-slice test-vagrant test-all \
+.PHONY: help demo demo-vip demo-lab demo-vip-lab demo-simulated check format docs deb test test-simulator test-integration test-slice test-vagrant test-all \
 	sim soak fuzz fence-soak crm-soak bench bench-plots crm-bench users-bench database-bench web-bench balancer-bench clean
 
 help: ## list the targets
@@ -105,8 +107,12 @@ deb: $(VENV) ## build the Debian package in build/; RELEASE=trixie for another r
 	@$(BIN)/python -m tests.integration.install build
 
 test: $(VENV) ## run the unit tests, the scenario scripts and a simulator sample
-	@$(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal -m "not slow" tests/unit tests/fuzz
-	@$(SIMULATE) --seeds 60 --jobs $(JOBS)
+	@$(UNIT_TESTS) $(addprefix --ignore=,$(SIMULATOR_TESTS)) tests/unit tests/fuzz
+	@$(SIMULATE) --seeds 10 --jobs $(JOBS)
+
+test-simulator: $(VENV) ## simulate the incidents, the regressions, the quick mutants and more seeds
+	@$(UNIT_TESTS) $(SIMULATOR_TESTS)
+	@$(SIMULATE) --first 10 --seeds 50 --jobs $(JOBS)
 
 test-integration: ## test each guarantee, driver and suite, or all of SUITE=name (needs root)
 	@.ci/setup --suites $(or $(SUITE),$(SUITES))
@@ -122,7 +128,7 @@ test-vagrant: $(VENV) ## boot the Vagrant lab under emulation and fail it over (
 	@.ci/setup --suites vagrant-up
 	@$(BIN)/python -m tests.integration.vagrant
 
-test-all: check test sim ## run every test, including slow ones and whole suites (needs root)
+test-all: check test test-simulator sim ## run every test, including slow ones and whole suites (needs root)
 	@.ci/setup --suites $(SUITES) bench
 	@$(PYTEST) -n $(JOBS) -m slow tests/unit
 	@$(PYTEST) tests/integration tests/bench

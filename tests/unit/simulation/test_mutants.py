@@ -16,6 +16,8 @@ from tests.simulator.shrink import shrink
 from tests.simulator.trace import format_timeline
 from tests.simulator.world import World
 
+pytestmark = pytest.mark.timeout(600)  # A quick mutant has taken over 2 minutes on a busy machine.
+
 QUICK = (
     "eviction-threshold-too-low",
     "successor-dropped-with-holder",
