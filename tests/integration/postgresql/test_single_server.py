@@ -235,7 +235,7 @@ def test_database_is_created_promoted_restarted_and_never_starts_writable(machin
             assert machine.sql("SHOW work_mem") == "7MB"
             assert await machine.worker.call(Operate(Operation.RESTART, "n1"), str, WAIT_S) == ""
             await machine.wait(lambda own: OPERATION in own.details)
-            await machine.wait(lambda own: own.state == "primary" and not own.details)
+            await machine.wait(lambda own: own.state == "primary" and not own.shown_details())
             assert machine.sql("SHOW max_connections") == "50"
 
             machine.parameters["max_connections"] = 40
