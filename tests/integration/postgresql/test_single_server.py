@@ -561,7 +561,7 @@ from unittest.mock import Mock
 from types import SimpleNamespace
 from hamgr.drivers.postgresql import layout, server, worker
 layout.DEBIAN_CONFIG = Path("{machine.base}")
-server.PostgresServer = lambda found, *rest: print(found.data)
+server.PostgresServer = lambda found, *rest: print(found.data) or Mock()
 settings = dict(version={DEBIAN_VERSION}, bin_directory="{machine.programs}")
 worker.PostgresqlHandler(print).open_server(SimpleNamespace(settings=settings))
 """
