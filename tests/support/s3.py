@@ -1,14 +1,13 @@
 """A real S3 server: SeaweedFS from conda-forge."""
 
 import json
-import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from tests.integration.install.nodes import wait_for
-from tests.support import certificates
+from tests.support import certificates, conda
 
 PROGRAM = Path("/opt/hamgr-test/seaweedfs/bin/weed")
 KEY, SECRET, BUCKET, PORT = "test-access-key", "test-secret-key", "backups", 8443
@@ -20,9 +19,7 @@ def s3_server(
 ) -> Iterator[Path]:
     """Serve the data in `directory`, and yield the CA's certificate. `prefix` enters a network."""
     if not PROGRAM.exists():
-        assert shutil.which("micromamba"), f"install micromamba, or SeaweedFS as {PROGRAM}"
-        create = ("create", "-qy", "-c", "conda-forge", "-p", str(PROGRAM.parents[1]))
-        subprocess.run(["micromamba", *create, "seaweedfs=4.18"], check=True)
+        conda.install(PROGRAM.parents[1], "seaweedfs=4.18")
     (directory / "data").mkdir(parents=True, exist_ok=True)
     certificates.make_ca(directory)
     certificates.sign(directory, name)

@@ -15,6 +15,7 @@ from urllib.parse import urlencode
 
 from hamgr.lab import netns
 from tests.integration.field.support import wait_until
+from tests.support import conda
 
 SAMPLES = Path(__file__).parents[3] / "etc/monitoring"
 PROMETHEUS, ALERTMANAGER, OPENSEARCH, CONSUL, CONSUL_DNS, SHIPPER = (
@@ -33,9 +34,7 @@ def installed(name: str) -> Path:
     """Return the prefix of a server from conda-forge, and install the server if necessary."""
     prefix = Path("/opt/hamgr-test", name)
     if not (prefix / "bin" / name).exists():
-        assert shutil.which("micromamba"), f"install micromamba, or {name} in {prefix}"
-        create = ("create", "-qy", "-c", "conda-forge", "-p", str(prefix))
-        subprocess.run(["micromamba", *create, f"{name}={_VERSIONS[name]}"], check=True)
+        conda.install(prefix, f"{name}={_VERSIONS[name]}")
     return prefix
 
 

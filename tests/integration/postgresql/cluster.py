@@ -35,6 +35,7 @@ from tests.integration.install.disks import Disk
 from tests.integration.lab.harness import running_lab
 from tests.integration.postgresql import writer as client
 from tests.integration.postgresql.writer import Commit, Writer
+from tests.support import conda
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -62,9 +63,7 @@ def programs(version: int) -> Path:
     if version == DEBIAN_VERSION:
         return DEBIAN_PROGRAMS / f"{version}/bin"
     if not NEWEST_PROGRAMS.exists():
-        assert shutil.which("micromamba"), f"install micromamba, or PostgreSQL in {NEWEST_PROGRAMS}"
-        create = ("create", "-qy", "-c", "conda-forge", "-p", NEWEST_PROGRAMS.parent)
-        subprocess.run(["micromamba", *create, f"postgresql={version}"], check=True)
+        conda.install(NEWEST_PROGRAMS.parent, f"postgresql={version}")
     return NEWEST_PROGRAMS
 
 

@@ -1,7 +1,6 @@
 """What the tests need to know about a self-electing database."""
 
 import shutil
-import subprocess
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -10,6 +9,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from hamgr.options.values import Scalar
+from tests.support import conda
 
 PASSWORD = "only for 'tests' \\ %s"
 """The password of hamgr's account. It needs quoting."""
@@ -45,9 +45,7 @@ class Product(ABC):
         """The server's program, which is installed if it is missing."""
         prefix = INSTALLED / f"{self.driver}-{self.version}"
         if not (prefix / "bin" / self.program_name).exists():
-            assert shutil.which("micromamba"), f"install micromamba, or {self.package} in {prefix}"
-            create = ("create", "-qy", "-c", "conda-forge", "-p", prefix)
-            subprocess.run(["micromamba", *create, f"{self.package}={self.version}"], check=True)
+            conda.install(prefix, f"{self.package}={self.version}")
         return prefix / "bin" / self.program_name
 
     def prepare(self, data: Path) -> None:
