@@ -384,7 +384,7 @@ def fixed_bytes(nodes: Iterable[NodeName]) -> int:
         lateness=_LARGEST,
         echo=None,
         suspicions=suspicions,
-        ackers=voters,
+        ackers=voters[1:],  # A node neither acknowledges nor suspects itself.
         config="d" * 16,
         version="v" * 16,
         stale_suspicions=voters,

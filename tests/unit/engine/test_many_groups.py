@@ -268,6 +268,7 @@ def test_fixed_fields_never_exceed_the_computed_worst_case() -> None:
     cluster.advance(SECOND)
     headers = [replace(heartbeat, groups=(), epochs=(), relays=()) for _, heartbeat in cluster.sent]
     assert any(header.stale_suspicions for header in headers)
+    assert not any(header.sender in header.ackers for header in headers)
     assert max(len(msgpack.encode(header)) for header in headers) <= fixed_bytes(NODES)
     assert fixed_bytes(NODES) + ROOM_MIN <= BODY_MAX
 

@@ -6,6 +6,7 @@ The generated clusters reach the maximum name lengths and number sizes.
 from random import Random
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -96,7 +97,7 @@ def _body(rng: Random, nodes: tuple[str, ...], groups: tuple[str, ...]) -> Heart
             for name in groups
             if rng.random() < 0.3
         ),
-        ackers=voters,
+        ackers=voters[1:],
         epochs=tuple((name, number()) for name in groups if rng.random() < 0.5),
         config="d" * 16,
         version="v" * 16,
@@ -194,6 +195,13 @@ def test_sixteen_nodes_leave_room_for_reports_unless_names_are_very_long(
     capacity = BODY_MAX - fixed_bytes(names)
     assert capacity >= ROOM_MIN or sum(map(len, names)) > 200
     assert fixed_bytes(names) == fixed_bytes(reversed(names))
+
+
+@pytest.mark.parametrize(("count", "length"), [(3, 64), (5, 45), (7, 35)])
+def test_names_of_the_documented_length_fit(count: int, length: int) -> None:
+    """A new heartbeat field must not invalidate the configuration of a running cluster."""
+    names = [str(number).zfill(length) for number in range(count)]
+    assert fixed_bytes(names) + ROOM_MIN <= BODY_MAX
 
 
 numbers = st.integers(0, COUNTER_LIMIT - 1)
