@@ -117,7 +117,7 @@ def test_lab_up_shows_output_of_systemd_that_fails_to_boot(
     monkeypatch.setattr(
         node_container.NodeSystemd,
         "command",
-        lambda self, local_dir: ["sh", "-c", "echo no room; exit 1"],
+        lambda *_: ["sh", "-c", "echo no room; exit 1"],
     )
     spec = LabSpec(name=f"tsick{os.getpid()}", zookeeper=False, agents=False, systemd=True)
     with pytest.raises(LabError, match="(?s)n1: systemd has exited.*no room"):
