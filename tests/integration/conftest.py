@@ -18,6 +18,12 @@ SUITE_TIMEOUTS_S = {"field": 280, "monitoring": 600, "operations": 900, "securit
 """The default timeout of a test in the suites that need time to start a lab on a busy machine."""
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _base_directory(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Choose the parent of `tmp_path` before a module points `tempfile` to its own directory."""
+    tmp_path_factory.getbasetemp()
+
+
 @pytest.fixture
 def harness(lab: Lab) -> "Iterator[Harness]":
     """The module's lab, ready for the next fault; everything is healed afterwards."""
