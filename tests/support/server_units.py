@@ -41,9 +41,11 @@ def attached_systemd(files: Path | None = None) -> Iterator[SystemdNode]:
             directory.mkdir(exist_ok=True)
         node = stack.enter_context(SystemdNode(base))
         node.lay_out()
+        stack.enter_context(_private_mounts())
+        # The units must also see the file systems that a test mounts later.
+        netns.run("mount", "--bind", "--make-shared", str(files), str(files))
         node.boot(mounts)
         stack.enter_context(netns.entered(node.namespace("node")))
-        stack.enter_context(_private_mounts())
         for path in _SHARED:
             netns.run("mount", "--bind", str(base / path.name), str(path))
         stack.enter_context(patch.object(tempfile, "tempdir", str(files)))

@@ -495,7 +495,7 @@ async def test_gap_of_an_own_archive_command_lasts_until_a_base_backup(machine: 
 @in_event_loop
 async def test_demotion_does_not_wait_for_a_hung_archive(machine: BackedUp) -> None:
     mount, machine.keys = LoopMount(machine.base / "image", machine.base / "archive"), {}
-    script = f"touch began; cp %p {mount.path}/%f"
+    script = f"mountpoint {mount.path} && touch began; cp %p {mount.path}/%f"
     machine.parameters |= {"archive_mode": "on", "archive_command": script}
     mount.create(16)
     try:
