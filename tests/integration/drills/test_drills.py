@@ -63,7 +63,9 @@ def test_switchover_under_load_exceeds_an_impossible_limit_and_is_recorded(crm):
 
     del result["schema"]
     wait_for(lambda: recorded() == result, "the result in the history")
+    old.run("systemctl start hamgr-web")
     wait_for(lambda: result["id"] in old.attempt("hamgr report --json").stdout, "the report")
+    old.run("systemctl stop hamgr-web")
 
 
 def test_fence(crm):
