@@ -99,8 +99,9 @@ class Node:
             + " >>/run/log 2>&1 & "
             "echo $! >/run/agent"
         )
+        # The log appears in the diagnostics of a timeout.
+        self.guest.until("grep -q 'active (epoch' /run/log || ! (tail /run/log; sleep 2)")
         self.guest.until(f"ip address show dev eth0 | grep -q {VIP}")
-        self.guest.until("grep -q 'active (epoch' /run/log")
         assert self.state() == "active"
         self.log("the agent is active; " + self.tail())
 
