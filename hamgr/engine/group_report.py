@@ -70,7 +70,7 @@ def build_report(
         epoch=local.epoch,
         released=group.grants.released,
         eligible=ineligibility is None,
-        armed=local.armed and not group.maintenance.is_changing,
+        armed=group.maintenance.reports_armed(plan),
         up=local.is_up(),
         failed=eligibility.is_last_resort_only(now),
         score=score,

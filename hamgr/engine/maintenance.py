@@ -39,8 +39,7 @@ class MaintenanceEvent(Enum):
 
 # The record on disk must cover the whole time in which the group is unprotected, so that a
 # restarted agent adopts the group instead of cleaning it up. The deadman is therefore disarmed and
-# the VIPs are pinned only after SAVED, and both are undone before the record is erased. Heartbeats
-# report the deadman as armed only after ERASED, and the leader waits for that (rule 22.8).
+# the VIPs are pinned only after SAVED, and both are undone before the record is erased.
 #
 # SAVING returns to OFF if the group stops before the record is on disk. SAVED in state LEAVING
 # means that the record is still there, so leaving begins again.
@@ -83,6 +82,14 @@ class LocalMaintenance:
     def is_changing(self) -> bool:
         """Whether a step into or out of maintenance is waiting for its result."""
         return self.state in _CHANGING
+
+    def reports_armed(self, plan: GroupPlan) -> bool:
+        """Return whether heartbeats report the deadman as armed.
+
+        To the leader, "disarmed" confirms the state `on`, and "armed" the state `ending`. While a
+        step is in progress, the report must confirm neither (rules 22.2 and 22.8).
+        """
+        return self._local.armed and (not self.is_changing or plan.maintenance is Maintenance.ON)
 
     def adopt(self) -> None:
         """Resume the maintenance that a previous agent entered (rule 22.6)."""

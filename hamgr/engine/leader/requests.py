@@ -158,7 +158,9 @@ def maintenance_on(draft: Draft, request: Request, changes: RequestedChanges) ->
         if group.maintenance is Maintenance.ENTERING:
             code = Code.AWAIT_HOLDER_READ if holder_only else Code.AWAIT_NO_SUCCESSOR
             waits.append(code(group=name))
-        elif group.holder is not None and _armed(draft, group, name) is not False:
+        elif group.holder is not None and not (
+            _holder_knows_state(draft, group, name) and _armed(draft, group, name) is False
+        ):
             waits.append(Code.AWAIT_DISARM(group=name))
     inactive = [name for name in names if _is_inactive(draft, name)]
     done = Code.GROUPS_IN_MAINTENANCE(groups=", ".join(names))
@@ -193,6 +195,12 @@ def _is_inactive(draft: Draft, name: GroupName) -> bool:
         and not spec.clone
         and not (holder is not None and is_reported_active(draft, holder, name))
     )
+
+
+def _holder_knows_state(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
+    """Return whether the holder has read the group's maintenance state, which may be unwritten."""
+    is_written = draft.view.planned.get(name, UNPLANNED).maintenance is group.maintenance
+    return is_written and group.holder is not None and draft.has_read(group.holder.node)
 
 
 def _armed(draft: Draft, group: GroupPlan, name: GroupName) -> bool | None:
@@ -426,7 +434,7 @@ def end_maintenance(draft: Draft) -> None:
         if heartbeat is None or report is None or member is None or heartbeat.expired:
             continue
         # A holder that has not read `ending` could still disarm in reaction to the earlier `on`.
-        if not draft.has_read(holder.node):
+        if not _holder_knows_state(draft, group, name):
             continue
         if (
             report.armed

@@ -5,12 +5,14 @@ from msgspec.structs import replace
 
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import snapshot
+from hamgr.engine.leader.requests import REQUEST_TIMEOUT
 from hamgr.model.effects import Effect, Log, SaveMaintenance
 from hamgr.model.events import MaintenanceSaved, RecordRead, Tick, ZooKeeperChanged
 from hamgr.model.reasons import Code
 from hamgr.model.records import (
     LEADER,
     PLAN,
+    REQUESTS,
     ROOT,
     Grant,
     GroupPlan,
@@ -24,7 +26,15 @@ from hamgr.model.records import (
     member_path,
 )
 from hamgr.model.timing import Timing, min_failure_timeout
-from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND, Duration, Instant, MemberState
+from hamgr.model.types import (
+    MICROSECOND,
+    MILLISECOND,
+    SECOND,
+    Duration,
+    Instant,
+    MemberState,
+    RequestState,
+)
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
 
 
@@ -72,6 +82,46 @@ def test_maintenance_record_is_erased_if_lease_expires_while_saving() -> None:
     cluster.cuts.clear()
     cluster.advance(3 * SECOND)
     assert cluster.saved_maintenance["n1"] == {}
+
+
+@pytest.mark.parametrize("earlier", [(), ("maintenance-on", "maintenance-off")])
+def test_agent_may_stop_as_soon_as_maintenance_is_confirmed(earlier: tuple[str, ...]) -> None:
+    """The holder is still writing its record, or erasing that of an earlier maintenance."""
+    cluster = settled(SlowDisk(SPEC))
+    for number, kind in enumerate(earlier):
+        cluster.advance(2 * SECOND)
+        cluster.submit(Request(id=f"r{number}", kind=kind))
+    cluster.advance(500 * MILLISECOND)
+    cluster.submit(Request(id="r9", kind="maintenance-on"))
+    cluster.advance(10 * MILLISECOND)
+    while _request_state(cluster, "r9") == RequestState.OPEN:
+        cluster.advance(10 * MILLISECOND)
+    assert _request_state(cluster, "r9") == RequestState.DONE
+    group = cluster.engines["n1"].controller.groups["crm"]
+    cluster.stop("n1")
+    cluster.advance(5 * SECOND)
+    assert group.local.is_up()
+    assert cluster.saved_maintenance["n1"] == {"crm": 1}
+
+
+def test_maintenance_is_refused_and_gets_no_successor_while_the_disk_hangs() -> None:
+    """The holder disarms its deadman when the write ends, however late that is."""
+    cluster = SlowDisk(SPEC)
+    cluster.disk_latency = REQUEST_TIMEOUT + 5 * SECOND
+    settled(cluster).submit(Request(id="r1", kind="maintenance-on"))
+    cluster.advance(REQUEST_TIMEOUT + 2 * SECOND)
+    assert _request_state(cluster, "r1") == RequestState.REFUSED
+    assert cluster.engines["n1"].view.planned["crm"].successor is None
+    cluster.disk_latency = MILLISECOND
+    cluster.advance(5 * SECOND)
+    assert cluster.engines["n1"].view.planned["crm"].successor is not None
+    assert active(cluster) == ["n1"]
+
+
+def _request_state(cluster: Cluster, name: str) -> str:
+    request = cluster.tree[f"{REQUESTS}/{name}"][0]
+    assert isinstance(request, Request)
+    return request.state
 
 
 @pytest.mark.parametrize("members_first", (True, False))
