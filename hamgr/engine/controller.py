@@ -314,15 +314,13 @@ class GroupController:
             if isinstance(event, ev.ConditionChanged):
                 self._early_conditions[event.group] = _condition_failure(event)
             return []
-        effects: list[Effect] = []
-        if (
-            group.local.is_active
-            and not group.maintenance.is_on
-            and not self._lease_manager.is_valid(now)
-        ):
-            # Stop first, or the event could trigger another start action without a lease (rule 4).
-            effects += self._keep_or_stop(group, self._plan(group.name), now, shutting_down=False)
-        return [*effects, *self._dispatch(group, event, now)]
+        return [*self._stop_if_lease_lost(group, now), *self._dispatch(group, event, now)]
+
+    def _stop_if_lease_lost(self, group: ManagedGroup, now: Instant) -> list[Effect]:
+        """Stop a group before an event or a timer can continue its start without a lease (4.3)."""
+        if group.local.is_active and not self._lease_manager.is_valid(now):
+            return self._keep_or_stop(group, self._plan(group.name), now, shutting_down=False)
+        return []
 
     def _dispatch(self, group: ManagedGroup, event: GroupEvent, now: Instant) -> list[Effect]:
         local = group.local
@@ -436,10 +434,10 @@ class GroupController:
         self, group: ManagedGroup, plan: GroupPlan | None, now: Instant, shutting_down: bool
     ) -> list[Effect]:
         local, view, lease = group.local, self._view, self._lease_manager
+        effects = self._stop_if_lease_lost(group, now)
         self._update_dampener(group, now)
         self._update_mode(group, plan, now, shutting_down)
         self._update_backoff(group, now)
-        effects: list[Effect] = []
         if not group.maintenance.is_on and (plan is not None or not local.mode.is_frozen):
             effects += local.tick(now)
         effects += group.maintenance.advance(plan, view, lease, now)

@@ -1,16 +1,19 @@
 """Tests that the simulator detects every mutant, and that it can shrink and report a failure."""
 
 from contextlib import ExitStack
+from pathlib import Path
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
+from hamgr.engine.controller import GroupController
 from hamgr.engine.engine import Engine
 from hamgr.model.effects import Effect
 from hamgr.model.events import Event
 from hamgr.model.types import SECOND, Instant
 from tests.simulator.generators import scenario_for
-from tests.simulator.mutants import MUTANTS, run_mutant
+from tests.simulator.mutants import MUTANTS, SAFETY_VIOLATIONS, run_mutant
 from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.shrink import shrink
 from tests.simulator.trace import format_timeline
@@ -87,6 +90,14 @@ def test_mutant_is_detected(name: str) -> None:
 def test_mutant_can_be_applied(name: str) -> None:
     with ExitStack() as stack:
         MUTANTS[name].apply(stack)
+
+
+def test_retry_without_a_lease_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only about one seed in 2,000 exposes this mutant, so the test uses a stored scenario."""
+    monkeypatch.setattr(GroupController, "_stop_if_lease_lost", lambda *_: [])
+    path = Path(__file__).parent / "regressions/retry-due-after-lease-expiry.json"
+    result = World(msgspec.json.decode(path.read_bytes(), type=Scenario)).run()
+    assert any(violation.kind in SAFETY_VIOLATIONS for violation in result.violations)
 
 
 class FailingEngine(Engine):

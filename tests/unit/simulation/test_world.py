@@ -157,11 +157,6 @@ def test_regression_scenario_violates_no_invariant(path: Path) -> None:
     assert world.run().violations == (), "\n".join(format_timeline(world))
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="limitation L152")
-def test_agent_that_stalls_before_a_start_adds_no_vips_after_its_lease() -> None:
-    assert World(scenario_for(9341819)).run().violations == ()
-
-
 def test_scenario_round_trips_through_json() -> None:
     scenario = scenario_for(8)
     text = msgspec.json.encode(scenario)
