@@ -58,6 +58,7 @@ def test_maintenance_waits_for_free_disk_space(machine: Machine) -> None:
     asked = machine.hamgr(
         "maintenance", "on", "--yes", "--timeout", "2", "--run-dir", str(machine.run_dir)
     )
+    assert asked.returncode != 0, asked.stdout
     eventually(lambda: "No space left on device" in machine.log())
     assert machine.status()["addresses"][0]["lifetime_s"] is not None, asked.stdout
     assert machine.has_vip() and machine.phase() == "active"
