@@ -32,6 +32,9 @@ class Handler(ABC):
 
     request_type: ClassVar[Any]
     """The type of the requests: one struct, or a union of structs that have `tag=True`."""
+    preload: ClassVar[tuple[str, ...]] = ()
+    """Modules that requests import because they need an optional library. The worker tries them
+    at startup. On a busy machine, a later import would be taken for a hang."""
 
     def __init__(self, push: Callable[[Struct], None]) -> None:
         """`push` sends an event to the agent, from any thread. The event loop is running."""
@@ -128,7 +131,11 @@ async def _main(handler: str) -> None:
     server = _Server(writer)
     logging.basicConfig(level=logging.INFO, format="%(message)s", handlers=[server])
     module, _, name = handler.partition(":")
-    await server.serve(reader, getattr(import_module(module), name))
+    handler_type: type[Handler] = getattr(import_module(module), name)
+    for optional in handler_type.preload:
+        with contextlib.suppress(ImportError):  # The request reports what to install.
+            import_module(optional)
+    await server.serve(reader, handler_type)
     os._exit(0)  # An orderly exit would wait for hung threads and tasks.
 
 

@@ -27,6 +27,8 @@ log = logging.getLogger(__name__)
 class MariadbHandler(SelfElectingHandler):
     """Serves the requests of one service."""
 
+    preload = ("hamgr.drivers.mariadb.server",)
+
     def load(self, configure: Configure) -> tuple[MariadbSettings, type[Server]]:
         """Return the settings and the class of the server. Raises ImportError."""
         from hamgr.drivers.mariadb.server import MariadbServer

@@ -9,6 +9,8 @@ from hamgr.drivers.self_electing.worker import SelfElectingHandler
 class MongodbHandler(SelfElectingHandler):
     """Serves the requests of one service."""
 
+    preload = ("hamgr.drivers.mongodb.server",)
+
     def load(self, configure: Configure) -> tuple[MongodbSettings, type[Server]]:
         """Return the settings and the class of the server. Raises ImportError."""
         from hamgr.drivers.mongodb.server import MongodbServer, read_settings

@@ -14,6 +14,8 @@ from hamgr.drivers.replicated.worker import ReplicatedHandler, Server
 class PostgresqlHandler(ReplicatedHandler):
     """Runs as root until it opens the server, and as the database's user from then on."""
 
+    preload = ("hamgr.drivers.postgresql.server",)
+
     def open_server(self, configure: Configure) -> Server:
         """Change to the database's user and return the server. Raises ServerError or OSError."""
         settings = convert(
