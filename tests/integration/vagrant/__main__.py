@@ -58,7 +58,6 @@ def main() -> int:
             "HAMGR_BOX": "emulated",
             "HAMGR_EXAMPLE": "postgresql",
             "HAMGR_PACKAGE": shutil.copy(package, str(work)),
-            "HAMGR_TIMING": "emulated",
         }
         return subprocess.call(
             [

@@ -14,6 +14,10 @@ from tests.integration.install.images import dependencies, root_file_system
 
 PACKAGES = ("linux-image-cloud-amd64", "udev", "sudo", "e2fsprogs")
 DISK_GIB = 3
+TSC_KHZ = 12_000_000
+"""The frequency that the guests assume for the time stamp counter, which runs at the host's 2 to
+3 GHz. Their clocks thus run four to six times too slowly, and the shipped timeouts suffice for an
+emulated processor. Source: Linux, "The kernel's command-line parameters"."""
 VAGRANTFILE = """\
 Vagrant.configure("2") do |config|
   config.ssh.insert_key = false
@@ -28,7 +32,8 @@ Vagrant.configure("2") do |config|
     libvirt.random model: "random"
     libvirt.kernel = "{directory}/vmlinuz"
     libvirt.initrd = "{directory}/initrd.img"
-    libvirt.cmd_line = "root=/dev/vda rw net.ifnames=0 quiet mitigations=off noresume"
+    libvirt.cmd_line = "root=/dev/vda rw net.ifnames=0 quiet mitigations=off noresume " +
+      "tsc=reliable tsc_early_khz={tsc_khz} no_timer_check"
   end
 end
 """
@@ -74,7 +79,7 @@ def build_box(package: Path, directory: Path) -> Path:
     run("qemu-img", "convert", "-O", "qcow2", raw, image)
     metadata = {"provider": "libvirt", "format": "qcow2", "virtual_size": DISK_GIB}
     (directory / "metadata.json").write_text(json.dumps(metadata))
-    (directory / "Vagrantfile").write_text(VAGRANTFILE.format(directory=directory))
+    (directory / "Vagrantfile").write_text(VAGRANTFILE.format(directory=directory, tsc_khz=TSC_KHZ))
     run("tar", "-C", str(directory), "-cf", box, "metadata.json", "Vagrantfile", "box.img")
     run("rm", "-r", str(tree), raw, image)
     return Path(box)
