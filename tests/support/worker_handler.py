@@ -43,3 +43,12 @@ class Obedient(Handler):
             case "log":
                 logging.getLogger("obedient").warning(request.argument)
         return os.getpid()
+
+
+class Importing(Obedient):
+    """Imports a library in each request."""
+
+    preload = ("missing_library", "slow_library")
+
+    async def handle(self, request: Do) -> object:
+        return __import__("slow_library").__name__

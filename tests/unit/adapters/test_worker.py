@@ -132,3 +132,15 @@ def test_replaced_worker_gets_no_further_request():
             assert not is_alive(pid)
 
     asyncio.run(main())
+
+
+def test_a_slow_import_is_not_a_hang_and_a_missing_one_is_not_fatal(tmp_path, monkeypatch):
+    (tmp_path / "slow_library.py").write_text("import time\ntime.sleep(5)\n")
+    monkeypatch.syspath_prepend(tmp_path)
+
+    async def main():
+        handler = "tests.support.worker_handler:Importing"
+        async with running(handler, hang_timeout_s=3) as (worker, _):
+            assert await worker.call(Do("import"), str, LONG) == "slow_library"
+
+    asyncio.run(main())
