@@ -12,7 +12,8 @@ SELECT := -p tests.integration.selection tests/integration
 SIMULATE := $(BIN)/python -m tests.simulator
 SIMULATE_COMPILED := PYTHONPATH=build/compiled:. $(BIN)/python -P -m tests.simulator
 UNIT_TESTS = $(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal -m "not slow"
-SIMULATOR_TESTS := $(addprefix tests/unit/simulation/,test_mutants.py test_world.py)
+SIMULATOR_TESTS := $(addprefix tests/unit/simulation/,test_mutants.py test_world.py) \
+	tests/unit/engine/test_scripts.py
 SUITES := $(filter-out __pycache__,$(notdir $(patsubst %/,%,$(wildcard tests/integration/*/))))
 
 SUITE ?=
@@ -106,11 +107,11 @@ deb: $(VENV) ## build the Debian package in build/; RELEASE=trixie for another r
 	@$(if $(RELEASE),.ci/setup --chroot)
 	@$(BIN)/python -m tests.integration.install build
 
-test: $(VENV) ## run the unit tests, the scenario scripts and a simulator sample
+test: $(VENV) ## run the unit tests and a simulator sample
 	@$(UNIT_TESTS) $(addprefix --ignore=,$(SIMULATOR_TESTS)) tests/unit tests/fuzz
 	@$(SIMULATE) --seeds 10 --jobs $(JOBS)
 
-test-simulator: $(VENV) ## simulate the incidents, the regressions, the quick mutants and more seeds
+test-simulator: $(VENV) ## simulate the scenario scripts, incidents, regressions, quick mutants and more seeds
 	@$(UNIT_TESTS) $(SIMULATOR_TESTS)
 	@$(SIMULATE) --first 10 --seeds 50 --jobs $(JOBS)
 
