@@ -98,6 +98,8 @@ class AvailabilityChecker:
         )
         self._mark_affected(tuple(self._world.hosts) if with_server else affected)
         self._active_faults[self._count] = affected
+        if fault.kind == "crash" and not self._is_majority(self._healthy_nodes(0)):
+            self._healthy_since = NEVER  # The power may return before the next poll.
         return self._count
 
     def on_fault_end(self, number: int) -> None:
