@@ -511,6 +511,10 @@ class GroupController:
         if current != group.announced:
             group.announced = current
             self._changed = True
+        # A peer may be about to fence this node for a stop that has now succeeded (rule 13.6).
+        has_stop_failed = group.local.stop_failure is not None
+        self._changed |= group.had_stop_failed and not has_stop_failed
+        group.had_stop_failed = has_stop_failed
         successor = plan.successor if plan is not None else None
         if not group.maintenance.is_on:
             self._changed |= group.grants.release_abandoned(successor, self._view, now)

@@ -37,6 +37,7 @@ class ManagedGroup:
         """Set while the group stays down because a former holder may still be running it."""
         self.dependency_depth = 0
         """The length of the longest chain of groups that start after this one."""
+        self.had_stop_failed = False
         self.announced = (True, False, 0)
         """The last values that triggered a heartbeat: (eligible, up and awaited, primary term)."""
 
