@@ -208,6 +208,9 @@ class AvailabilityChecker:
         ):
             return False
         planned = plan.groups.get(name)
+        strays = planned.strays if planned is not None else ()
+        if any(world.hosts[node].services.failure_rates.stop_fails for node in strays):
+            return False  # Rule 31.5 forbids a start until that stop succeeds.
         managed = planned is None or (planned.maintenance is Maintenance.OFF and not planned.stop)
         candidates = [
             node
