@@ -13,7 +13,8 @@ SIMULATE := $(BIN)/python -m tests.simulator
 SIMULATE_COMPILED := PYTHONPATH=build/compiled:. $(BIN)/python -P -m tests.simulator
 UNIT_TESTS = $(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal -m "not slow"
 SIMULATOR_TESTS := $(addprefix tests/unit/simulation/,test_mutants.py test_world.py) \
-	tests/unit/engine/test_scripts.py
+	$(addprefix tests/unit/engine/,test_scripts.py test_lost_write_responses.py test_random_faults.py) \
+	tests/unit/replication/test_protocol.py
 SUITES := $(filter-out __pycache__,$(notdir $(patsubst %/,%,$(wildcard tests/integration/*/))))
 
 SUITE ?=
@@ -111,7 +112,7 @@ test: $(VENV) ## run the unit tests and a simulator sample
 	@$(UNIT_TESTS) $(addprefix --ignore=,$(SIMULATOR_TESTS)) tests/unit tests/fuzz
 	@$(SIMULATE) --seeds 10 --jobs $(JOBS)
 
-test-simulator: $(VENV) ## simulate the scenario scripts, incidents, regressions, quick mutants and more seeds
+test-simulator: $(VENV) ## simulate replication, engine faults, incidents, regressions, quick mutants and more seeds
 	@$(UNIT_TESTS) $(SIMULATOR_TESTS)
 	@$(SIMULATE) --first 10 --seeds 50 --jobs $(JOBS)
 
