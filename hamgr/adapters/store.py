@@ -145,6 +145,11 @@ def load_configuration(state_dir: Path) -> Configuration:
     return _read(state_dir / "configuration.json", Configuration, NOT_APPLIED)
 
 
+def load_seen_revision(state_dir: Path) -> SeenRevision:
+    """Return the saved cluster id and plan revision, or "" and 0. Raises StoreError."""
+    return _read(state_dir / "facts.json", SeenRevision, SeenRevision("", 0))
+
+
 class DirectoryStore:
     """The state directory of one agent."""
 
@@ -172,7 +177,7 @@ class DirectoryStore:
                 f"cannot use the state directory {state_dir}: {error.strerror}; mount its file "
                 "system, correct its owner, or choose another directory with --state-dir"
             ) from error
-        self._facts = _read(self._dir / "facts.json", SeenRevision, SeenRevision("", 0))
+        self._facts = load_seen_revision(self._dir)
         self._maintenance = _read(self._dir / "maintenance.json", InMaintenance, InMaintenance({}))
         _read(self._dir / "incarnation.json", Incarnation, Incarnation(0))
         self._configuration = load_configuration(state_dir)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import msgspec
 
+from hamgr.adapters.store import load_seen_revision
 from hamgr.config.schema import Config, Fence, Job, Service
 from hamgr.options.secrets import WEB_DIRECTORY, read_private
 from hamgr.provision import files, zookeeper
@@ -36,6 +37,16 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     files: dict[str, str]
     """The text of each shared file, by absolute path."""
     admission: Admission | None = None
+    cluster_id: str = ""
+    """Empty if the bundle was written before the cluster first started."""
+
+
+def saved_cluster_id(node: Changes) -> str:
+    """Return the ID of the cluster whose state the node has, or "". Raises ProvisionError."""
+    try:
+        return load_seen_revision(node.locate(files.APPLIED).parent).cluster_id
+    except OSError as error:
+        raise ProvisionError(str(error)) from None
 
 
 def required_files(config: Config) -> dict[str, int]:
@@ -76,7 +87,11 @@ def collect(
         node.require(path)
     texts = {path: text for path in shared_files(config) if (text := node.read(path)) is not None}
     return Bundle(
-        hamgr_bundle=FORMAT, configuration=configuration, files=texts, admission=admission
+        hamgr_bundle=FORMAT,
+        configuration=configuration,
+        files=texts,
+        admission=admission,
+        cluster_id=saved_cluster_id(node),
     )
 
 

@@ -21,7 +21,7 @@ from hamgr.config.schema import Config
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, parse_password
 from hamgr.provision import files, zookeeper
-from hamgr.provision.bundle import Bundle, required_files, shared_files
+from hamgr.provision.bundle import Bundle, required_files, saved_cluster_id, shared_files
 from hamgr.provision.config_text import validated
 from hamgr.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
 
@@ -68,7 +68,9 @@ def create_cluster(
     if is_new or (in_place and not _has_been_set_up(node, config)):
         if refusals := parse(text).refusals:
             raise ProvisionError("\n".join(map(str, refusals)))
-        if node.read(config.cluster.key_file) is None and _saved(node).revision:
+        if node.read(config.cluster.key_file) is None and (
+            _saved(node).revision or saved_cluster_id(node)
+        ):
             raise ProvisionError(
                 f"{node.locate(files.APPLIED).parent} has the state of an earlier cluster, which "
                 "the agent would use, so nothing was changed; to return to that cluster, run "
@@ -101,6 +103,14 @@ def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Confi
         raise ProvisionError(
             "this machine belongs to another cluster than the bundle, so nothing was changed; "
             f"{_START_OVER}"
+        )
+    # Without a secret to compare, only the cluster ID shows where the node's state belongs.
+    has_secret = own is not None or (authority is not None and node.read(files.CA_KEY) is not None)
+    if not has_secret and saved_cluster_id(node) not in ("", bundle.cluster_id):
+        raise ProvisionError(
+            f"{node.locate(files.APPLIED).parent} has state that may belong to another cluster "
+            "than the bundle, so nothing was changed; if this node is returning to its cluster, "
+            f"create a current bundle with `hamgr bundle`; {_START_OVER}"
         )
     if own is not None and not offered <= _keys(key_file, own):
         raise ProvisionError(

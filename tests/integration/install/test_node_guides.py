@@ -142,6 +142,21 @@ def test_certificates_are_renewed_without_moving_the_group(site: Site) -> None:
     assert placement(n1) == before
 
 
+def test_node_with_the_state_of_an_earlier_cluster_must_start_over(site: Site) -> None:
+    create(site)
+    n3, start_over = site["n3"], guide.section(INSTALL, "Start over")
+    n3.run("systemctl stop hamgr; cp -a /var/lib/hamgr earlier")
+    follow(site, start_over)
+    n3.run("mv earlier /var/lib/hamgr")
+    follow(site, guide.section(INSTALL, CREATE))
+    assert n3.attempt("hamgr join hamgr.bundle").returncode == 1
+    assert n3.read(files.CONFIG) == ""
+    for command in start_over:
+        n3.run(command.text)
+    follow(site, guide.section(INSTALL, JOIN))
+    switch_over(site, "n3")
+
+
 def test_a_cluster_recovers_from_expired_certificates(site: Site) -> None:
     create(site)
     before = placement(site["n1"])

@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from hamgr.adapters import certificates
+from hamgr.adapters.store import DirectoryStore
 from hamgr.cli import screen
 from hamgr.cli.main import main
 from hamgr.config.load import load, read
@@ -127,6 +128,20 @@ def test_init_refuses_the_state_of_an_earlier_cluster() -> None:
     before = snapshot()
     assert "hamgr join" in run("n1", "init", *CLUSTER, status=1).output
     assert snapshot() == before
+
+
+def test_node_without_secrets_joins_only_the_cluster_of_its_state() -> None:
+    run("n1", "init", *CLUSTER)
+    for node, cluster_id in (("n1", "current"), ("n2", "current"), ("n3", "earlier")):
+        DirectoryStore(at(node, files.APPLIED).parent).save_revision(cluster_id, 7)
+    run("n1", "bundle", "current.bundle")
+    before = snapshot()
+    run("n3", "join", "hamgr.bundle", status=1)
+    run("n3", "join", "current.bundle", status=1)
+    run("n3", "init", *CLUSTER, status=1)
+    assert snapshot() == before
+    run("n2", "join", "current.bundle")
+    run("n2", "join", "hamgr.bundle")
 
 
 def test_repeating_the_commands_changes_nothing() -> None:
