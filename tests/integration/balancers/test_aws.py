@@ -91,6 +91,19 @@ def test_targets_follow_the_group_and_foreign_ones_stay(endpoint, connect):
     assert targets(elb, arn) == {"10.0.9.9", *NODES.values()}
 
 
+def test_target_of_a_removed_node_can_be_deregistered_by_hand(endpoint, connect):
+    elb, arn = connect("elbv2"), create_group(connect, "former", "HTTP", "ip")
+    former = [{"Id": "127.0.0.14", "Port": 8000}]
+    elb.register_targets(TargetGroupArn=arn, Targets=former)
+    with running_balancer("aws-elb") as balancer:
+        balancer.start(keys(endpoint, arn, ""))
+        balancer.wait_states(n1="up", n2="up", n3="up")
+        elb.deregister_targets(TargetGroupArn=arn, Targets=former)
+        balancer.up["n3"] = False
+        balancer.wait_states(n1="up", n2="up", n3="out")
+        assert targets(elb, arn) == {NODES["n1"], NODES["n2"]}
+
+
 def test_network_balancer_with_instance_targets(endpoint, connect):
     elb, arn = connect("elbv2"), create_group(connect, "db", "TCP", "instance")
     launched = connect("ec2").run_instances(ImageId="ami-12c6146b", MinCount=3, MaxCount=3)

@@ -254,6 +254,14 @@ def test_vip_that_is_the_nodes_own_address_is_never_removed(lan):
     restarted.wait_for("ConditionChanged", ok=True)
 
 
+@pytest.mark.parametrize("prefix", [24, 32])
+def test_new_vip_that_is_a_secondary_address_of_the_node_is_refused(lan, prefix: int):
+    lan.ip("a", f"address add 10.0.0.77/{prefix} dev eth0")
+    a = VipHost(lan, "a", g=[V4])
+    assert "10.0.0.77" in a.call("configure", {"g": [V4, ("10.0.0.77", 24, None)]}, 2)
+    assert lan.has("a", "10.0.0.77")
+
+
 def test_connections_that_a_copy_on_lo_serves_are_not_reset(lan):
     lan.ip("a", f"address add {V4[0]}/32 dev lo")
     a = VipHost(lan, "a", g=[V4])

@@ -87,6 +87,15 @@ def test_lagging_replica_leaves_the_pool_and_returns(cluster):
     assert_served_by(cluster, other, READS, {slow, other})
 
 
+def test_reader_can_reconnect_after_a_restart_of_its_replica(cluster):
+    proxy, replicas = cluster.primary(), cluster.replicas()
+    with connect(cluster, proxy, READS) as reader:
+        replica = server(cluster, reader)
+        cluster.hamgr(proxy, "database", "restart", GROUP, "--node", replica, "--yes")
+        assert server(cluster, reader) is None
+    assert_served_by(cluster, proxy, READS, set(replicas))
+
+
 @pytest.mark.parametrize("how", ["switchover", "power cut"])
 def test_writes_follow_the_primary(cluster, how):
     former, proxy = cluster.primary(), cluster.replicas()[0]

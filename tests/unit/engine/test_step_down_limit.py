@@ -1,4 +1,4 @@
-"""The limit on step-downs does not keep colocated groups on a failed network (rule 12.4)."""
+"""The limit on step-downs, its exception for failed networks, and the remedies (rule 12.4)."""
 
 import pytest
 
@@ -21,3 +21,30 @@ def test_colocated_groups_leave_a_failed_network_without_a_leader(failed: str) -
     runner.run(f"condition n2 {failed} eth0 has no carrier")
     runner.run("advance 100ms")
     assert all(group.local.is_active for group in cluster.engines["n3"].controller.groups.values())
+
+
+def active_after(runner: ScriptRunner, *commands: str) -> list[str]:
+    """Run the commands at intervals of 200 ms, and return the nodes that then run the group."""
+    for command in commands:
+        runner.run(command)
+        runner.run("advance 200ms")
+    assert runner.cluster is not None
+    engines = runner.cluster.engines
+    return [name for name in engines if engines[name].controller.groups["crm"].local.is_active]
+
+
+def test_clear_lets_a_holder_step_down_that_has_reached_the_limit() -> None:
+    runner = ScriptRunner()
+    flaps = [f"score {node} crm s {score}" for node in ("n1", "n2") for score in (-1, 0)]
+    active_after(runner, "cluster nodes=2 services=s:unit", "advance 3s", *flaps * MAX_STEP_DOWNS)
+    assert active_after(runner, "score n1 crm s -1", "advance 1s") == ["n1"]
+    assert active_after(runner, "request clear") == ["n2"]
+
+
+def test_standby_ends_the_moves_between_nodes_with_unstable_links() -> None:
+    runner = ScriptRunner()
+    active_after(runner, "cluster nodes=2", "advance 3s")
+    assert active_after(runner, "condition n1 crm no carrier", "condition n1 crm") == ["n2"]
+    flap = ("condition n2 crm no carrier", "condition n2 crm")
+    assert active_after(runner, *flap) == ["n1"]
+    assert active_after(runner, "request standby node=n1", *flap) == ["n2"]

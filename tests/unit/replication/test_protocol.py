@@ -680,6 +680,20 @@ def test_restored_primary_that_committed_alone_is_not_promoted() -> None:
     assert not try_promotion(run, "n1")
 
 
+def test_restored_machine_that_starts_beside_the_primary_catches_up() -> None:
+    run = started(WITNESSED)
+    run.wait(1)
+    run.switch_off("n3")
+    snapshot = run.site.snapshot("n2")
+    assert commits_during(run, 3)
+    run.site.restore(snapshot, with_state=True)
+    run.heal()
+    assert run.recover() == ""
+    run.wait(10)
+    run.switch_off("n1")
+    assert try_promotion(run, "n2")
+
+
 @pytest.mark.xfail(raises=Violation, reason="limitations.md: S15")
 def test_restored_machine_is_not_promoted_with_a_witness_that_was_down() -> None:
     run = started(WITNESSED)
