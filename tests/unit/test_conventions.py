@@ -30,6 +30,11 @@ STARTED_BY_NAME = frozenset(
 TEXT_SUFFIXES = frozenset({".py", ".md", ".toml", ".sh", ".service", ".conf", ".txt", ".yml", ""})
 UNWANTED = re.compile(r"\b(?:TO[D]O|FIX[M]E|X[X]X|HA[C]K)\b|(?<![\w.}])/(?:root|home)/\w")
 """Markers of unfinished work, and paths of a developer's machine."""
+TEST_MODULE_IMPORT = re.compile(
+    r"\b(?:from|import)\s+[\w.]*\btest_\w+"
+    r"|\bfrom\s+(?:tests|\.)[\w.]*\s+import\s+(?:\([^)]*?|[\w, ]*?)\btest_\w+"
+    r"|\bimport_module\(\s*f?.tests[\w.]*\.test_\w+"
+)
 SETS = frozenset({"set", "frozenset", "AbstractSet", "MutableSet"})
 SET_METHODS = frozenset({"union", "intersection", "difference", "symmetric_difference"})
 ORDERLESS = frozenset({"sorted", "any", "all", "sum", "min", "max", "len", "set", "frozenset"})
@@ -213,6 +218,11 @@ def unwanted(text: str) -> list[str]:
     return UNWANTED.findall(text)
 
 
+def imported_test_modules(text: str) -> list[str]:
+    """Return the imports of test modules, also in programs that the text holds as strings."""
+    return [found[0] for found in TEST_MODULE_IMPORT.finditer(text)]
+
+
 def pure_modules() -> list[Path]:
     """Return the modules of the pure layers."""
     return [
@@ -248,6 +258,12 @@ def test_every_module_is_used() -> None:
     packages = {dotted(path) for path in modules() if path.name == "__init__.py"}
     unused = {dotted(path) for path in modules()} - used - packages
     assert unused - STARTED_BY_NAME == set()
+
+
+def test_no_test_module_is_imported() -> None:
+    files = {*texts(), *modules(ROOT / "packaging")} - {Path(__file__).resolve()}
+    found = {short(path): imported_test_modules(path.read_text()) for path in files}
+    assert {name: imports for name, imports in found.items() if imports} == {}
 
 
 def test_pure_layers_never_iterate_over_a_set() -> None:
@@ -331,3 +347,19 @@ def test_rules_are_read_from_text() -> None:
 
 def test_markers_and_paths_are_detected() -> None:
     assert len(unwanted("# TO" + "DO: see /ro" + "ot/x")) == 2
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from tests.unit.test_files import write",
+        "import tests.unit.test_files",
+        "from tests.unit import files, test_files",
+        "from tests.unit import (\n    files,\n    test_files,\n)",
+        "from .test_files import write",
+        "run([python, '-c', 'import os; from tests.unit.test_files import write'])",
+        "import_module('tests.unit.test_files')",
+    ],
+)
+def test_imports_of_test_modules_are_detected(source: str) -> None:
+    assert imported_test_modules(source) != []

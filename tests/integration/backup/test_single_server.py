@@ -38,7 +38,7 @@ from hamgr.replication.backups import (
 from hamgr.replication.summary import ARCHIVE_ERROR, WARNING
 from tests.integration.install.disks import LoopMount
 from tests.integration.postgresql.cluster import DEBIAN_VERSION, WAIT_S, programs
-from tests.integration.postgresql.test_single_server import Machine
+from tests.integration.postgresql.machine import Machine
 from tests.support import s3
 
 pytestmark = pytest.mark.timeout(600)

@@ -20,6 +20,7 @@ from tests.support.netns import EVENT_TIMEOUT_S, Segment
 
 ROOT = Path(__file__).resolve().parents[3]
 FEEDER = Path(__file__).with_name("feeder.py")
+V4, V6 = "10.99.0.100/24", "fd00:99::100/64"
 
 
 class Node(Segment):
@@ -138,3 +139,12 @@ class Agent:
                 signal.pidfd_send_signal(pidfd, signal.SIGKILL)
             os.close(pidfd)
         self.process.communicate()
+
+
+def wait_for_exit(process: int, within: float = EVENT_TIMEOUT_S) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        pidfd = os.pidfd_open(process)
+        try:
+            assert select.select([pidfd], [], [], within)[0], f"process {process} did not end"
+        finally:
+            os.close(pidfd)

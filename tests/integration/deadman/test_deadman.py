@@ -3,10 +3,8 @@
 The addresses have an unlimited lifetime, so only the deadman can remove them.
 """
 
-import contextlib
 import os
 import re
-import select
 import signal
 import socket
 import subprocess
@@ -18,14 +16,13 @@ import pytest
 
 from hamgr import deadman
 from hamgr.adapters.deadman import ANSWERS_WITHIN_S
-from tests.integration.deadman.deadman_host import Agent, Node
+from tests.integration.deadman.deadman_host import V4, V6, Agent, Node, wait_for_exit
 from tests.support.netns import EVENT_TIMEOUT_S
 
 pytestmark = pytest.mark.sample
 
 DEBIAN_PYTHON = "/usr/bin/python3"
 UNIT = Path(deadman.__file__).parents[1] / "systemd/hamgr-deadman@.service"
-V4, V6 = "10.99.0.100/24", "fd00:99::100/64"
 
 
 @pytest.fixture
@@ -58,15 +55,6 @@ def armed(node, agents):
     node.add(V6)
     agent.deadline = agent.call("deadline", 500, False)
     return agent
-
-
-def wait_for_exit(process: int, within: float = EVENT_TIMEOUT_S) -> None:
-    with contextlib.suppress(ProcessLookupError):
-        pidfd = os.pidfd_open(process)
-        try:
-            assert select.select([pidfd], [], [], within)[0], f"process {process} did not end"
-        finally:
-            os.close(pidfd)
 
 
 def status_kib(process: int, field: str) -> int:

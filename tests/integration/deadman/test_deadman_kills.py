@@ -12,8 +12,7 @@ from uuid import uuid4
 import pytest
 
 from hamgr.adapters.process import cgroup
-from tests.integration.deadman.deadman_host import Agent, Node
-from tests.integration.deadman.test_deadman import V4, wait_for_exit
+from tests.integration.deadman.deadman_host import V4, Agent, Node, wait_for_exit
 from tests.support.netns import EVENT_TIMEOUT_S
 
 pytestmark = pytest.mark.sample

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.unit.doctor.test_fencing import SSH, seen
+from tests.unit.doctor.fence_devices import SSH, seen
 
 
 def test_unknown_plug_is_reported_with_the_devices_plugs(

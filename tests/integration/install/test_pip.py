@@ -1,16 +1,11 @@
 """The guide for installing with pip leads to a working node."""
 
-import os
-import shutil
-import subprocess
-import sys
-
 import pytest
 
 from tests.integration.install import guide
 from tests.integration.install.cluster import VIP, status
-from tests.integration.install.images import ROOT
-from tests.integration.install.nodes import REPOSITORY, Node, Site, fresh_nodes, wait_for
+from tests.integration.install.nodes import fresh_nodes, wait_for
+from tests.integration.install.sources import provide_sources
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -27,29 +22,6 @@ name = "app"
 start = "/bin/true"
 stop = "/bin/true"
 """
-
-
-def provide_sources(site: Site, node: Node, extras: str = "") -> None:
-    """Give the node a clone, an interpreter, and wheels in place of the package index."""
-    clone, python = node.root / "usr/src/hamgr", sys.executable
-    for name in ("hamgr", "systemd"):
-        shutil.copytree(ROOT / name, clone / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md"):
-        shutil.copy(ROOT / name, clone)
-    if prefix := os.environ.get("HAMGR_TEST_PYTHON"):
-        python = f"{prefix}/bin/python3"
-        shutil.copytree(prefix, node.root / "opt/python", symlinks=True)
-        node.write(
-            "/usr/local/bin/python3", '#!/bin/sh\nexec /opt/python/bin/python3 "$@"\n', 0o755
-        )
-    options = ["--wheel-dir", f"{site.repository}/wheels", "-c", f"{ROOT}/constraints.txt"]
-    # Debian's pip otherwise needs the package `wheel`, which a virtual environment lacks.
-    options.append("--use-pep517")
-    subprocess.run(
-        [python, "-m", "pip", "wheel", "-qq", *options, f"{clone}{extras}", "setuptools"],
-        check=True,
-    )
-    node.write("/etc/pip.conf", f"[global]\nno-index = yes\nfind-links = {REPOSITORY}/wheels\n")
 
 
 def test_agent_and_deadman_run_from_a_virtual_environment():

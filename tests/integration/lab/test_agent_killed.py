@@ -25,6 +25,13 @@ from tests.integration.lab.control_requests import (
 )
 from tests.integration.lab.harness import Harness, other_node, running_lab, settled_harness
 from tests.integration.lab.leftovers import process_strings
+from tests.integration.lab.service_order import (
+    DOWN,
+    UP,
+    running,
+    wait_active_on,
+    wait_for_successor,
+)
 from tests.integration.lab.services import (
     APP,
     HANGS,
@@ -43,13 +50,6 @@ from tests.integration.lab.services import (
     restart_killed_agent,
     unit_overlaps,
     wait,
-)
-from tests.integration.lab.test_services import (
-    DOWN,
-    UP,
-    running,
-    wait_active_on,
-    wait_for_successor,
 )
 
 AGENTS = {"data": "Stateful", "work": "Dummy"}

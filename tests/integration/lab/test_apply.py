@@ -1,11 +1,8 @@
 """Test `hamgr config apply` on a running cluster. Unchanged groups must not be interrupted."""
 
 import json
-import os
-import pty
 import re
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 
@@ -15,6 +12,7 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.spec import LabSpec, vips
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND
+from tests.integration.lab.confirmation_prompt import ConfirmationPrompt
 from tests.integration.lab.harness import (
     MAX_JITTER_MS,
     RELEASED,
@@ -321,32 +319,3 @@ def test_apply_uses_zookeeper_when_agent_is_down(harness: Harness) -> None:
     lab.nodes[host].wait_agent()
     wait_until(lab, lambda: len(digests(lab)) == 1 and digests(lab).isdisjoint(before))
     assert_uninterrupted(harness, holder, since)
-
-
-class ConfirmationPrompt:
-    """Run `hamgr config apply` on a terminal until it asks for confirmation."""
-
-    def __init__(self, lab: Lab, host: str, path: str) -> None:
-        self._master, slave = pty.openpty()
-        self._process = subprocess.Popen(
-            lab._joined(
-                host, [sys.executable, "-m", "hamgr", "config", "apply", path, "--overwrite"]
-            ),
-            env=lab._environment(host),
-            stdin=slave,
-            stdout=subprocess.PIPE,
-        )
-        os.close(slave)
-
-    def __enter__(self):
-        output = b""
-        assert self._process.stdout is not None
-        while b"Continue?" not in output:
-            output += os.read(self._process.stdout.fileno(), 4096)
-        return self._process, lambda args: os.write(self._master, args)
-
-    def __exit__(self, *_: object) -> None:
-        if self._process.poll() is None:
-            self._process.kill()
-            self._process.wait()
-        os.close(self._master)

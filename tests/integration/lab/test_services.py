@@ -27,16 +27,15 @@ from tests.integration.lab.harness import (
     run_operation,
     running_lab,
 )
+from tests.integration.lab.service_order import DOWN, UP, wait_active_on, wait_for_successor
 from tests.integration.lab.services import (
     APP,
-    APP_SERVICES,
     BALANCER,
     DOWN_REASONS,
     FAILS,
     HANGS,
     INTERVAL,
     LONG_WAIT_S,
-    REPLICAS,
     STAYS,
     UNITS,
     actions_on,
@@ -45,14 +44,12 @@ from tests.integration.lab.services import (
     clear_service_faults,
     cli_output,
     finished_hook_runs,
-    group_status,
     has_state_file,
     hook_runs,
     node_dir,
     ran_exclusively,
     service_actions,
     service_changes,
-    service_states,
     unit_overlaps,
     wait,
     wait_for_output,
@@ -60,8 +57,6 @@ from tests.integration.lab.services import (
     why_not,
 )
 
-UP = ["start disk", "promote data", "promote queue", "start cache", "start work"]
-DOWN = ["stop work", "stop cache", "demote queue", "demote data", "stop disk"]
 CACHE_RESTART = ["stop work", "stop cache", "start cache", "start work"]
 
 
@@ -121,45 +116,6 @@ def wait_exclusion_reason(harness: Harness, node: str, host: str) -> str:
     )
     assert f"stays on {node}" not in output
     return why_not(harness.lab, host, "app", node)
-
-
-def wait_for_successor(harness: Harness) -> str:
-    """Wait until the best candidate is the successor, and return it.
-
-    A node that has just become eligible replaces a worse successor only after some seconds, which
-    could be in the middle of a test.
-    """
-    holder = harness.client.served_by
-    best = next(node for node in harness.lab.nodes if node != holder)
-    wait(
-        lambda: (harness.plan["successor"] or {}).get("node") == best,
-        lambda: cli_output(harness.lab, holder, "explain", "app"),
-    )
-    return best
-
-
-def running(harness: Harness, node: str) -> set[str]:
-    return {service for service in APP_SERVICES if has_state_file(harness.lab, node, service)}
-
-
-def wait_active_on(harness: Harness, node: str) -> None:
-    """Wait until the group is active on `node` and the other nodes run only the replicas.
-
-    They learn of it only with the next heartbeat, so wait for any output that they give about it.
-    """
-    wait(
-        lambda: (
-            all(
-                running(harness, name) == set(APP_SERVICES if name == node else REPLICAS)
-                for name in harness.lab.nodes
-            )
-            and group_status(harness.lab, node, "app")["phase"] == "active"
-        ),
-        lambda: {
-            name: (running(harness, name), service_states(harness.lab, name))
-            for name in harness.lab.nodes
-        },
-    )
 
 
 @pytest.mark.sample

@@ -9,7 +9,7 @@ import pytest
 from hamgr.doctor.collect import clocks, machine, network
 from hamgr.doctor.network import UNROUTED_ADDRESS
 from tests.support.netns import Segment, eventually
-from tests.unit.doctor.test_collect import HERE
+from tests.unit.doctor.local_configuration import HERE
 
 
 @pytest.fixture(scope="module")

@@ -28,6 +28,7 @@ from tests.support.netns import EVENT_TIMEOUT_S
 LONG = 60 * SECOND
 GROUP, SERVICE, NODE = "crm", "app", "n1"
 INSTANCE = f"{GROUP}-{SERVICE}"
+PROMOTABLE = ResourceAgent(name="ocf:test:thing", promotable=True, notify=True)
 
 
 def ocf_service(key: ServiceKey, agent: ResourceAgent) -> OcfService:

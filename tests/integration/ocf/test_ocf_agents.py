@@ -13,7 +13,7 @@ from hamgr.drivers.ocf.catalogue import AgentCatalogue
 from hamgr.model.types import SECOND, ObservedState
 from tests.integration.ocf.ocf_service import Service, serve
 from tests.support.netns import Segment, eventually
-from tests.unit.drivers.test_hook import written
+from tests.unit.drivers.hook_driver import written
 
 VIP = "10.0.0.100"
 

@@ -13,13 +13,20 @@ from hamgr.drivers.ocf.agent import ResourceAgent, resource_agent
 from hamgr.drivers.ocf.results import interpret
 from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import MILLISECOND, SECOND, ObservedState
-from tests.integration.ocf.ocf_service import GROUP, NODE, SERVICE, Service, serve, write_agent
-from tests.unit.config.files import reading
-from tests.unit.config.test_services import HOOK
-from tests.unit.drivers.test_hook import dies, running, written
+from tests.integration.ocf.ocf_service import (
+    GROUP,
+    NODE,
+    PROMOTABLE,
+    SERVICE,
+    Service,
+    serve,
+    write_agent,
+)
+from tests.support.processes import running
+from tests.unit.config.files import HOOK, reading
+from tests.unit.drivers.hook_driver import dies, written
 
 THING = ResourceAgent(name="ocf:test:thing")
-PROMOTABLE = ResourceAgent(name="ocf:test:thing", promotable=True, notify=True)
 HANGS = "trap '' TERM; echo $$ >{0}/pid; while :; do sleep 1; done"
 
 

@@ -13,9 +13,16 @@ from hamgr.model.effects import NotifyReplicas
 from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import SECOND
 from tests.integration.ocf import ocf_service
-from tests.integration.ocf.ocf_service import GROUP, INSTANCE, SERVICE, Service, write_agent
-from tests.integration.ocf.test_ocf_driver import PROMOTABLE, written
+from tests.integration.ocf.ocf_service import (
+    GROUP,
+    INSTANCE,
+    PROMOTABLE,
+    SERVICE,
+    Service,
+    write_agent,
+)
 from tests.support.netns import eventually
+from tests.unit.drivers.hook_driver import written
 
 LINES = """
 [ "$1" = notify ] && [ "$OCF_RESKEY_CRM_meta_notify_operation" = start ] && exit 0

@@ -1,7 +1,5 @@
 """Configuration changes on installed nodes, while a client writes to the database."""
 
-import json
-import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -13,11 +11,19 @@ from tests.integration.install import guide
 from tests.integration.install.cluster import problem_codes, status
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.operations.cluster import OperatedCluster
+from tests.integration.operations.configuration_changes import (
+    FILE,
+    GUIDE,
+    apply,
+    edited,
+    history,
+    outcome,
+    texts,
+)
 from tests.soak.database import running
 
 pytestmark = pytest.mark.usefixtures("writer")
 
-FILE, GUIDE = "/etc/hamgr/hamgr.toml", "change-configuration.md"
 VIPS, BUFFERS = 'vips = ["10.0.0.101/24"]', 'parameters.shared_buffers = "16MB"'
 LISTEN, BACKEND, MONITOR = (
     'listen = "0.0.0.0:6000"',
@@ -78,32 +84,6 @@ def installed() -> Iterator[OperatedCluster]:
     with running(WithProxy) as cluster:
         cluster.wait_healthy()
         yield cluster
-
-
-def edited(node: Node, old: str, new: str) -> str:
-    assert old in (text := node.read(FILE))
-    return text.replace(old, new, 1)
-
-
-def apply(node: Node, text: str, options: str = "") -> subprocess.CompletedProcess[str]:
-    node.write("new.toml", text)
-    result = node.attempt(f"hamgr config apply new.toml --yes {options} 2>&1", 400)
-    print(result.stdout)  # noqa: T201 - pytest shows this only for a failed test
-    return result
-
-
-def outcome(result: subprocess.CompletedProcess[str]) -> str:
-    """Return the last line, because the preview quotes the wrong value anyway."""
-    return result.stdout.splitlines()[-1]
-
-
-def history(node: Node) -> list[dict[str, Any]]:
-    lines = node.attempt("hamgr config history --json").stdout.splitlines()
-    return [json.loads(line) for line in lines]
-
-
-def texts(cluster: OperatedCluster) -> set[str]:
-    return {split_header(node.read(FILE)).document for node in cluster.nodes}
 
 
 def test_guide_changes_and_restores_the_files_of_all_nodes(cluster: OperatedCluster) -> None:

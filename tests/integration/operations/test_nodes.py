@@ -18,7 +18,7 @@ from tests.integration.install.cluster import problem_codes, status
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.operations.cluster import OperatedCluster
 from tests.integration.postgresql.writer import Writer
-from tests.integration.security.test_listeners import NOBODY, connects
+from tests.integration.security.local_users import NOBODY, connects
 
 pytestmark = [pytest.mark.timeout(1200), pytest.mark.usefixtures("writer")]
 

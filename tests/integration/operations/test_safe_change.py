@@ -3,7 +3,7 @@
 import pytest
 
 from tests.integration.operations.cluster import OperatedCluster
-from tests.integration.operations.test_configuration import (
+from tests.integration.operations.configuration_changes import (
     FILE,
     apply,
     edited,

@@ -14,10 +14,10 @@ from hamgr.lab.spec import LabError
 from tests.integration.install import guide, images
 from tests.integration.install.cluster import VIP, problem_codes, status
 from tests.integration.install.nodes import Node, wait_for
-from tests.integration.install.test_pip import provide_sources
+from tests.integration.install.sources import provide_sources
 from tests.integration.operations.cluster import OperatedCluster
 from tests.integration.postgresql.writer import Writer, conninfo
-from tests.integration.security.test_database_members import (
+from tests.integration.security.database_members import (
     VERSION_0_2,
     assert_impostor_is_refused,
     install,

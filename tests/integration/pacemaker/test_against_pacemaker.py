@@ -21,10 +21,9 @@ from tests.integration.pacemaker.differences import (
     hamgr_locations,
 )
 from tests.integration.pacemaker.pacemaker import simulate
-from tests.unit.engine.test_scripts import parse_blocks
+from tests.unit.engine.script_runner import parse_blocks
 from tests.unit.placement.generator import as_commands, random_input, shrink
-from tests.unit.placement.interpreter import Case
-from tests.unit.placement.test_cases import CASES
+from tests.unit.placement.interpreter import CASES, Case
 
 SEEDS = range(100)
 WORKERS = 2

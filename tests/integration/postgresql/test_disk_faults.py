@@ -10,7 +10,7 @@ from hamgr.replication.summary import LAST_FLUSH
 from tests.integration.install.cluster import problem_codes
 from tests.integration.install.disks import Disk, LoopMount
 from tests.integration.install.nodes import Node, wait_for
-from tests.integration.postgresql.test_restore import wait_replicated
+from tests.integration.postgresql.replication import wait_replicated
 from tests.integration.postgresql.writer import Writer, by_former_primaries
 from tests.soak.database import running
 from tests.soak.postgresql import Postgresql

@@ -1,13 +1,12 @@
 """A primary that is restored from a snapshot does not destroy the intact copies (rule R10)."""
 
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterator
 
 import pytest
 
-from hamgr.lab.spec import LabError
 from tests.integration.install.cluster import VIP, problem_codes
 from tests.integration.install.nodes import Node, wait_for
+from tests.integration.postgresql.replication import wait_replicated
 from tests.integration.postgresql.writer import Commit
 from tests.soak.database import GROUP, STATE_VOLUME, running
 from tests.soak.postgresql import Postgresql
@@ -28,17 +27,6 @@ def write(database: Postgresql, count: int) -> list[Commit]:
     wait_for(lambda: len(writer.commits()) >= count, "commits")
     writer.stop()
     return writer.commits()
-
-
-def wait_replicated(database: Postgresql, commits: Sequence[Commit]) -> None:
-    def is_complete(node: Node) -> bool:
-        member = database.member(node)
-        with suppress(LabError):
-            if member.get("in_sync_set") and not member["problem"]:
-                return not database.missing(node, commits)
-        return False
-
-    wait_for(lambda: all(map(is_complete, database.nodes)), "all commits on all members")
 
 
 def wait_loss_reported(database: Postgresql, node: Node) -> None:

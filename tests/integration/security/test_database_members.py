@@ -1,28 +1,27 @@
 """Database members verify each other, in a new cluster and after the upgrade from version 0.2."""
 
-import signal
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
-from hamgr.adapters import certificates
 from hamgr.lab.spec import LabError
-from tests.integration.install import images
-from tests.integration.install.cluster import problem_codes, status
+from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
-from tests.integration.security import impostor
+from tests.integration.security.database_members import (
+    assert_impostor_is_refused,
+    impostor_on_primary,
+    install,
+    use_version_0_2,
+    wait_replicating,
+)
 from tests.soak.database import GROUP, Database, running
 from tests.soak.postgresql import Postgresql
 from tests.soak.self_electing import DATA, Mongodb, Mysql
 from tests.support.databases.mysql import as_root
 
 pytestmark = pytest.mark.timeout(1200)
-VERSION_0_2 = "2a5248e5"
-MEMBER_PORTS = {"postgresql": 5432, "mysql": 3306, "mongodb": 27017}
-_RECORD = "/var/log/impostor"
 
 
 class MixedPostgresql(Postgresql):
@@ -35,15 +34,6 @@ class MixedPostgresql(Postgresql):
 
 
 KINDS = pytest.mark.parametrize("kind", [MixedPostgresql, Mysql, Mongodb], ids=lambda k: k.driver)
-
-
-def wait_replicating(database: Database) -> None:
-    def works(node: Node) -> bool:
-        member = database.member(node)
-        is_working = member.get("state") in ("primary", "streaming") and member["in_sync_set"]
-        return bool(is_working) and "error" not in member["details"]
-
-    wait_for(lambda: all(map(works, database.nodes)), "three members without an error")
 
 
 @contextmanager
@@ -59,39 +49,6 @@ def client(database: Database) -> Iterator[None]:
     writer.stop()
     commits = writer.commits()
     wait_for(lambda: not any(database.missing(n, commits) for n in database.nodes), "all commits")
-
-
-@contextmanager
-def impostor_on_primary(database: Database) -> Iterator[Node]:
-    """Have `nobody` take the primary's port when it is free. No member may trust it."""
-    node = database.holder()
-    issuer = certificates.authority(certificates.new_key())
-    node.write("/opt/impostor.pem", certificates.issue(issuer, node.name, [node.address]).combined)
-    node.write("/opt/impostor.py", Path(impostor.__file__).read_text())
-    node.write(_RECORD, "")
-    node.run(
-        f"systemd-run --unit=impostor --uid=nobody -p StandardOutput=append:{_RECORD} "
-        f"python3 -uIS /opt/impostor.py {MEMBER_PORTS[database.driver]} /opt/impostor.pem"
-    )
-    wait_for(lambda: node.read(_RECORD), "the impostor")
-    yield node
-    node.run("systemctl stop impostor")
-    assert "trusted" not in node.read(_RECORD)
-
-
-def assert_impostor_is_refused(database: Database) -> None:
-    """End the primary. Maintenance mode keeps PostgreSQL's replicas connecting to its port."""
-    is_postgresql = isinstance(database, Postgresql)
-    if is_postgresql:
-        database.holder().run("hamgr maintenance on --yes")
-        wait_for(lambda: all("maintenance" in problem_codes(n) for n in database.nodes), "the mode")
-    with impostor_on_primary(database) as node:
-        number = signal.SIGINT if is_postgresql else signal.SIGKILL
-        node.signal(node.processes(database.server_pattern), number)
-        wait_for(lambda: node.read(_RECORD).split()[2:], "two connections to the impostor")
-        if is_postgresql:
-            node.run("hamgr maintenance off")
-        database.holder(other_than=node)
 
 
 def assert_zookeeper_distrusts_members(database: Database) -> None:
@@ -115,21 +72,6 @@ def test_new_cluster_refuses_an_impostor_after_a_key_rotation(kind: type[Databas
             with impostor_on_primary(database) as node:
                 node.attempt(f"timeout 20 hamgr switchover {GROUP} --yes")
                 database.holder(other_than=node)
-
-
-def use_version_0_2(monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Make fresh nodes install version 0.2. Return the package of this checkout."""
-    old, new = images.build_release(VERSION_0_2), images.build_package()
-    monkeypatch.setattr(images, "build_package", lambda: old)
-    # The nodes reach no mirror from which apt could install a new dependency.
-    dependencies = images.dependencies(new)
-    monkeypatch.setattr(images, "dependencies", lambda package: dependencies)
-    return new
-
-
-def install(node: Node, package: Path, environment: str = "") -> None:
-    node.file("/opt/hamgr.deb").write_bytes(package.read_bytes())
-    node.run(f"{environment} apt-get install -y /opt/hamgr.deb")
 
 
 @pytest.mark.parametrize("kind", [Mysql, Mongodb], ids=lambda kind: kind.driver)

@@ -15,6 +15,7 @@ from hamgr.provision.zookeeper import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT
 from tests.integration.install.cluster import NODES, VIP, Cluster, install_package
 from tests.integration.install.nodes import CLIENT_ADDRESS, fresh_nodes, wait_for
 from tests.integration.security import flood
+from tests.integration.security.local_users import NOBODY, PYTHON, connects
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -32,8 +33,6 @@ probe_listen = "0.0.0.0:{PROBE_PORT}"
 command = "/usr/bin/tee -a /var/lib/hamgr-web/notices"
 delay = "1s"
 """
-NOBODY = ("setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups")
-PYTHON = ("/usr/bin/python3", "-IS")
 SERVER_MODE = """
 import socket, ssl, sys
 context = ssl.create_default_context(cafile="/etc/hamgr/tls/ca.pem")
@@ -76,14 +75,6 @@ def flooding(*attacks):
         assert all(process.stdout.readline() for process in processes)
         yield
         assert all(process.poll() is None for process in processes)
-
-
-def connects(prefix, node, port):
-    """Return whether a program that the command `prefix` runs can connect to a port."""
-    source = f"import socket; socket.create_connection(('{node.address}', {port}), 1)"
-    result = subprocess.run([*prefix, *PYTHON, "-c", source], capture_output=True, check=False)
-    assert not result.returncode or b"TimeoutError" in result.stderr, result.stderr
-    return not result.returncode
 
 
 def server_mode(node):

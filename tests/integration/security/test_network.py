@@ -13,7 +13,7 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT, ZOOKEEPER
 from hamgr.lab.spec import CLIENT, GROUP, address, address6, namespace
 from tests.integration.field.support import WAIT_S, wait_until
-from tests.integration.lab.test_apply import ConfirmationPrompt
+from tests.integration.lab.confirmation_prompt import ConfirmationPrompt
 from tests.integration.security.intruder import agent_status, apply, holder, undisturbed
 
 PORT = 7410

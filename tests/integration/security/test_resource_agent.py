@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from tests.integration.databases.test_mariadb import PASSWORD, SCORE, WAITING, running_cluster
+from tests.integration.databases.mariadb_cluster import PASSWORD, SCORE, WAITING, running_cluster
 from tests.integration.field.support import INTERVAL, wait_until
 from tests.integration.security.intruder import agent_status, intruding, wait_rejected
 

@@ -9,7 +9,7 @@ from uuid import uuid4
 import pytest
 
 from hamgr.adapters.process import cgroup
-from tests.unit.drivers.test_hook import driver, hook_service
+from tests.unit.drivers.hook_driver import driver, hook_service
 
 pytestmark = pytest.mark.sample
 

@@ -9,7 +9,7 @@ import pytest
 AGENT = """
 import contextlib, os, resource, signal, sys
 from hamgr.adapters.runtime.realtime import become_realtime
-from tests.unit.drivers.test_hook import once
+from tests.unit.drivers.hook_driver import once
 with contextlib.suppress(PermissionError):
     os.setpriority(os.PRIO_PROCESS, 0, -5)
 os.umask(0o077)

@@ -13,7 +13,7 @@ from kazoo.security import make_acl
 from hamgr.adapters.zookeeper import shared_records
 from hamgr.attributes.replication import CLUSTER_RECORD
 from hamgr.attributes.store import CLUSTER, Lifetime
-from tests.integration.zookeeper.test_zookeeper_access import PROTECTED_ACL, set_cluster_acls
+from tests.integration.zookeeper.acls import PROTECTED_ACL, set_cluster_acls
 from tests.support.access import NO_LOGIN, access, as_user, async_client, read_acls
 from tests.support.coordinator import TIMEOUT_S, async_test, outage
 from tests.support.coordinator import Node as Coordinator

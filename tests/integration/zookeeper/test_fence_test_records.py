@@ -11,7 +11,7 @@ from hamgr.adapters.fence import FenceTestRecords
 from hamgr.ports import FenceTestRecord
 from tests.support.coordinator import TIMEOUT_S, Node
 from tests.support.zookeeper import Server, ensemble
-from tests.unit.adapters.test_fence_test_records import CYCLE, TEST
+from tests.unit.adapters.fence_test_records import CYCLE, TEST
 
 
 @pytest.fixture(scope="module")

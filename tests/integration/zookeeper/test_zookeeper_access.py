@@ -17,6 +17,7 @@ from hamgr.adapters.zookeeper import Access, NotSent, connected, permission
 from hamgr.lab import secure_zookeeper
 from hamgr.model.events import ZooKeeperChanged
 from hamgr.model.records import History, Leader, Request, Root
+from tests.integration.zookeeper.acls import PROTECTED_ACL, set_cluster_acls
 from tests.support import certificates
 from tests.support.access import (
     NO_LOGIN,
@@ -44,7 +45,6 @@ from tests.support.coordinator import (
 from tests.support.records import CLUSTER_ID, KEY
 from tests.support.zookeeper import Server, ensemble
 
-PROTECTED_ACL = {make_acl("sasl", secure_zookeeper.USER, all=True)}
 ERROR_TIMEOUT_S = 10.0
 
 
@@ -461,8 +461,3 @@ async def wait_until_protected(zk: Any, path: str) -> None:
             for acl in (await asyncio.to_thread(read_acls, zk, path)).values()
         ):
             await asyncio.sleep(0.05)
-
-
-def set_cluster_acls(zk: Any, cluster: str, acl: list[Any]) -> None:
-    for path in subtree(zk, f"/hamgr/{cluster}"):
-        zk.set_acls(path, acl)

@@ -8,16 +8,7 @@ from msgspec.structs import replace
 from hamgr.adapters.fence import FenceTestRecords, last_tests
 from hamgr.adapters.fence.last_tests import decoded, encoded
 from hamgr.ports import FenceTestRecord
-
-TEST = FenceTestRecord(at="2026-11-27T18:02:11+00:00", by="n2", devices=("ipmi",), wiring="a")
-CYCLE = FenceTestRecord(
-    at="2026-11-20T18:02:11+00:00",
-    by="n3",
-    devices=("ipmi",),
-    cycle=True,
-    cycle_at="2026-11-20T18:02:11+00:00",
-    wiring="a",
-)
+from tests.unit.adapters.fence_test_records import CYCLE, TEST
 
 
 def waits(records: FenceTestRecords, test: FenceTestRecord) -> None:

@@ -23,7 +23,7 @@ from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, Outcome
 from hamgr.ports import ConfigRefusedError, NodeConfig, RefusalCode
 from tests.unit.engine import cluster as engines
-from tests.unit.engine.test_scripts import ScriptRunner
+from tests.unit.engine.script_runner import ScriptRunner
 
 SPEC = ClusterSpec(name="crm", nodes=())
 CURRENT = ConfigRecord(revision=4, document="old", digest="old")

@@ -10,7 +10,7 @@ from hamgr.api.dashboard import history
 from hamgr.model.event_log import EntryKind
 from hamgr.monitoring.collector import Collector
 from hamgr.monitoring.event_log import new_entry
-from tests.unit.monitoring.test_restart import Agent
+from tests.unit.monitoring.restarted_agent import Agent
 
 
 def test_only_a_new_incident_replaces_a_cached_report(tmp_path, monkeypatch):

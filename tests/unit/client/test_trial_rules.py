@@ -17,20 +17,9 @@ from hamgr.status.model import (
     failed,
     met,
 )
+from tests.unit.client.trial_configuration import TEXT
 
 NODES = {"n1": 1, "n2": 1, "n3": 1}
-TEXT = """
-cluster = { name = "crm", zookeeper = ["10.0.0.1"], key_file = "/key" }
-node.n1.addresses = ["10.0.0.1"]
-node.n2.addresses = ["10.0.0.2"]
-node.n3.addresses = ["10.0.0.3"]
-[group.web]
-nodes = ["n1", "n2", "n3"]
-vips = ["10.0.0.101/24"]
-[group.crm]
-nodes = ["n1", "n2"]
-vips = ["10.0.0.100/24"]
-"""
 DATABASE = TEXT + 'service = [{ name = "db", driver = "postgresql", promotable = true }]\n'
 OLD, NEW = parse(TEXT).config, parse(f"{TEXT}priority = 5\n").config
 DOWN = failed(ProblemCode.GROUP_NOT_RUNNING, "crm", "down")

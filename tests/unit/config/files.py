@@ -38,6 +38,10 @@ promote = "/usr/local/lib/crm/promote"
 demote = "/usr/local/lib/crm/demote"
 monitor = { command = "/usr/local/lib/crm/check" }
 """
+PROMOTE = 'promote = "/usr/local/lib/crm/promote"'
+DEMOTE = 'demote = "/usr/local/lib/crm/demote"'
+MONITOR = 'monitor = { command = "/usr/local/lib/crm/check" }'
+HOOK = f"{PROMOTE}\n{DEMOTE}\n{MONITOR}"
 
 
 def changed(*changes: tuple[str, str]) -> str:

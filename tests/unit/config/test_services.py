@@ -4,13 +4,9 @@ import pytest
 
 from hamgr.config.load import parse
 from hamgr.drivers.ocf.agent import instance_name
-from tests.unit.config.files import GOOD, changed, errors, reading
+from tests.unit.config.files import DEMOTE, GOOD, HOOK, MONITOR, PROMOTE, changed, errors, reading
 
 NODES = 'nodes = ["n1", "n2"]'
-PROMOTE = 'promote = "/usr/local/lib/crm/promote"'
-DEMOTE = 'demote = "/usr/local/lib/crm/demote"'
-MONITOR = 'monitor = { command = "/usr/local/lib/crm/check" }'
-HOOK = f"{PROMOTE}\n{DEMOTE}\n{MONITOR}"
 
 SERVICE = [
     (

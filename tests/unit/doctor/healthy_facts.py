@@ -29,7 +29,9 @@ from hamgr.doctor.facts import (
     WallClocks,
     WatchdogDevice,
 )
+from hamgr.doctor.finding import Finding
 from hamgr.doctor.network import UNROUTED_ADDRESS
+from hamgr.doctor.registry import examine
 from hamgr.drivers.settings import Diagnosis
 from tests.unit.config.files import GOOD, changed
 from tests.unit.status import cluster
@@ -191,3 +193,7 @@ def facts(**changes: Any) -> Facts:
         watchdog=watchdog(),
     )
     return replace(good, **changes)
+
+
+def found(changes: dict[str, Any], check: str) -> list[Finding]:
+    return [item for item in examine(facts(**changes)) if item.check == check]

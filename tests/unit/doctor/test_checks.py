@@ -27,7 +27,7 @@ from hamgr.doctor.facts import (
     WallClocks,
     WatchdogDevice,
 )
-from hamgr.doctor.finding import Finding, Severity, ok, unknown, warning
+from hamgr.doctor.finding import Severity, ok, unknown, warning
 from hamgr.doctor.network import UNROUTED_ADDRESS
 from hamgr.doctor.registry import CHECKS, examine, highest_severity, name_of
 from hamgr.model.records import Voters
@@ -41,6 +41,7 @@ from tests.unit.doctor.healthy_facts import (
     diagnosis,
     ensemble,
     facts,
+    found,
     here,
     link,
     network,
@@ -728,10 +729,6 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
         "read-only",
     ),
 ]
-
-
-def found(changes: dict[str, Any], check: str) -> list[Finding]:
-    return [item for item in examine(facts(**changes)) if item.check == check]
 
 
 @pytest.mark.parametrize(

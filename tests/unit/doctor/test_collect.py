@@ -14,21 +14,15 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.adapters.net.vip import Nic
-from hamgr.config.load import parse
 from hamgr.doctor.collect import clocks, gather, machine, network, zookeeper
 from hamgr.doctor.facts import LocalNode, Missing
 from hamgr.options import secrets
 from hamgr.options.values import Server as Address
 from tests.unit.config.files import GOOD
+from tests.unit.doctor.local_configuration import DOCUMENT, HERE
 from tests.unit.doctor.tcp_server import HOST, listening
 
-DOCUMENT = parse(
-    GOOD.replace('10.0.0.11", "10.1.0.11', '10.0.0.1", "10.1.0.1')
-    .replace('10.0.0.12", "10.1.0.12', '10.0.0.2", "10.1.0.2')
-    .replace('10.0.0.13", "10.1.0.13', '10.0.0.3", "10.9.0.3')
-).config
 assert DOCUMENT is not None
-HERE = LocalNode(node="n1", config=DOCUMENT, digest="")
 
 
 def test_times_of_day_are_compared_around_midnight_too() -> None:

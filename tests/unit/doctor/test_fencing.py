@@ -5,12 +5,8 @@ from pathlib import Path
 import pytest
 
 from hamgr.adapters.fence import Catalogue
-from hamgr.config.load import parse
-from hamgr.config.schema import Config
-from hamgr.doctor.collect.fencing import fence_devices
-from hamgr.doctor.facts import FenceDevice
 from hamgr.options import secrets
-from tests.unit.config.files import GOOD
+from tests.unit.doctor.fence_devices import seen
 
 DEVICE = """
 [fence.{name}]
@@ -31,12 +27,6 @@ esac
 """
 
 
-def config(*devices: str) -> Config:
-    found = parse(GOOD + "".join(devices)).config
-    assert found is not None
-    return found
-
-
 def device(tmp_path: Path, script: str, name: str = "pdu", more: str = "") -> str:
     """Return the TOML of a device whose command logs its action and then runs `script`."""
     program = tmp_path / name
@@ -49,10 +39,6 @@ def device(tmp_path: Path, script: str, name: str = "pdu", more: str = "") -> st
 
 def asked(tmp_path: Path, name: str = "pdu") -> list[str]:
     return (tmp_path / f"{name}.log").read_text().splitlines()
-
-
-def seen(*devices: str, catalogue: Catalogue | None = None) -> tuple[FenceDevice, ...]:
-    return fence_devices(config(*devices), "n3", catalogue).devices
 
 
 def test_devices_receive_only_monitor_and_status(tmp_path: Path) -> None:
@@ -131,20 +117,6 @@ def test_settings_are_checked_against_the_agents_metadata(tmp_path: Path) -> Non
     gone = DEVICE.format(name="b", program='agent = "fence_nothing"', more="")
     (item,) = seen(gone, catalogue=catalogue)
     assert not item.asked and item.mismatches[0].key == "agent"
-
-
-SSH = """#!/bin/sh
-# A host with two virtual machines, behind ssh.
-while printf '[EXPECT]# ' && read -r line; do
-    case $line in
-        *list*) echo ' Id  Name   State'; echo ' 1   vm-n1  running'; echo ' -   vm-n2  shut off' ;;
-        *vm-n1) echo running ;;
-        *vm-n2) echo shut off ;;
-        *domstate*) echo "error: failed to get domain" ;;
-        quit) exit ;;
-    esac
-done
-"""
 
 
 def test_no_devices_give_no_facts() -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from hamgr.doctor.facts import Units
-from tests.unit.doctor.test_checks import found
+from tests.unit.doctor.healthy_facts import found
 
 
 def test_a_masked_unit_is_unmasked_first() -> None:

@@ -28,7 +28,7 @@ from hamgr.status.model import (
     ProblemCode,
     degraded,
 )
-from tests.unit.cli.test_simulate import healthy_state
+from tests.unit.cli.saved_state import healthy_state
 
 TEXT = """
 [cluster]

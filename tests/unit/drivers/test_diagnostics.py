@@ -18,7 +18,7 @@ from hamgr.drivers.systemd.diagnostics import UnitFacts, diagnose_unit, query_un
 from hamgr.options.values import Command
 from tests.integration.ocf.ocf_service import write_agent
 from tests.unit.config.files import GOOD
-from tests.unit.drivers.test_hook import hook_service
+from tests.unit.drivers.hook_driver import hook_service
 
 AGENT = """cat <<'E'
 <resource-agent name="thing"><parameters>

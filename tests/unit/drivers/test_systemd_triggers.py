@@ -13,7 +13,7 @@ from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered
 from hamgr.model.types import SECOND, ObservedState
 from tests.support.drivers import systemd_driver
-from tests.unit.client.test_trial_rules import TEXT
+from tests.unit.client.trial_configuration import TEXT
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import pytest
 
 from hamgr.engine.inspect import cluster_topology
-from tests.unit.engine.test_scripts import ScriptRunner
+from tests.unit.engine.script_runner import ScriptRunner
 
 
 def view_from(script: ScriptRunner, node: str) -> tuple[str, str]:

@@ -12,8 +12,8 @@ import pytest
 
 from hamgr.model.types import Role
 from tests.unit.engine.cluster import Cluster
-from tests.unit.engine.leader.test_random_placement import acting
-from tests.unit.engine.test_scripts import SERVICE_KINDS, ScriptRunner
+from tests.unit.engine.leader.placement_checks import acting
+from tests.unit.engine.script_runner import SERVICE_KINDS, ScriptRunner
 
 WITH_BALANCER = "groups=lb,crm clone=lb colocate_with=crm:lb omit=crm:a,crm:b"
 WITH_DATABASE = "groups=db,crm colocate_with=crm:db start_after=crm:db omit=crm:a,db:b"

@@ -8,7 +8,7 @@ from hamgr.model.heartbeat import GroupReport
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.unit.engine.cluster import Cluster
-from tests.unit.engine.test_scripts import ScriptRunner
+from tests.unit.engine.script_runner import ScriptRunner
 
 
 def run(*commands: str) -> Cluster:

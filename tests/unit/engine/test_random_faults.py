@@ -15,8 +15,8 @@ import pytest
 from hamgr.model.records import Request
 from hamgr.model.types import MILLISECOND, SECOND, Duration
 from tests.unit.engine.cluster import Cluster
-from tests.unit.engine.leader.test_random_placement import acting, misplaced, revision
-from tests.unit.engine.test_scripts import ScriptRunner
+from tests.unit.engine.leader.placement_checks import acting, misplaced, revision
+from tests.unit.engine.script_runner import ScriptRunner
 
 SEEDS = range(20, 32)
 STEP = 20 * MILLISECOND

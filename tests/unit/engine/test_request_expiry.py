@@ -8,7 +8,7 @@ from hamgr.adapters.zookeeper import tree
 from hamgr.model.records import Request
 from hamgr.model.types import SECOND
 from tests.unit.engine.cluster import Cluster, settled
-from tests.unit.engine.test_scripts import _spec
+from tests.unit.engine.script_runner import _spec
 
 UNIX_TIME = 1_800_000_000
 REQUESTS = [

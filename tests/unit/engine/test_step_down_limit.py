@@ -3,7 +3,7 @@
 import pytest
 
 from hamgr.engine.eligibility import MAX_STEP_DOWNS
-from tests.unit.engine.test_scripts import ScriptRunner
+from tests.unit.engine.script_runner import ScriptRunner
 
 
 @pytest.mark.parametrize("failed", ["db", "app"])

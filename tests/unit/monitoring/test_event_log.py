@@ -25,7 +25,7 @@ from hamgr.status.model import (
     met,
     unverified,
 )
-from tests.unit.monitoring.test_report import START, observe, outage, report, times
+from tests.unit.monitoring.observations import START, observe, outage, report, times
 from tests.unit.status.cluster import snapshot, status
 
 GROUP = GroupRow(name="crm", holder="n1", active=("n1",), epoch=1)

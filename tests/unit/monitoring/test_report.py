@@ -5,15 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.control import Outage, OutageCause, Period, Timeline
-from hamgr.model.types import SECOND
+from hamgr.control import OutageCause
 from hamgr.monitoring import presentation
-from hamgr.monitoring.report import GroupReport, build_report, parse_time
+from hamgr.monitoring.report import build_report, parse_time
 from hamgr.monitoring.samples import Metric, Sample, Series
 from hamgr.monitoring.store import Store
-
-START = 1_800_000_000
-Span = tuple[float, float]
+from tests.unit.monitoring.observations import START, observe, outage, report, times
 
 
 @pytest.fixture
@@ -23,40 +20,6 @@ def store(tmp_path: Path) -> Iterator[Store]:
     store.add_samples(START + 1000, ["crm"], {})
     yield store
     store.close()
-
-
-def outage(
-    began: float, ended: float | None, cause: str = "node_failure", to: str = "n2"
-) -> Outage:
-    return Outage(
-        group="crm",
-        cause=OutageCause(cause),
-        origin="n1",
-        target=to if ended else "",
-        began=round(began * SECOND),
-        ended=None if ended is None else round(ended * SECOND),
-    )
-
-
-def observe(
-    store: Store, run: str, online: list[Span], *outages: Outage, running: list[Span] | None = None
-) -> None:
-    def periods(spans: list[Span]) -> tuple[Period, ...]:
-        return tuple(Period(round(start * SECOND), round(end * SECOND)) for start, end in spans)
-
-    timeline = Timeline(
-        run=run, outages=outages, online=periods(online), running=periods(running or online)
-    )
-    store.add_timeline(timeline, START)
-
-
-def report(store: Store) -> GroupReport:
-    (group,) = build_report(store, START, START + 1000).groups
-    return group
-
-
-def times(group: GroupReport) -> tuple[float, ...]:
-    return tuple(round(value, 3) for value in (group.up_s, group.down_s, group.unknown_s))
 
 
 def test_outage_that_two_nodes_saw_counts_once(store: Store) -> None:

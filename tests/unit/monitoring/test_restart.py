@@ -5,9 +5,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
-from msgspec.structs import replace
 
 from hamgr.config.monitoring import AlertSettings
 from hamgr.model.event_log import EntryKind
@@ -17,18 +15,7 @@ from hamgr.monitoring.alerts.delivery import Receiver
 from hamgr.monitoring.alerts.notices import Notice
 from hamgr.monitoring.integration import IntegrationError
 from hamgr.monitoring.store import Store
-from tests.unit.status.cluster import snapshot, status
-
-
-class Agent:
-    """Its peers do not respond, which is a problem. It forgets what is published."""
-
-    async def call(self, command: Any, *_: float) -> dict[str, Any]:
-        if command == {"do": "configuration"}:
-            return {"own": {"revision": 4, "document": "applied", "applied_by": "alice"}}
-        own = status(snapshot())
-        own = replace(own, process=replace(own.process, config_revision=4))
-        return {"status": msgspec.json.decode(msgspec.json.encode(own))}
+from tests.unit.monitoring.restarted_agent import Agent
 
 
 def test_restart_sends_each_receiver_only_what_it_lacks(

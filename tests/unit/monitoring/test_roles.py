@@ -13,7 +13,7 @@ from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ServiceRow
 from tests.support.limitations import expect, known_limitation
 from tests.unit.engine.cluster import Cluster, settled
-from tests.unit.engine.test_scripts import _spec
+from tests.unit.engine.script_runner import _spec
 from tests.unit.status.cluster import on_holder
 
 

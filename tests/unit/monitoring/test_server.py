@@ -32,7 +32,7 @@ from hamgr.control import (
 from hamgr.monitoring.collector import Collector
 from hamgr.monitoring.source import AgentSource
 from hamgr.options.values import Command
-from tests.unit.agent.test_control import handlers
+from tests.unit.agent.fake_handlers import handlers
 
 SAMPLE = Path(__file__).parents[3] / "etc/examples/postgresql.toml"
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]

@@ -16,7 +16,7 @@ from hamgr.model.types import MILLISECOND, SECOND, Role
 from hamgr.operations import clone_restart, drill_cleanup, execution, tracking, worker
 from hamgr.operations.procedure import Procedure
 from tests.unit.engine.cluster import Cluster, settled
-from tests.unit.engine.test_scripts import _spec
+from tests.unit.engine.script_runner import _spec
 
 
 class WorkerKilledError(Exception):

@@ -29,8 +29,8 @@ from hamgr.replication.model import State
 from hamgr.replication.summary import RESTART_ORDERED, MemberSummary, Summary
 from hamgr.status.build import build_status
 from hamgr.status.model import ProblemCode, failed
-from tests.unit.client.test_trial_rules import TEXT
-from tests.unit.operations.test_procedures import done
+from tests.unit.client.trial_configuration import TEXT
+from tests.unit.operations.outcomes import done
 from tests.unit.status.cluster import on_holder
 
 

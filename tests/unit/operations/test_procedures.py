@@ -9,7 +9,8 @@ from hamgr.operations.groups import RestartGroup, StartCluster, StartGroup, Stop
 from hamgr.ports import ServiceDetails
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
-from tests.unit.engine.test_scripts import SERVICE_KINDS
+from tests.unit.engine.script_runner import SERVICE_KINDS
+from tests.unit.operations.outcomes import done
 
 CRM = {
     "groups": "db,app,lb",
@@ -19,11 +20,6 @@ CRM = {
     "colocate_with": "app:db",
 }
 CLONE = {"groups": "vip,lb", "services": "s:unit", "clone": "lb", "colocate_with": "vip:lb"}
-
-
-def done(cluster, procedure):
-    report = cluster.operate(procedure)
-    assert report.state == "done", "\n".join([*cluster.lines[-40:], str(report)])
 
 
 def move(cluster, group, node):

@@ -28,6 +28,8 @@ Commands that print a result:
     check                 print the configuration errors
 """
 
+from pathlib import Path
+
 from msgspec.structs import replace
 
 from hamgr.model.spec import FORBIDDEN, MANDATORY, Constraint, GroupSpec
@@ -54,6 +56,7 @@ GROUP_KEYS = {
     "anti_colocate_with",
     "start_after",
 }
+CASES = sorted((Path(__file__).parent / "cases").glob("*.txt"))
 
 
 class Case:

@@ -10,11 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.engine.test_scripts import REWRITE, parse_blocks
-from tests.unit.placement.interpreter import Case
+from tests.unit.engine.script_runner import REWRITE, parse_blocks
+from tests.unit.placement.interpreter import CASES, Case
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/explanation/placement.md"
-CASES = sorted((Path(__file__).parent / "cases").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", CASES, ids=lambda path: path.stem)

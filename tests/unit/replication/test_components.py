@@ -10,7 +10,7 @@ from hamgr.replication.data_record import RecordKeeper
 from hamgr.replication.membership import Action, Observation, Phase
 from tests.simulator.following.galera import GaleraModel
 from tests.simulator.following.membership import NODES, Violation
-from tests.unit.replication.test_membership import choice, member, report
+from tests.unit.replication.member_reports import choice, member, report
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from hamgr.replication.model import Mode, Policy
 from tests.simulator.database.adversary import Adversary
 from tests.simulator.database.world import DatabaseWorld
 from tests.simulator.scenario import Fault, Scenario
-from tests.unit.replication.test_protocol import THREE, WITNESSED, commits_during, member, started
+from tests.unit.replication.situations import THREE, WITNESSED, commits_during, member, started
 
 
 def is_eligible(run: Adversary, name: str) -> bool:

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from hamgr.model.types import SECOND
 from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
 from hamgr.replication.membership import WORKING, Action, Member, Observation, Phase, choose
-from tests.unit.replication import test_membership
-from tests.unit.replication.test_membership import report
+from tests.unit.replication import member_reports
+from tests.unit.replication.member_reports import report
 
 NODES = ("n1", "n2", "n3")
 RECORD = DataRecord(0, DataPosition((5,), "5"))
@@ -210,7 +210,7 @@ def test_reinit_needs_a_donor_and_a_majority():
 @pytest.mark.parametrize("is_adopted", [False, True])
 def test_standalone_server_is_stopped_only_if_it_can_serve_again(third, restarts, is_adopted):
     own = report("n1", Phase.FAILED, "own:1-2", is_outside_unit=True)
-    member = test_membership.member(own, report("n2"), *third)
+    member = member_reports.member(own, report("n2"), *third)
     member.is_adoptable, member.is_adopted = True, is_adopted
     assert bool(member.decide(0)) == (restarts or is_adopted) != bool(member.report.problem)
 

@@ -10,26 +10,9 @@ from msgspec.structs import replace
 from hamgr.model.types import SECOND
 from hamgr.replication import membership, transactions
 from hamgr.replication.data_record import Comparison, DataPosition, DataRecord, RecordKeeper
-from hamgr.replication.membership import Action, Member, Observation, Phase, Report, choose
+from hamgr.replication.membership import Action, Member, Observation, Phase, Report
 from tests.simulator.following.membership import NODES, Model, Violation
-
-
-def report(node, phase=Phase.OUTSIDE, has="", **fields):
-    return Report(node=node, server=Observation(phase=phase, transactions=has, **fields))
-
-
-def choice(own, *peers):
-    return choose(NODES, own, {peer.node: peer for peer in peers})
-
-
-def member(own, *peers):
-    result = Member(own.node, NODES, "run", -60 * SECOND)
-    result.wanted = True
-    result.observe(own.server)
-    for peer in peers:
-        result.receive(peer, 0)
-    return result
-
+from tests.unit.replication.member_reports import choice, member, report
 
 NUMBERS = st.sets(st.tuples(st.sampled_from(["a", "b", "a:tag"]), st.integers(1, 12)))
 

@@ -28,43 +28,22 @@ from hamgr.replication.model import (
 from hamgr.replication.promotion import LOSS_WAIT
 from hamgr.replication.summary import Summary, summarize
 from tests.simulator.database import server
-from tests.simulator.database.adversary import SHAPES, Adversary
+from tests.simulator.database.adversary import Adversary
 from tests.simulator.database.mutants import MUTANTS, UNSAFE
 from tests.simulator.database.server import Violation
 from tests.simulator.database.site import Snapshot
 from tests.simulator.database.world import DatabaseWorld, database_scenario
 from tests.simulator.scenario import Fault, Scenario
-
-THREE, WITNESSED, _, REMOTE, _ = SHAPES
-
-
-def member(run: Adversary, name: str) -> Member:
-    found = run.site.nodes[name].member
-    assert found is not None
-    return found
-
-
-def started(policy: Policy = THREE) -> Adversary:
-    """Return a replicating database whose primary is n1."""
-    run = Adversary(1, policy)
-    run.wait(3)
-    run.promote("n1")
-    assert run.recover() == ""
-    assert member(run, "n1").is_primary
-    return run
-
-
-def commits_during(run: Adversary, seconds: float) -> int:
-    before = len(run.site.ledger.acknowledged)
-    run.wait(seconds)
-    return len(run.site.ledger.acknowledged) - before
-
-
-def isolate(run: Adversary, name: str) -> None:
-    for other in run.site.nodes.keys() - {name}:
-        run.cut("log", name, other)
-        run.cut("reports", name, other)
-        run.cut("reports", other, name)
+from tests.unit.replication.situations import (
+    REMOTE,
+    THREE,
+    WITNESSED,
+    commits_during,
+    isolate,
+    lagging,
+    member,
+    started,
+)
 
 
 def summary(run: Adversary, name: str) -> Summary:
@@ -826,14 +805,6 @@ def demote_while_restart_hangs() -> None:
     run.wait(6)
     run.heal()
     assert run.recover() == ""
-
-
-def lagging(name: str, policy: Policy = THREE) -> Adversary:
-    """Return a database in which one replica needs more than a minute for its replay."""
-    run = started(policy)
-    run.slow_replay(name)
-    run.wait(8)
-    return run
 
 
 def fail_over_with_log_of_lagging_member() -> None:

@@ -3,13 +3,7 @@
 import pytest
 
 from tests.simulator.database.adversary import Adversary
-from tests.unit.replication.test_protocol import (
-    commits_during,
-    isolate,
-    lagging,
-    member,
-    started,
-)
+from tests.unit.replication.situations import commits_during, isolate, lagging, member, started
 
 
 def alone_in_sync_set() -> Adversary:

@@ -1,6 +1,5 @@
 """Tests of whole simulated clusters: determinism, failover, and the invariants."""
 
-import hashlib
 import json
 import os
 import subprocess
@@ -22,24 +21,16 @@ from tests.simulator.incidents import INCIDENTS
 from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.trace import format_timeline
 from tests.simulator.world import World
+from tests.unit.simulation.fingerprint import SHORT, fingerprint
 
 REGRESSIONS = sorted((Path(__file__).parent / "regressions").glob("*.json"))
 """Reduced scenarios that once failed. `-check-` in a name marks a bug in an invariant check."""
 SEEDS = 4
-SHORT = 8 * SECOND
 CHILD = """
 import sys
-from tests.unit.simulation.test_world import fingerprint
+from tests.unit.simulation.fingerprint import fingerprint
 sys.stdout.write(fingerprint(3) + fingerprint(7))
 """
-
-
-def fingerprint(seed: int) -> str:
-    """Return a digest of the timeline and the result of a seed."""
-    world = World(scenario_for(seed, fault_period=SHORT), record=True)
-    result = world.run()
-    text = repr([(line.at, line.node, line.text) for line in world.timeline or ()])
-    return hashlib.sha256((text + repr(result)).encode()).hexdigest()
 
 
 def test_run_does_not_depend_on_python_hash_seed() -> None:

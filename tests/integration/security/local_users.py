@@ -1,0 +1,14 @@
+"""Connection attempts by the local users of an installed node."""
+
+import subprocess
+
+NOBODY = ("setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups")
+PYTHON = ("/usr/bin/python3", "-IS")
+
+
+def connects(prefix, node, port):
+    """Return whether a program that the command `prefix` runs can connect to a port."""
+    source = f"import socket; socket.create_connection(('{node.address}', {port}), 1)"
+    result = subprocess.run([*prefix, *PYTHON, "-c", source], capture_output=True, check=False)
+    assert not result.returncode or b"TimeoutError" in result.stderr, result.stderr
+    return not result.returncode

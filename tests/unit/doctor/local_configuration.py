@@ -1,0 +1,12 @@
+"""The configuration with which tests collect facts from this machine."""
+
+from hamgr.config.load import parse
+from hamgr.doctor.facts import LocalNode
+from tests.unit.config.files import GOOD
+
+DOCUMENT = parse(
+    GOOD.replace('10.0.0.11", "10.1.0.11', '10.0.0.1", "10.1.0.1')
+    .replace('10.0.0.12", "10.1.0.12', '10.0.0.2", "10.1.0.2')
+    .replace('10.0.0.13", "10.1.0.13', '10.0.0.3", "10.9.0.3')
+).config
+HERE = LocalNode(node="n1", config=DOCUMENT, digest="")
