@@ -8,18 +8,13 @@ BIN := .venv/bin
 VENV := .venv/.ready
 COMPILED := build/compiled/.ready
 PYTEST := $(BIN)/pytest --durations=5 -rs
-SELECT := -p tests.integration.selection tests/integration
 SIMULATE := $(BIN)/python -m tests.simulator
 SIMULATE_COMPILED := PYTHONPATH=build/compiled:. $(BIN)/python -P -m tests.simulator
-UNIT_TESTS = $(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal -m "not slow"
-SIMULATOR_TESTS := $(addprefix tests/unit/simulation/,test_mutants.py test_world.py) \
-	$(addprefix tests/unit/engine/,test_scripts.py test_lost_write_responses.py test_random_faults.py) \
-	tests/unit/replication/test_protocol.py
-SUITES := $(filter-out __pycache__,$(notdir $(patsubst %/,%,$(wildcard tests/integration/*/))))
+UNIT_TESTS = $(PYTEST) -n $(JOBS) --dist worksteal tests/unit tests/fuzz
 
 SUITE ?=
-SLICE ?= $(shell git rev-parse --short=12 HEAD 2>/dev/null || date +%F)
-SLICE_SECONDS ?= 90
+PLACE ?=
+PLACED = $(if $(PLACE),--place=$(PLACE))
 JOBS ?= 2
 SEEDS ?= 1000
 HOURS ?= 0
@@ -42,8 +37,9 @@ SOAK ?=
 # The Debian release of the package and the installed nodes. The default is this machine's.
 export RELEASE ?=
 
-.PHONY: help demo demo-vip demo-lab demo-vip-lab demo-simulated check format docs deb test test-simulator test-integration test-slice test-vagrant test-all \
-	sim soak fuzz fence-soak crm-soak bench bench-plots crm-bench users-bench database-bench web-bench balancer-bench clean
+.PHONY: help environment demo demo-vip demo-lab demo-vip-lab demo-simulated check check-models format docs deb \
+	test test-simulator test-unit test-integration test-bench test-vagrant test-nightly sim mutants soak fuzz \
+	fence-soak crm-soak bench bench-plots crm-bench users-bench database-bench web-bench balancer-bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -86,12 +82,20 @@ demo-simulated:
 	@.ci/setup --simulator
 	@build/simulator/bin/python -m hamgr lab demo --simulated
 
-check: $(VENV) ## check formatting, lint, types, import layers and the manual
+environment: $(VENV) ## create .venv with all development tools
+
+check: $(VENV) ## check formatting, lint, types, import layers, the manual and the tests' markers
 	@$(BIN)/ruff format --check hamgr tests docs packaging
 	@$(BIN)/ruff check hamgr tests docs packaging
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports --no-logo
 	@$(BIN)/mkdocs build --strict --quiet
+	@$(BIN)/pytest --collect-only -qqq --check-guarantees
+
+check-models: PLACE = ci
+check-models: $(VENV) ## check the small models of the safety rules with Spin; PLACE= checks all
+	@.ci/setup --models
+	@$(PYTEST) $(PLACED) tests/models
 
 format: $(VENV) ## format the code and sort its imports
 	@$(BIN)/ruff check --select I --fix-only --quiet hamgr tests docs packaging
@@ -109,34 +113,38 @@ deb: $(VENV) ## build the Debian package in build/; RELEASE=trixie for another r
 	@$(BIN)/python -m tests.integration.install build
 
 test: $(VENV) ## run the unit tests and a simulator sample
-	@$(UNIT_TESTS) $(addprefix --ignore=,$(SIMULATOR_TESTS)) tests/unit tests/fuzz
+	@$(UNIT_TESTS) --place=quick
 	@$(SIMULATE) --seeds 10 --jobs $(JOBS)
 
-test-simulator: $(VENV) ## simulate replication, engine faults, incidents, regressions, quick mutants and more seeds
-	@$(UNIT_TESTS) $(SIMULATOR_TESTS)
-	@$(SIMULATE) --first 10 --seeds 50 --jobs $(JOBS)
+test-simulator: $(VENV) ## simulate replication, engine faults, incidents, quick mutants and 50 new seeds
+	@$(UNIT_TESTS) --place=ci
+	@$(SIMULATE) --fresh --seeds 50 --jobs $(JOBS)
 
-test-integration: ## test each guarantee, driver and suite, or all of SUITE=name (needs root)
-	@.ci/setup --suites $(or $(SUITE),$(SUITES))
-	@$(MAKE) --no-print-directory --silent $(VENV)
-	@$(PYTEST) $(if $(SUITE),$(addprefix tests/integration/,$(SUITE)),$(SELECT) --sample)
+test-unit: $(VENV) ## run the unit tests of all places
+	@$(UNIT_TESTS)
 
-test-slice: ## run other integration tests for SLICE_SECONDS=90, chosen by SLICE=commit (needs root)
-	@.ci/setup --suites $(SUITES)
+test-integration: ## run the integration suites in SUITE="lab backup", or only their PLACE=affected (needs root)
+	@$(if $(SUITE),,$(error name suites of tests/integration, as in: make $@ SUITE=acceptance))
+	@.ci/setup --suites $(SUITE)
 	@$(MAKE) --no-print-directory --silent $(VENV)
-	@$(PYTEST) -v $(SELECT) --slice=$(SLICE) --slice-seconds=$(SLICE_SECONDS)
+	@$(PYTEST) $(PLACED) $(addprefix tests/integration/,$(SUITE))
+
+test-bench: $(VENV) ## test the benchmarks themselves (needs root)
+	@.ci/setup --suites bench
+	@$(PYTEST) tests/bench
 
 test-vagrant: $(VENV) ## boot the Vagrant lab under emulation and fail it over (needs root)
 	@.ci/setup --suites vagrant-up
 	@$(BIN)/python -m tests.integration.vagrant
 
-test-all: check test test-simulator sim ## run every test, including slow ones and whole suites (needs root)
-	@.ci/setup --suites $(SUITES) bench
-	@$(PYTEST) -n $(JOBS) -m slow tests/unit
-	@$(PYTEST) tests/integration tests/bench
+test-nightly: $(VENV) ## run everything, or SUITE="seeds lab"; continues from build/nightly.json (needs root)
+	@$(BIN)/python -m tests.ci.nightly $(SUITE)
 
-sim: $(COMPILED) ## simulate SEEDS=1000 clusters under random faults
-	@$(SIMULATE_COMPILED) --seeds $(SEEDS) --jobs $(JOBS)
+sim: $(COMPILED) ## simulate SEEDS=1000 new clusters under random faults
+	@$(SIMULATE_COMPILED) --fresh --seeds $(SEEDS) --jobs $(JOBS)
+
+mutants: $(VENV) ## check that the simulator detects each deliberate bug
+	@$(PYTEST) -n $(JOBS) --dist worksteal tests/unit/simulation/test_mutants.py
 
 soak: $(COMPILED) ## simulate new seeds for HOURS=n (0: no limit); progress is in build/soak.json
 	@$(SIMULATE_COMPILED) soak --jobs $(JOBS) --hours $(HOURS) --seconds 16

@@ -1,9 +1,12 @@
-"""Hypothesis profiles. By default, every run tries the same examples.
+"""Loads the plugin that gives each test its place, and defines the Hypothesis profiles.
 
+By default, every run tries the same examples.
 `pytest --hypothesis-profile=search` tries many more examples, and different ones in each run.
 """
 
 from hypothesis import HealthCheck, settings
+
+pytest_plugins = ["tests.ci.places"]
 
 settings.register_profile(
     "fixed",

@@ -1,8 +1,8 @@
 """The simulator's command line: run many seeds, trace one, check the mutants, or soak."""
 
 import argparse
+import random
 import sys
-import time
 from collections import Counter
 from collections.abc import Sequence
 
@@ -24,8 +24,8 @@ from tests.simulator.soak import soak
 from tests.simulator.trace import format_timeline
 from tests.simulator.world import World
 
-DAY_S = 86_400
-SEEDS_A_DAY = 10_000
+FRESH_SEEDS = range(10**8, 10**12)
+"""Where `--fresh` begins. The soak counts upwards from a lower number."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -74,7 +74,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     add("--seeds", type=int, help="number of seeds to run (default: 100; no limit for soak)")
     add("--first", type=int, default=0, help="first seed")
-    add("--fresh", action="store_true", help="add an offset to the seeds that changes every day")
+    add("--fresh", action="store_true", help="choose the first seed at random")
     add("--seed", type=int, help="run a single seed and print its faults")
     add("--scenario", metavar="FILE", help="run the scenario in a JSON file")
     add("--nodes", type=int, default=0, help="number of nodes (default: random)")
@@ -131,10 +131,8 @@ def _run_one(scenario: Scenario, parsed: argparse.Namespace) -> int:
 
 def _run_many(parsed: argparse.Namespace, options: Options) -> int:
     seeds = 100 if parsed.seeds is None else parsed.seeds
-    first = parsed.first
-    if parsed.fresh:
-        first += int(time.time()) // DAY_S * SEEDS_A_DAY
-    _print(f"simulation: {seeds} seeds from {first}")
+    first = random.choice(FRESH_SEEDS) if parsed.fresh else parsed.first
+    _print(f"simulation: {seeds} seeds from {first}; repeat with --first {first} --seeds {seeds}")
     totals, progress = Totals(), Progress(seeds, _print)
     for result in run_seeds(range(first, first + seeds), options, parsed.jobs):
         totals.add(result)

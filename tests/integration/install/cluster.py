@@ -129,19 +129,19 @@ class Cluster:
         wait_for(answers, f"an answer from {node.name}")
 
     @contextmanager
-    def single_holder(self) -> Iterator[None]:
-        """Fail if two nodes have the VIP at the same time while the block runs."""
+    def single_holder(self, vip: str = VIP) -> Iterator[None]:
+        """Fail if two nodes have a VIP at the same time while the block runs."""
         overlaps: set[tuple[Node, Node]] = set()
         done, nodes = threading.Event(), self.site.nodes
 
         def watch() -> None:
             while not done.wait(0.02):
-                holders = [node for node in nodes if node.has_address(VIP)]
+                holders = [node for node in nodes if node.has_address(vip)]
                 # The reads are not simultaneous, so the first node is read before and after.
                 overlaps.update(
                     (a, b)
                     for a, b in permutations(holders, 2)
-                    if a.has_address(VIP) and b.has_address(VIP) and a.has_address(VIP)
+                    if a.has_address(vip) and b.has_address(vip) and a.has_address(vip)
                 )
 
         watcher = threading.Thread(target=watch)
@@ -151,7 +151,7 @@ class Cluster:
         finally:
             done.set()
             watcher.join()
-        assert not overlaps, f"these nodes had the VIP at the same time: {overlaps}"
+        assert not overlaps, f"these nodes had {vip} at the same time: {overlaps}"
 
     @contextmanager
     def uninterrupted_load(self) -> Iterator[None]:

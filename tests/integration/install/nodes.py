@@ -209,9 +209,9 @@ class Node:
             check=False,
         )
 
-    def run(self, script: str) -> str:
+    def run(self, script: str, timeout_s: float = TIMEOUT_S) -> str:
         """Run a shell script and return its standard output. Raises LabError if it fails."""
-        result = self.attempt(script)
+        result = self.attempt(script, timeout_s)
         if result.returncode:
             raise LabError(
                 f"{self.name}: `{script}` exited with status {result.returncode}:\n"

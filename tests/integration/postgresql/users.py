@@ -63,7 +63,8 @@ class _Session(tryton.Api):
 class Users:
     """The requests of running clients."""
 
-    def __init__(self) -> None:
+    def __init__(self, count: int = COUNT) -> None:
+        self._count = count
         self.requests: list[Request] = []
         self.stopped = threading.Event()
 
@@ -72,7 +73,7 @@ class Users:
         since = time.monotonic()
         wait_for(
             lambda: (
-                len({r.user for r in self.requests if r.began > since and not r.error}) == COUNT
+                len({r.user for r in self.requests if r.began > since and not r.error}) == self._count
             ),
             "a response to each user",
         )
@@ -119,13 +120,13 @@ def longest_s(requests: list[Request]) -> float:
 
 
 @contextmanager
-def working_users(namespace: str, address: str, port: int = 80) -> Iterator[Users]:
+def working_users(namespace: str, address: str, port: int = 80, count: int = COUNT) -> Iterator[Users]:
     """Log the users in from a network namespace, and let them work. Raises ApiError."""
-    users, workers = Users(), []
-    with ThreadPoolExecutor(COUNT) as pool:
+    users, workers = Users(count), []
+    with ThreadPoolExecutor(count) as pool:
         try:
             with netns.entered(namespace):  # The threads inherit it.
-                for user in range(COUNT):
+                for user in range(count):
                     session = _Session(address, port)
                     session.log_in()
                     workers.append(pool.submit(users.work, user, session))

@@ -1,0 +1,178 @@
+"""Which integration suites a change can affect, and which of them fit into CI's time."""
+
+import os
+import subprocess
+from collections.abc import Iterable
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parents[2]
+BUDGET_S = 300
+"""The time that CI gives to the tests marked `affected`."""
+
+SECONDS = {
+    "agent": 30,
+    "backup": 90,
+    "balancers": 60,
+    "crm": 40,
+    "databases": 40,
+    "drills": 10,
+    "fencing": 60,
+    "field": 100,
+    "import": 15,
+    "install": 240,
+    "lab": 200,
+    "mariadb": 150,
+    "mongodb": 200,
+    "monitoring": 120,
+    "mysql": 240,
+    "ocf": 20,
+    "operations": 100,
+    "pacemaker": 30,
+    "postgresql": 280,
+    "security": 200,
+    "systemd": 80,
+    "vagrant": 15,
+    "vm": 100,
+    "workflows": 10,
+    "zookeeper": 100,
+}
+"""How long each suite's tests marked `affected` take on two idle cores, with warm caches."""
+
+_SELF_ELECTING = ("mariadb", "mysql", "mongodb")
+_DATABASES = ("postgresql", *_SELF_ELECTING)
+_CORE = ("lab", "agent", "field", "fencing", "install", "postgresql")
+_ALL = tuple(SECONDS)
+
+AFFECTED: dict[str, tuple[str, ...]] = {
+    "hamgr/adapters": ("agent", "field", "lab", "systemd"),
+    "hamgr/adapters/drill": ("drills",),
+    "hamgr/adapters/fence": ("fencing",),
+    "hamgr/adapters/net": ("field",),
+    "hamgr/adapters/watchdog": ("vm", "agent"),
+    "hamgr/adapters/zookeeper": ("zookeeper", "security"),
+    "hamgr/agent": _CORE,
+    "hamgr/api": ("monitoring",),
+    "hamgr/attributes": ("zookeeper", "ocf"),
+    "hamgr/checks": ("field", "lab"),
+    "hamgr/cli": ("lab", "install", "operations"),
+    "hamgr/client": ("lab", "operations", "field"),
+    "hamgr/config": ("agent", "lab", "operations"),
+    "hamgr/daemon": ("agent", "systemd", "install"),
+    "hamgr/deadman.py": ("systemd", "lab", "security"),
+    "hamgr/doctor": ("install",),
+    "hamgr/drill": ("drills",),
+    "hamgr/drivers": ("lab", "systemd", "ocf", "balancers", *_DATABASES),
+    "hamgr/drivers/balancer": ("balancers",),
+    "hamgr/drivers/mariadb": ("mariadb",),
+    "hamgr/drivers/mongodb": ("mongodb",),
+    "hamgr/drivers/mysql": ("mysql",),
+    "hamgr/drivers/ocf": ("ocf", "databases"),
+    "hamgr/drivers/pgbouncer": ("postgresql",),
+    "hamgr/drivers/postgresql": ("postgresql", "backup"),
+    "hamgr/drivers/replicated": ("postgresql", "backup"),
+    "hamgr/drivers/self_electing": _SELF_ELECTING,
+    "hamgr/drivers/shared_mount.py": ("crm",),
+    "hamgr/drivers/systemd": ("systemd", "lab"),
+    "hamgr/drivers/units": ("security", "systemd", *_DATABASES),
+    "hamgr/engine": _CORE,
+    "hamgr/importer": ("import",),
+    "hamgr/jobs": ("operations", "backup"),
+    "hamgr/lab": ("lab", "fencing", "monitoring"),
+    "hamgr/model": _CORE,
+    "hamgr/monitoring": ("monitoring",),
+    "hamgr/nodes": ("operations",),
+    "hamgr/operations": ("operations",),
+    "hamgr/options": ("agent", "lab", "operations"),
+    "hamgr/placement": ("pacemaker", "lab"),
+    "hamgr/provision": ("install",),
+    "hamgr/replication": _DATABASES,
+    "hamgr/simulation": (),
+    "hamgr/status": ("monitoring", "lab"),
+    "hamgr": _ALL,
+    ".github": ("workflows",),
+    "Makefile": ("workflows",),
+    "constraints.txt": _ALL,
+    "docs/how-to/install.md": ("install",),
+    "etc": ("install", "monitoring", "crm", *_DATABASES),
+    "etc/monitoring": ("monitoring",),
+    "packaging": ("install",),
+    "pyproject.toml": _ALL,
+    "systemd": ("systemd", "install", "security"),
+    "tests/soak": _DATABASES,
+    "tests/support": _ALL,
+    "tests/support/databases": _SELF_ELECTING,
+    "vagrant": ("vagrant",),
+    **{f"tests/integration/{suite}": (suite,) for suite in SECONDS},
+}
+"""The suites that a change below a path can affect. The longest path that matches applies."""
+
+
+class Plan(NamedTuple):
+    """The suites that a change can affect."""
+
+    selected: list[str]
+    omitted: list[str]
+    """Those that did not fit into the time."""
+
+
+def suites_of(file: str) -> tuple[str, ...]:
+    """Return the suites for a file, given by its path in the repository."""
+    paths = map(str, (file, *PurePosixPath(file).parents))
+    return next((AFFECTED[path] for path in paths if path in AFFECTED), ())
+
+
+def plan(files: Iterable[str], budget_s: float = BUDGET_S) -> Plan:
+    """Choose among the suites that the changed files can affect.
+
+    A suite comes first if a file affects few others, so that a change of the core does not
+    displace the suite of a changed driver. The number of files breaks ties.
+    """
+    breadths: dict[str, list[int]] = {}
+    for suites in map(suites_of, files):
+        for suite in suites:
+            breadths.setdefault(suite, []).append(len(suites))
+    result = Plan([], [])
+    for suite in sorted(breadths, key=lambda s: (min(breadths[s]), -len(breadths[s]), s)):
+        if SECONDS[suite] <= budget_s:
+            budget_s -= SECONDS[suite]
+            result.selected.append(suite)
+        else:
+            result.omitted.append(suite)
+    return result
+
+
+def git(*arguments: str, root: Path = ROOT) -> str:
+    """Return the output of git without the last newline, or "" if it fails or is missing."""
+    try:
+        argv = ["git", "-C", str(root), *arguments]
+        return subprocess.check_output(argv, text=True, stderr=subprocess.DEVNULL).rstrip("\n")
+    except (OSError, subprocess.CalledProcessError):
+        return ""
+
+
+def base_commit(root: Path = ROOT) -> str:
+    """Return the commit with which the change is compared, or "" if the history has none.
+
+    That is $BASE, or else the fork from origin/main. On main itself, where nothing says which
+    commits have been tested, it is the last one that is a day older than HEAD. Raises ValueError
+    if $BASE is not in the history.
+    """
+    if wanted := os.environ.get("BASE"):
+        if base := git("merge-base", "HEAD", wanted, root=root):
+            return base
+        raise ValueError(f"BASE={wanted} is not in this checkout's history; fetch it or unset BASE")
+    fork = git("merge-base", "HEAD", "origin/main", root=root)
+    if fork and fork != git("rev-parse", "HEAD", root=root):
+        return fork
+    day_before = int(git("log", "-1", "--format=%ct", root=root) or 0) - 86_400
+    return git("rev-list", "-1", "--first-parent", f"--before=@{day_before}", "HEAD", root=root)
+
+
+def changed_files(base: str, root: Path = ROOT) -> list[str]:
+    """Return the files that differ from a commit, committed or not. Without one, all may differ."""
+    if not base:
+        return list(AFFECTED)
+    changed = git("diff", "--name-only", "--no-renames", base, root=root)
+    new = git("ls-files", "--others", "--exclude-standard", root=root)
+    return [*changed.splitlines(), *new.splitlines()]
