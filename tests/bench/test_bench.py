@@ -12,6 +12,9 @@ from tests.bench.report import text
 from tests.bench.settings import DEFAULT, HAMGR, KEEPALIVED, SETTINGS
 from tests.integration.lab.leftovers import leftovers
 
+pytestmark = pytest.mark.nightly
+
+
 SAMPLE = ("node_crash", "planned_switchover")
 OTHERS_END_WITHIN_S = 10.0
 

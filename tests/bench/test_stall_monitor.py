@@ -6,8 +6,13 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from hamgr.model.types import MILLISECOND
 from tests.bench.stalls import StallMonitor, stall_time
+
+pytestmark = pytest.mark.nightly
+
 
 MS = MILLISECOND
 HOG = """

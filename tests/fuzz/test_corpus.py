@@ -13,6 +13,8 @@ from tests.fuzz.heartbeats import datagrams, play, seeds, seen
 from tests.fuzz.line_coverage import fewest
 from tests.fuzz.targets import TARGETS
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("target", ["wire", "engine", "messages"])
 def test_stored_inputs_violate_no_invariant(target: str) -> None:

@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.quick
+
+
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "hamgr"
 SIMULATION = PACKAGE / "simulation"

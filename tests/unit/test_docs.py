@@ -23,6 +23,9 @@ from hamgr.status import model
 from tests.support import limitations
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.quick
+
+
 ROOT = Path(__file__).resolve().parents[2]
 OUTSIDE_MANUAL = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "vagrant/README.md"]
 PAGES = [*OUTSIDE_MANUAL, *sorted((ROOT / "docs").rglob("*.md"))]

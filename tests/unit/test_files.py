@@ -8,6 +8,8 @@ import pytest
 
 from hamgr.files import make_directory, sync_tree, write_file
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def synced(monkeypatch):

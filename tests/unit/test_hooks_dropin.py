@@ -2,6 +2,10 @@
 
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.quick
+
 
 def test_hooks_cannot_inspect_other_processes_by_default():
     lines = (Path(__file__).parents[2] / "systemd/hamgr.hooks.conf").read_text().splitlines()

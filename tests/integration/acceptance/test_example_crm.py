@@ -10,15 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.model.types import SECOND
+from hamgr.config.revisions import split_header
 from hamgr.options.times import format_time
 from tests.integration.acceptance.example_crm import CONFIGURATION, ExampleCrm
 from tests.integration.install.cluster import VIP
 from tests.integration.install.nodes import wait_for
+from tests.integration.operations.configuration_changes import history, texts
 from tests.integration.postgresql.users import failures
 from tests.soak import health, monitoring
-from tests.soak.backups import RESTORE_S, wrong_commits
 from tests.soak.background import repeating
+from tests.soak.backups import RESTORE_S, wrong_commits
 from tests.soak.crm import WEB_VIP
 from tests.soak.database import Options, running
 

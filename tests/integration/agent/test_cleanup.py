@@ -7,6 +7,8 @@ import pytest
 from tests.integration.agent.machine import Machine
 from tests.support.netns import eventually
 
+pytestmark = pytest.mark.nightly
+
 
 def test_cleanup_completes_before_the_first_heartbeat(machine: Machine) -> None:
     machine.lan.ip("n1", "address add 10.0.0.100/24 dev eth0")
@@ -63,7 +65,7 @@ lan.build_templates = failing
     machine.stop()
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_cleanup_after_everything_was_killed(machine: Machine) -> None:
     machine.start()
     machine.until_active()

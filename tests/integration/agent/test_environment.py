@@ -9,6 +9,8 @@ import pytest
 from tests.integration.agent.machine import VIP, Machine, zookeeper
 from tests.support.netns import Segment, eventually
 
+pytestmark = pytest.mark.nightly
+
 
 def disk(machine: Machine, size: str) -> Path:
     """Put the agent's state directory on a small tmpfs, and return its path as seen from here.

@@ -9,6 +9,9 @@ import pytest
 from tests.integration.agent.machine import Machine
 from tests.support.netns import eventually
 
+pytestmark = pytest.mark.nightly
+
+
 DEVICES = """
 [node.n2]
 addresses = ["10.0.0.2"]

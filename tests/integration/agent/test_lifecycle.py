@@ -10,8 +10,10 @@ from hamgr.model.reasons import Code
 from tests.integration.agent.machine import Machine
 from tests.support.netns import eventually
 
+pytestmark = pytest.mark.nightly
 
-@pytest.mark.sample
+
+@pytest.mark.affected
 def test_startup_and_graceful_shutdown(machine: Machine) -> None:
     machine.start(WATCHDOG_USEC="400000")
     machine.wait_for_notification("READY=1")
@@ -68,7 +70,7 @@ Engine.{name} = failing
     assert "AssertionError: a bug" in machine.log()
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_node_declared_dead_starts_a_new_incarnation(machine: Machine) -> None:
     machine.start()
     machine.until_active()

@@ -8,6 +8,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.nightly
+
+
 ROOT = Path(__file__).resolve().parents[3]
 
 PROGRAM = """

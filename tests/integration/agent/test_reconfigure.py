@@ -5,6 +5,8 @@ import pytest
 from tests.integration.agent.machine import Machine
 from tests.support.netns import eventually
 
+pytestmark = pytest.mark.nightly
+
 
 def test_group_in_maintenance_cannot_be_changed(machine: Machine) -> None:
     machine.start()
@@ -69,7 +71,7 @@ def test_removed_service_is_stopped_after_a_crash(machine: Machine) -> None:
     assert machine.hooks() == before, "the removed service is not stopped again"
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_adding_and_removing_a_service_does_not_restart_the_group(machine: Machine) -> None:
     machine.start()
     machine.until_active()

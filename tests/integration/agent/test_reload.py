@@ -3,8 +3,13 @@
 import json
 import signal
 
+import pytest
+
 from tests.integration.agent.machine import Machine
 from tests.support.netns import eventually
+
+pytestmark = pytest.mark.nightly
+
 
 MATCHES = "matches the configuration in use"
 

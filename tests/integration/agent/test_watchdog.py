@@ -15,6 +15,9 @@ from tests.integration.agent.machine import Machine
 from tests.support.netns import EVENT_TIMEOUT_S, eventually, frozen
 from tests.unit.adapters.fake_watchdog import WatchdogFifo
 
+pytestmark = pytest.mark.nightly
+
+
 ROOT = Path(__file__).parents[3]
 TIMEOUT_S = 2
 PATCH = "from tests.unit.adapters.fake_watchdog import pretend\npretend()\n"
@@ -74,7 +77,7 @@ def send(machine: Machine, number: signal.Signals, *, deadman: bool = False) -> 
         eventually(lambda: frozen(pid))
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_device_is_open_while_a_group_is_active_and_closed_at_shutdown(
     machine: Machine, dog: WatchdogFifo
 ) -> None:

@@ -12,7 +12,7 @@ from tests.soak.backups import PASSPHRASE, WithBackups
 from tests.soak.database import running
 from tests.support import s3
 
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
 
 
 def test_fresh_nodes_restore_the_database_of_a_lost_site(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from tests.integration.postgresql.writer import Writer
 from tests.soak.backups import WithRepositoryHost, wrong_commits
 from tests.soak.database import running
 
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
 METRICS = "http://127.0.0.1:7412/metrics"
 DATA = "/var/lib/postgresql/*/main"
 

@@ -41,7 +41,7 @@ from tests.integration.postgresql.cluster import DEBIAN_VERSION, WAIT_S, program
 from tests.integration.postgresql.machine import Machine
 from tests.support import s3
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 _AS_JOB = (
     # The server's user may be unable to read the checkout.
     "import asyncio, pwd, sys; from hamgr.drivers.postgresql.backup import jobs; "
@@ -165,7 +165,7 @@ def in_event_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..
     return wraps(test)(lambda **fixtures: asyncio.run(test(**fixtures)))
 
 
-@pytest.mark.sample("Backups")
+@pytest.mark.affected("Backups")
 @in_event_loop
 async def test_restore_undoes_a_deletion_after_a_crash(machine: BackedUp) -> None:
     async with machine.backed_up():
@@ -416,7 +416,7 @@ async def test_damaged_last_file_only_shortens_the_period(machine: BackedUp, key
         assert machine.rows() == [1]
 
 
-@pytest.mark.sample("Backups")
+@pytest.mark.affected("Backups")
 @in_event_loop
 async def test_copy_and_drill_never_write_to_the_real_tablespaces(machine: BackedUp) -> None:
     space, wal = machine.directory("space"), machine.base / "wal"

@@ -11,7 +11,7 @@ from werkzeug.serving import make_server
 from tests.integration.balancers.support import NODES, running_balancer
 from tests.integration.field.support import wait_until
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(300)]
 
 THROTTLED = b"<ErrorResponse><Error><Code>Throttling</Code></Error></ErrorResponse>"
 
@@ -64,7 +64,7 @@ def keys(endpoint, arn, more):
     return f'endpoint = "{endpoint}"\ntarget_group = "{arn}"\n{backends}\n{more}'
 
 
-@pytest.mark.sample("driver:aws-elb")
+@pytest.mark.affected("driver:aws-elb")
 def test_targets_follow_the_group_and_foreign_ones_stay(endpoint, connect):
     elb, arn = connect("elbv2"), create_group(connect, "web", "HTTP", "ip")
     elb.register_targets(TargetGroupArn=arn, Targets=[{"Id": "10.0.9.9", "Port": 8000}])

@@ -21,7 +21,7 @@ from tests.integration.balancers.cluster import (
 )
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(300)]
 
 PORTS = {"haproxy": 80, "nginx": 81}
 PRIMARY_PORT = 82
@@ -116,7 +116,7 @@ def test_rolling_restart_loses_no_request(lab):
 
 
 @pytest.mark.parametrize(
-    "how", ["standby", pytest.param("shutdown", marks=pytest.mark.sample("Load balancing"))]
+    "how", ["standby", pytest.param("shutdown", marks=pytest.mark.affected("Load balancing"))]
 )
 def test_leaving_node_is_drained_first(lab, how):
     node = bystander(lab)
@@ -153,7 +153,7 @@ def test_switchover_lets_requests_finish_before_the_demotion(lab):
     wait_pool(lab, holder(lab), "replicas", *set(NODES) - {new})
 
 
-@pytest.mark.sample("Load balancing", "driver:haproxy", "driver:nginx")
+@pytest.mark.affected("Load balancing", "driver:haproxy", "driver:nginx")
 def test_dead_node_leaves_the_pool(lab):
     node, front = bystander(lab), holder(lab)
     others = set(NODES) - {node}

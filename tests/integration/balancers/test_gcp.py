@@ -6,7 +6,7 @@ from tests.integration.balancers.compute_api import running_api
 from tests.integration.balancers.support import running_balancer
 from tests.integration.field.support import wait_until
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(300)]
 
 KEYS = """
 project = "shop"
@@ -20,7 +20,7 @@ drain_timeout = "15s"
 
 
 @pytest.mark.parametrize(
-    "region", [pytest.param("", marks=pytest.mark.sample("driver:gcp-lb")), "europe-west1"]
+    "region", [pytest.param("", marks=pytest.mark.affected("driver:gcp-lb")), "europe-west1"]
 )
 def test_endpoints_follow_the_group_and_foreign_ones_stay(region, tmp_path, monkeypatch):
     def instances():

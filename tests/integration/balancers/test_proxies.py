@@ -30,7 +30,7 @@ from tests.integration.balancers.support import (
 from tests.integration.field.support import wait_until
 from tests.support import certificates
 
-pytestmark = pytest.mark.usefixtures("server_units")
+pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("server_units")]
 
 ALL_UP = dict.fromkeys(NODES, "up")
 

@@ -11,7 +11,7 @@ from tests.integration.balancers.cluster import balancer
 from tests.integration.field.support import wait_until
 from tests.integration.systemd.systemd_node import SystemdNode
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(400)]
 
 HAMGR = "/opt/hamgr/bin/hamgr"
 BACKENDS = 'group = "app", port = 8000'

@@ -21,7 +21,7 @@ from tests.integration.balancers.support import NODES, Balancer, free_port, runn
 from tests.integration.field.support import wait_until
 from tests.support import certificates
 
-pytestmark = pytest.mark.usefixtures("server_units")
+pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("server_units")]
 
 VIP = "127.0.0.1"
 FRONT = QuiescedGroup(name="app", timeout=0, vips=(VIP,))

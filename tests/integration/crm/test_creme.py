@@ -11,7 +11,7 @@ from tests.integration.crm.sites import BRICK, CremeSite
 from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
 MOUNT_PROCESS, SERVER = r"glusterfs .* /srv/files", r"gunicorn"
 

@@ -16,7 +16,7 @@ from tests.soak.database import running
 from tests.soak.faults import KINDS, Undo
 from tests.support.dashboard import browser as page
 
-pytestmark = pytest.mark.timeout(1500)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1500)]
 
 URL = "http://127.0.0.1:7411/"
 

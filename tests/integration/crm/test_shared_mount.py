@@ -20,6 +20,8 @@ from hamgr.options.values import Command, TimeSpan
 from tests.integration.field.support import wait_until
 from tests.support.drivers import driver_context
 
+pytestmark = pytest.mark.nightly
+
 
 class Files:
     def __init__(self, directory: Path, loop: asyncio.Runner) -> None:
@@ -74,7 +76,7 @@ def files(server_units, monkeypatch) -> Iterator[Files]:
             pass
 
 
-@pytest.mark.sample("driver:shared-mount")
+@pytest.mark.affected("driver:shared-mount")
 def test_service_runs_only_with_its_mount(files):
     assert not files.act("start", 2).ok
     files.start()

@@ -14,7 +14,7 @@ from tests.integration.install.nodes import wait_for
 from tests.integration.postgresql.users import failures, working_users
 from tests.soak.crm import WEB_VIP
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
 CONFIG, CERTIFICATE = "/etc/hamgr/hamgr.toml", "/etc/tryton/web.pem"
 REJECT_DATABASE = (

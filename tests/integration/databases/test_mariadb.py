@@ -20,7 +20,7 @@ from tests.integration.databases.mariadb_cluster import (
 )
 from tests.integration.lab.services import LONG_WAIT_S, cli_output, wait, wait_for_output
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 
 def test_mysql_on_three_nodes() -> None:

@@ -23,6 +23,9 @@ from tests.integration.ocf.ocf_service import INSTANCE, Service, serve, service
 from tests.support.attributes import LocalAttributes
 from tests.support.netns import EVENT_TIMEOUT_S, eventually
 
+pytestmark = pytest.mark.nightly
+
+
 PG_BIN = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/usr/lib/postgresql"))
 
 
@@ -287,7 +290,7 @@ def mariadb(folder: Path) -> ResourceAgent:
     )
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_mariadb_promotion_demotion_and_crash_detection(folder: Path) -> None:
     async def scenario(service: Service) -> None:
         assert await service.found() == (True, ObservedState.STOPPED)

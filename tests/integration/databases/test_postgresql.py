@@ -31,7 +31,7 @@ from tests.integration.databases.databases import (
 from tests.integration.lab.harness import running_lab
 from tests.integration.lab.services import cli_output, wait, wait_for_output
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 PG_BIN = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/usr/lib/postgresql"))
 POSTGRES = (

@@ -19,7 +19,7 @@ from hamgr.adapters.deadman import ANSWERS_WITHIN_S
 from tests.integration.deadman.deadman_host import V4, V6, Agent, Node, wait_for_exit
 from tests.support.netns import EVENT_TIMEOUT_S
 
-pytestmark = pytest.mark.sample
+pytestmark = pytest.mark.ci
 
 DEBIAN_PYTHON = "/usr/bin/python3"
 UNIT = Path(deadman.__file__).parents[1] / "systemd/hamgr-deadman@.service"

@@ -15,7 +15,7 @@ from hamgr.adapters.process import cgroup
 from tests.integration.deadman.deadman_host import V4, Agent, Node, wait_for_exit
 from tests.support.netns import EVENT_TIMEOUT_S
 
-pytestmark = pytest.mark.sample
+pytestmark = pytest.mark.ci
 
 AFTER_MS = 300
 

@@ -8,7 +8,7 @@ import pytest
 from tests.integration.install.cluster import status
 from tests.integration.install.nodes import wait_for
 
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
 
 BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 HISTORY = "hamgr history --plan --last 1000"

@@ -12,7 +12,7 @@ from hamgr.adapters.drill import packet_filter
 from hamgr.drill.traffic import Endpoint, sending
 from tests.integration.install.nodes import wait_for
 
-pytestmark = pytest.mark.sample
+pytestmark = pytest.mark.affected
 
 
 def check_outage(address, port):

@@ -7,7 +7,7 @@ from tests.integration.install import guide
 from tests.integration.install.cluster import problem_codes
 from tests.integration.install.nodes import Node, wait_for
 
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
 
 PAGE = "disaster-recovery.md"
 

@@ -2,7 +2,11 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.unit.doctor.fence_devices import SSH, seen
+
+pytestmark = pytest.mark.nightly
 
 
 def test_unknown_plug_is_reported_with_the_devices_plugs(

@@ -15,6 +15,9 @@ from hamgr.model.types import Power
 from tests.unit.adapters.fencing import Asked, FixedSecret, once, run_scenario
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.nightly
+
+
 WITHOUT_METADATA = {"fence_ack_manual"}
 """Agents without metadata. fence_ack_manual prompts an operator."""
 SECRET_PATTERN = re.compile("pass|secret|token|key(?!stone)|communit|credential", re.IGNORECASE)
@@ -92,7 +95,7 @@ def test_secret_options_of_installed_agents_are_rejected_in_the_configuration() 
     assert suspected - refused == NO_SECRETS
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_metadata_has_aliases_choices_and_description() -> None:
     ipmi = metadata("fence_ipmilan")
     ip = ipmi.option("ip")
@@ -102,7 +105,7 @@ def test_metadata_has_aliases_choices_and_description() -> None:
     assert ipmi.about == "Fence agent for IPMI"
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_invalid_options_are_reported_with_a_remedy() -> None:
     assert device_issues("fence_ipmilan", ip="10.0.0.9", username="a", secret="password") == {}
     assert device_issues("fence_ipmilan", ipaddr="10.0.0.9", login="a", secret="passwd") == {}, (
@@ -145,7 +148,7 @@ def test_error_for_a_misspelled_agent_suggests_the_name() -> None:
         Catalogue().metadata("fence_ipmilam")
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_actions_of_a_real_agent(tmp_path: Path) -> None:
     """fence_dummy stores the power state in a file."""
     state = tmp_path / "state"

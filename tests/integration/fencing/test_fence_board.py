@@ -10,7 +10,7 @@ from tests.integration.agent.machine import Machine, zookeeper
 from tests.support import bmc
 from tests.support.netns import Segment, eventually
 
-pytestmark = pytest.mark.sample
+pytestmark = pytest.mark.affected
 PASSWORD = "c0rrect-h0rse"
 BOARD = """
 [node.n2]

@@ -7,6 +7,9 @@ import pytest
 from hamgr.lab.lab import Lab
 from tests.integration.lab.harness import running_lab
 
+pytestmark = pytest.mark.nightly
+
+
 CONFIG = """
 [group.app]
 nodes = ["n1", "n2", "n3"]

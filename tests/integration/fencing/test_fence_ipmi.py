@@ -16,7 +16,7 @@ from tests.support import bmc
 from tests.support.netns import Segment
 from tests.unit.adapters.fencing import Asked, FixedSecret, run_scenario
 
-pytestmark = pytest.mark.sample
+pytestmark = pytest.mark.affected
 PASSWORD = "c0rrect-h0rse"
 USER = "hamgr"
 Scenario = Callable[[Asked], Awaitable[None]]

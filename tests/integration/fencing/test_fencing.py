@@ -31,6 +31,9 @@ from tests.integration.fencing.power import (
 from tests.integration.lab.harness import run_operation
 from tests.integration.lab.services import cli_output, node_dir, wait, wait_for_output
 
+pytestmark = pytest.mark.nightly
+
+
 SOAK_FAULTS, SEED = 3, 19
 """This seed gives a stop failure, a partition, and a freeze in which the fencing agent is killed.
 None of them waits for a fencing retry."""
@@ -77,7 +80,7 @@ def move_groups(cluster: FencedCluster, node: str, *names: str) -> None:
             run_operation(cluster.harness, node, "switchover", name, "--to", node)
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_two_successors_share_one_fence_of_a_crashed_holder(cluster: FencedCluster) -> None:
     move_groups(cluster, "n1", "app", "db")
     wait(
@@ -98,7 +101,7 @@ def test_two_successors_share_one_fence_of_a_crashed_holder(cluster: FencedClust
     assert_exclusive(cluster, since, "n1")
 
 
-@pytest.mark.sample("Fencing")
+@pytest.mark.ci("Fencing")
 @pytest.mark.parametrize("how", ["freeze_all", "isolate"])
 def test_running_holder_is_fenced_before_the_group_starts_elsewhere(
     cluster: FencedCluster, how: str
@@ -119,7 +122,7 @@ def test_running_holder_is_fenced_before_the_group_starts_elsewhere(
     assert_exclusive(cluster, since)
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_node_that_fails_to_stop_a_group_is_fenced_and_rejoins(cluster: FencedCluster) -> None:
     holder, since = cluster.holder("app"), time.monotonic_ns()
     cluster.lab.hook(holder, "stop", FAIL, "apps")
@@ -199,7 +202,7 @@ def test_manual_confirmation_releases_a_group_if_no_device_responds(cluster: Fen
     assert_exclusive(cluster, since, holder)
 
 
-@pytest.mark.parametrize("how", [pytest.param(IGNORES, marks=pytest.mark.sample), LATE, "away"])
+@pytest.mark.parametrize("how", [pytest.param(IGNORES, marks=pytest.mark.ci), LATE, "away"])
 def test_group_does_not_start_until_the_power_off_is_verified(
     cluster: FencedCluster, how: str
 ) -> None:

@@ -4,8 +4,13 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from hamgr.lab.node import AGENT
 from tests.integration.field.support import active_nodes, field_lab, wait_until
+
+pytestmark = pytest.mark.nightly
+
 
 GROUPS = """
 [group.app]

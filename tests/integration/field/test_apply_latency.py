@@ -6,8 +6,13 @@ An audit hook (PEP 578) in the real agents records such calls, so the result nee
 import os
 from pathlib import Path
 
+import pytest
+
 from hamgr.lab.user_groups import local_dir
 from tests.integration.field.support import field_lab, wait_until
+
+pytestmark = pytest.mark.nightly
+
 
 AUDIT = """
 import os, sys, threading

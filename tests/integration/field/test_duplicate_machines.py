@@ -20,6 +20,9 @@ from tests.integration.field.support import (
     wait_until,
 )
 
+pytestmark = pytest.mark.nightly
+
+
 SPARE = "n4"
 STOP_S = 5
 GROUPS = f"""

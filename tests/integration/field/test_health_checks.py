@@ -16,6 +16,9 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.spec import CLIENT, address
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
 
+pytestmark = pytest.mark.nightly
+
+
 GATEWAY = address(CLIENT, 1)
 GROUPS = f"""
 [check.flag]

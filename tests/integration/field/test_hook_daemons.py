@@ -1,6 +1,11 @@
 """A daemon that writes to the output of the hook that started it outlives the agent."""
 
+import pytest
+
 from tests.integration.field.support import active_nodes, field_lab, wait_until
+
+pytestmark = pytest.mark.nightly
+
 
 HOOK = """#!/bin/sh
 case $HAMGR_ACTION in

@@ -11,6 +11,9 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.spec import CLIENT, VIP
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
 
+pytestmark = pytest.mark.nightly
+
+
 PAGE = Path(__file__).parents[3] / "docs/how-to/recover-last-node.md"
 START, STATUS, FINISH, FINAL_STATUS, HISTORY = (
     shlex.split(line)[1:] for line in re.findall(r"^    (hamgr .*)$", PAGE.read_text(), re.M)
@@ -68,7 +71,7 @@ def finish(lab: Lab) -> None:
     lab.wait_settled(60)
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_survivor_runs_alone_and_keeps_its_group_while_the_others_return():
     with field_lab("last") as lab:
         assert attempt(lab, START)["state"] == "refused", "the cluster is intact"

@@ -30,6 +30,9 @@ from tests.integration.field.client_lan import (
 )
 from tests.integration.field.support import field_lab
 
+pytestmark = pytest.mark.nightly
+
+
 RECOVERY_S = 30.0
 """Shorter than the window of the step-down limit, so that a delay by that limit is a failure."""
 NODES = ("n1", "n2", "n3")
@@ -302,7 +305,7 @@ def run_sequences(network: Network, seeds: range) -> None:
             network.reset(node)
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_vips_are_reachable_after_a_few_random_sequences(network):
     run_sequences(network, range(12))
 

@@ -2,7 +2,11 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.integration.field.support import field_lab
+
+pytestmark = pytest.mark.nightly
 
 
 def test_each_node_sees_only_its_own_copy(tmp_path):

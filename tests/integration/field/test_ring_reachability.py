@@ -11,6 +11,8 @@ from hamgr.lab.spec import SWITCH, namespace
 from hamgr.model.types import SECOND
 from tests.integration.field.support import INTERVAL, WAIT_S, active_nodes, field_lab, wait_until
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:

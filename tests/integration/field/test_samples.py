@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from hamgr.lab import config_text
 from hamgr.lab.lab import Lab
 from hamgr.lab.node import AGENT
@@ -20,6 +22,9 @@ from tests.integration.field.support import (
     field_lab,
     wait_until,
 )
+
+pytestmark = pytest.mark.nightly
+
 
 ROOT = Path(__file__).parents[3]
 WRITER = """[Service]

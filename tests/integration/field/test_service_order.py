@@ -10,6 +10,9 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.spec import CLIENT, address
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
 
+pytestmark = pytest.mark.nightly
+
+
 VIP, GATEWAY = "10.77.1.100", address(CLIENT, 1)
 LONG_ERROR = "the data may be inconsistent, " * 20 + "remove the lock file"
 

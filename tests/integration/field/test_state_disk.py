@@ -16,6 +16,9 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.node import Node
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
 
+pytestmark = pytest.mark.nightly
+
+
 GROUPS = """
 [group.app]
 nodes = ["n1", "n2", "n3"]

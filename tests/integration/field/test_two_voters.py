@@ -2,9 +2,13 @@
 
 import json
 
+import pytest
+
 from hamgr.config.load import read
 from hamgr.model.types import SECOND
 from tests.integration.field.support import active_nodes, field_lab, wait_until
+
+pytestmark = pytest.mark.nightly
 
 
 def test_two_voters_are_warned_and_recover_from_a_crash_of_the_idle_node():

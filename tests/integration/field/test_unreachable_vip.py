@@ -8,6 +8,9 @@ import pytest
 from hamgr.lab.spec import CLIENT
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
 
+pytestmark = pytest.mark.nightly
+
+
 VIP = "10.88.0.100"
 MOVE_AFTER_S = 5
 GROUPS = f"""

@@ -8,6 +8,9 @@ from hamgr.lab.spec import CLIENT
 from tests.integration.field.client_lan import ClientLan, apply_groups, client_lan, sysctl
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
 
+pytestmark = pytest.mark.nightly
+
+
 NODES = 'nodes = ["n1", "n2", "n3"]'
 BASE = f'[group.base]\n{NODES}\nvips = ["10.77.1.100/24"]\n'
 VIP, VIP6 = "192.0.2.100", "2001:db8:9::100"

@@ -18,6 +18,9 @@ from tests.integration.network.vips import V4, V6, VipHost
 from tests.support.limitations import expect, known_limitation
 from tests.support.netns import Segment, eventually
 
+pytestmark = pytest.mark.nightly
+
+
 NAMED, NAMED6 = (V4[0], 24, "eth0"), (V6[0], 64, "eth0")
 MAC = "02:00:5e:00:01:33"
 
@@ -113,7 +116,7 @@ def test_route_with_the_vip_as_source_is_not_restored_after_its_deletion(lan):
     eventually(lambda: "10.5.0.0" not in lan.ip("a", "route show table all"))
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_two_groups_are_independent_in_a_subnet_without_node_address(lan):
     lan.ip("a", "address flush dev eth0 scope global")
     other = [("10.0.0.101", 24, "eth0"), ("2001:db8::101", 64, "eth0")]
@@ -313,7 +316,7 @@ def test_routes_and_rules_come_and_go_with_the_vips(lan, remove: Removal):
     assert routing(lan) == before
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_routes_and_rules_are_restored(lan):
     lan.ip("a", "address flush dev eth0 scope global")
     a = VipHost(lan, "a", g=ROUTED)
@@ -359,7 +362,7 @@ def test_virtual_mac_moves_without_help_from_the_clients(lan, remove: Removal):
     assert f"{MAC} dev port-b" in lan.run("switch", "bridge", "fdb", "show")
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 @known_limitation("L52")
 def test_node_sends_no_report_from_the_virtual_mac_after_its_vip_has_expired(lan):
     """Whether such a report diverts traffic depends on a random timer, but it is always sent."""

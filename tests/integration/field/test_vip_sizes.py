@@ -12,6 +12,9 @@ from tests.integration.agent.machine import Machine, zookeeper
 from tests.integration.field.support import wait_until
 from tests.support.netns import Segment
 
+pytestmark = pytest.mark.nightly
+
+
 COUNT = 1000
 VIPS = [
     f'{{ address = "10.80.{1 + at // 250}.{1 + at % 250}/16", interface = "eth0" }}'

@@ -9,6 +9,9 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.spec import CLIENT
 from tests.integration.field.support import cluster_status, field_lab, wait_until
 
+pytestmark = pytest.mark.nightly
+
+
 DROP_DNS = (
     "add table ip t; add chain ip t i { type filter hook input priority 0; }; "
     "add rule ip t i udp dport 53 drop; add rule ip t i tcp dport 3000-3099 drop"

@@ -19,6 +19,9 @@ from tests.integration.install.images import ROOT
 from . import placement
 from .corpus import scheduler_inputs
 
+pytestmark = pytest.mark.nightly
+
+
 SAMPLES = Path("/usr/share/doc/keepalived/samples")
 SERVERS = ["zk1", "zk2", "zk3"]
 
@@ -30,7 +33,7 @@ def published(section):
     return {name: int(count) for name, count in rows}
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_keepalived_samples_yield_valid_configurations():
     counts = Counter()
     for sample in sorted(SAMPLES.glob("keepalived.conf.*")):

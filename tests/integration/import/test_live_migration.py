@@ -13,6 +13,9 @@ from tests.integration.install.cluster import VIP, Cluster, install_package, sta
 from tests.integration.install.images import ROOT
 from tests.integration.install.nodes import fresh_nodes, wait_for
 
+pytestmark = pytest.mark.nightly
+
+
 PAGE = "migrate-from-keepalived.md"
 OUTAGE_MAX_S = 1.0
 NOTIFY = '#!/bin/sh\necho "$@" >>/var/log/notify\n'

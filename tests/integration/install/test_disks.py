@@ -9,7 +9,7 @@ from hamgr.lab.spec import LabError
 from tests.integration.install.disks import Disk, LoopMount
 from tests.integration.install.nodes import fresh_nodes
 
-pytestmark = [pytest.mark.sample, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.affected, pytest.mark.timeout(900)]
 
 WRITE = "dd if=/dev/zero of=/data/written bs=64k count=1 conv=fsync,notrunc oflag=append"
 

@@ -5,6 +5,9 @@ import pytest
 from tests.integration.install.cluster import NODES, VIP, Cluster, install_package
 from tests.integration.install.nodes import fresh_nodes
 
+pytestmark = pytest.mark.nightly
+
+
 GROUP = f'[group.crm]\nnodes = ["n1", "n2", "n3"]\nvips = ["{VIP}/24"]\n'
 LOGS = "/var/lib/private/hamgr-zookeeper/version-2"
 

@@ -9,7 +9,7 @@ from tests.integration.install import application
 from tests.integration.install.cluster import VIP, problem_codes, status
 from tests.integration.install.nodes import wait_for
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 FREEZE_AGENT = "systemctl kill --kill-whom=main --signal=STOP hamgr.service"
 
@@ -25,7 +25,7 @@ def test_agent_and_deadman_have_their_privileges(cluster):
     assert sorted(policies) == ["FF", "RR"]
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_zookeeper_starts_although_a_power_cut_emptied_its_first_snapshot(cluster):
     cluster.wait_online()
     data = "/var/lib/hamgr-zookeeper/version-2"
@@ -46,7 +46,7 @@ def test_switchover_runs_demote_and_promote_hooks(cluster):
     assert int(promote[1]) > int(demote[1])
 
 
-@pytest.mark.sample("Services")
+@pytest.mark.affected("Services")
 def test_power_cut(cluster):
     with cluster.failover() as old:
         old.power_off()
@@ -57,7 +57,7 @@ def test_power_cut(cluster):
         cluster.wait_healthy()
 
 
-@pytest.mark.sample("One holder at a time")
+@pytest.mark.affected("One holder at a time")
 def test_partition(cluster):
     with cluster.failover() as old:
         cluster.site.partition(old.name)

@@ -8,7 +8,7 @@ from tests.integration.install import guide
 from tests.integration.install.cluster import VIP, Cluster, status
 from tests.integration.install.nodes import fresh_nodes, wait_for
 
-pytestmark = [pytest.mark.sample, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.affected, pytest.mark.timeout(900)]
 
 ABOUT_THE_MACHINE = {"rings", "watchdog", "clock rate", "latency", "real time"}
 """Checks of `hamgr doctor` that report on the hardware, the load, or a container's memory limit."""

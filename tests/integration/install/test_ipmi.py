@@ -6,7 +6,7 @@ from tests.integration.install import bmc
 from tests.integration.install.cluster import NODES, VIP, Cluster, install_package
 from tests.integration.install.nodes import fresh_nodes, wait_for
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 BOOT_ID = "cat /proc/sys/kernel/random/boot_id"
 GROUP = f"""

@@ -18,7 +18,7 @@ from tests.integration.install.cluster import VIP, Cluster, status
 from tests.integration.install.nodes import Node, Site, fresh_nodes, wait_for
 from tests.support.zookeeper import ensemble
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 INSTALL, RENEW, REPLACE = "install.md", "renew-certificates.md", "change-nodes.md"
 CREATE, JOIN = "2. Create the cluster", "3. Join the other nodes"

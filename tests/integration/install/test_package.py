@@ -11,7 +11,7 @@ from tests.integration.install.cluster import install_package, status
 from tests.integration.install.nodes import CLIENT_ADDRESS, CONTAINER_DROP_IN, fresh_nodes, wait_for
 from tests.unit.monitoring.receivers import webhook
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 SINGLE_NODE = """
 [cluster]

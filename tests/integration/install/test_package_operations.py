@@ -6,7 +6,7 @@ from tests.integration.install import images
 from tests.integration.install.cluster import VIP, install_package, status
 from tests.integration.install.nodes import wait_for
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 
 def main_processes(node):

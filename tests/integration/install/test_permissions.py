@@ -6,7 +6,7 @@ import pytest
 
 from tests.integration.install.cluster import status
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 
 def test_group_hamgr_may_only_read_the_status_and_others_may_do_nothing(cluster):

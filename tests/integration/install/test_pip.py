@@ -7,7 +7,7 @@ from tests.integration.install.cluster import VIP, status
 from tests.integration.install.nodes import fresh_nodes, wait_for
 from tests.integration.install.sources import provide_sources
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 CONFIGURATION = f"""
 [cluster]

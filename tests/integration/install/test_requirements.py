@@ -11,7 +11,7 @@ from tests.integration.install.cluster import NODES, Cluster, install_package, p
 from tests.integration.install.nodes import fresh_nodes, wait_for
 
 log = logging.getLogger(__name__)
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 CONFIGURATION = f"""{NODES}
 [group.crm]

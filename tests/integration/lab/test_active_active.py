@@ -30,6 +30,9 @@ from tests.integration.lab.services import (
     wait,
 )
 
+pytestmark = pytest.mark.nightly
+
+
 NODES = ("n1", "n2", "n3")
 PREFERRED = {"app": "n1", "app2": "n2"}
 GROUPS = (
@@ -103,7 +106,7 @@ def pair(cluster: Pair) -> Iterator[Pair]:
 @pytest.mark.parametrize(
     "first, second",
     [
-        pytest.param(*order, marks=pytest.mark.sample if order == SAMPLE else [])
+        pytest.param(*order, marks=pytest.mark.affected if order == SAMPLE else [])
         for order in permutations(NODES, 2)
     ],
 )

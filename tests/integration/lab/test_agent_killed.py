@@ -52,6 +52,9 @@ from tests.integration.lab.services import (
     wait,
 )
 
+pytestmark = pytest.mark.nightly
+
+
 AGENTS = {"data": "Stateful", "work": "Dummy"}
 """The resource agent of each OCF service. Both write every call to their `envfile`, so a FIFO
 without a reader blocks them.
@@ -162,7 +165,7 @@ def assert_exclusive(lab: Lab) -> Iterator[None]:
 @pytest.mark.parametrize(
     "step",
     [
-        pytest.param(step, marks=pytest.mark.sample if step in SAMPLE else [])
+        pytest.param(step, marks=pytest.mark.affected if step in SAMPLE else [])
         for step in (*UP, *DOWN)
     ],
 )

@@ -25,6 +25,9 @@ from tests.integration.lab.harness import (
     running_lab,
 )
 
+pytestmark = pytest.mark.nightly
+
+
 DONE, REFUSED, UNUSABLE = 0, 1, 2
 PLAIN = LabSpec(groups=2).group_names[1]
 """The group that has no hooks."""

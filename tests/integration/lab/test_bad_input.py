@@ -40,6 +40,9 @@ from tests.integration.security.intruder import intruding
 from tests.support.heartbeats import heartbeat
 from tests.support.records import rewrite
 
+pytestmark = pytest.mark.nightly
+
+
 SEND_SCRIPT = """
 import json, socket, sys
 count, *datagrams = json.load(open(sys.argv[1]))

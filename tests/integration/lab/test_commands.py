@@ -21,6 +21,8 @@ from tests.integration.lab.harness import WAIT_S
 from tests.integration.lab.leftovers import lab_processes, leftovers
 from tests.integration.lab.services import wait
 
+pytestmark = pytest.mark.nightly
+
 
 def hamgr_lab(name: str, *args: str) -> subprocess.CompletedProcess[str]:
     """Run a `hamgr lab` command on the named lab and wait for it to exit."""
@@ -148,7 +150,7 @@ def test_power_and_process_faults_take_effect(lab: Lab) -> None:
     lab.heal()
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 @pytest.mark.parametrize(
     "args, expected",
     [
@@ -211,7 +213,7 @@ def test_probe_reports_outage_as_text_and_json(lab: Lab) -> None:
     lab.heal()
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_demo_reports_three_failovers_and_cleans_up(tmp_path: Path) -> None:
     file = tmp_path / "build" / "demo.json"
     result = subprocess.run(

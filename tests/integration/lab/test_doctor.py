@@ -10,6 +10,9 @@ from hamgr.lab.lab import Lab
 from tests.integration.lab.harness import running_lab
 from tests.integration.lab.services import wait
 
+pytestmark = pytest.mark.nightly
+
+
 LOCAL, CUT, SERVERLESS = "n1", "n3", "n2"
 LOSS_PERCENT = 30
 """High enough that 100 heartbeats reliably reveal the loss on each ring."""

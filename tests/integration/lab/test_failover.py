@@ -35,6 +35,9 @@ from tests.integration.lab.harness import (
 from tests.integration.lab.leftovers import leftovers
 from tests.integration.lab.services import wait
 
+pytestmark = pytest.mark.nightly
+
+
 KERNEL_LIFETIME = 2 * SECOND + 1250 * MILLISECOND
 FOREVER = 2**32 - 1
 """The infinite address lifetime (INFINITY_LIFE_TIME in rtnetlink(7))."""
@@ -104,7 +107,7 @@ def switch_over(harness: Harness, holder: str) -> None:
     run_operation(harness, holder, "switchover", GROUP)
 
 
-@pytest.mark.sample("Fast failover")
+@pytest.mark.ci("Fast failover")
 def test_successor_takes_over_after_crash(harness: Harness) -> None:
     holder, successor = harness.client.served_by, harness.plan["successor"]["node"]
     with harness.lab.probe(VIP6) as second_client:
@@ -122,7 +125,7 @@ def test_successor_takes_over_after_crash(harness: Harness) -> None:
     assert harness.shared() == 0
 
 
-@pytest.mark.sample("One holder at a time")
+@pytest.mark.ci("One holder at a time")
 @pytest.mark.parametrize(
     "fault, reason",
     [
@@ -150,7 +153,7 @@ def test_failing_holder_removes_vips_before_takeover(
     assert record.outage().ms < MAX_FAILOVER_MS
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_agent_shutdown_hands_over_without_outage(harness: Harness) -> None:
     holder, successor, since = (
         harness.client.served_by,
@@ -166,7 +169,7 @@ def test_agent_shutdown_hands_over_without_outage(harness: Harness) -> None:
     assert record.outage().ms < MAX_JITTER_MS
 
 
-@pytest.mark.sample("One holder at a time")
+@pytest.mark.ci("One holder at a time")
 def test_kernel_removes_vips_when_agent_and_deadman_are_frozen(harness: Harness) -> None:
     holder, since = harness.client.served_by, time.monotonic_ns()
     harness.lab.freeze_all(holder)
@@ -230,7 +233,7 @@ def test_suspicion_by_one_voter_causes_no_failover(long_lease: Harness) -> None:
     assert_uninterrupted(long_lease, holder)
 
 
-@pytest.mark.sample("Fast failover")
+@pytest.mark.ci("Fast failover")
 def test_successor_takes_over_while_zookeeper_is_down(harness: Harness) -> None:
     holder, successor, since = (
         harness.client.served_by,
@@ -254,7 +257,7 @@ def test_successor_takes_over_while_zookeeper_is_down(harness: Harness) -> None:
     assert record.outage(crashed).ms < MAX_FAILOVER_MS
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_failover_when_holder_is_zookeeper_leader(harness: Harness) -> None:
     leader = harness.lab.zookeeper_leader()
     if harness.client.served_by != leader:
@@ -269,7 +272,7 @@ def test_failover_when_holder_is_zookeeper_leader(harness: Harness) -> None:
     assert harness.finish().outage(since).ms < MAX_FAILOVER_MS
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_switchover_moves_to_target_or_successor(harness: Harness) -> None:
     holder, successor, since = (
         harness.client.served_by,
@@ -366,7 +369,7 @@ def lifetimes(harness: Harness, node: str) -> list[int]:
     ]
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 @pytest.mark.parametrize("end", [Lab.stop_agent, Lab.kill_agent], ids=lambda end: end.__name__)
 def test_agent_restart_in_maintenance_causes_no_outage(
     harness: Harness, end: Callable[[Lab, str], int]

@@ -12,7 +12,7 @@ from hamgr.lab.lab import Lab
 from tests.integration.lab.harness import running_lab, settled_harness
 from tests.integration.lab.services import group_toml, node_dir
 
-pytestmark = pytest.mark.sample
+pytestmark = pytest.mark.affected
 
 STUBBORN = (
     group_toml("app", "n1 n2 n3", 'vips = ["10.77.1.100/24"]\nstop_within = "2s"\n')

@@ -21,6 +21,9 @@ from tests.integration.lab.harness import (
     running_lab,
 )
 
+pytestmark = pytest.mark.nightly
+
+
 FIRST, SECOND = LabSpec(groups=2).group_names
 
 

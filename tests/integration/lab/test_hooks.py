@@ -25,6 +25,9 @@ from tests.integration.lab.harness import (
     settled_harness,
 )
 
+pytestmark = pytest.mark.nightly
+
+
 LONG_S = 30.0
 
 

@@ -21,6 +21,8 @@ from tests.integration.lab.harness import assert_uninterrupted, settled_harness
 from tests.integration.lab.services import wait
 from tests.integration.lab.wrapped_agents import private_key_dir, running_wrapped_lab
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:

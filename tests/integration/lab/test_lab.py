@@ -23,6 +23,9 @@ from hamgr.lab.spec import CLIENT, VIP, LabError, LabSpec, OwnerProcess, address
 from tests.integration.lab.leftovers import lab_processes, leftovers
 from tests.support.netns import interrupts
 
+pytestmark = pytest.mark.nightly
+
+
 PROBE_S = 5.0
 HEARTBEAT_PORT = 7410
 """The default heartbeat port, which every lab uses."""

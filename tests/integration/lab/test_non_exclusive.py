@@ -22,6 +22,9 @@ from tests.integration.lab.services import (
     why_not,
 )
 
+pytestmark = pytest.mark.nightly
+
+
 GROUPS = "".join(
     (
         group_toml(

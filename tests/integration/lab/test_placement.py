@@ -37,6 +37,9 @@ from tests.integration.lab.services import (
     wait_for_output,
 )
 
+pytestmark = pytest.mark.nightly
+
+
 NO_STOP_WAIT = 'stop_within = "0s"\n'
 NEEDS_DISK = 'node_attributes = { disk = "!= broken" }\n'
 FAILBACK = 'prefer = { n1 = 100 }\nfailback = "after 5s"\n'
@@ -212,7 +215,7 @@ def test_standby_and_resume_move_only_necessary_groups_and_keep_constraints(pair
         assert ran_exclusively(pair.app, f"{name}s", since)
 
 
-@pytest.mark.sample("Placement")
+@pytest.mark.ci("Placement")
 def test_stickiness_above_preference_prevents_failback(pair: Pair) -> None:
     lab = pair.lab
     run_operation(pair.app, "n1", "standby", "n2")
@@ -236,7 +239,7 @@ def test_stickiness_above_preference_prevents_failback(pair: Pair) -> None:
     assert "stickiness" in output, output
 
 
-@pytest.mark.sample("Placement")
+@pytest.mark.ci("Placement")
 def test_failover_respects_start_after_and_explains_the_wait(pair: Pair) -> None:
     lab, since = pair.lab, time.monotonic_ns()
     wait(
@@ -288,7 +291,7 @@ def broken(lab: Lab) -> Iterator[Callable[[str, bool], None]]:
         set_broken(node, False)
 
 
-@pytest.mark.sample("Placement")
+@pytest.mark.ci("Placement")
 def test_colocated_groups_stay_as_last_resort_until_a_node_is_eligible(
     pair: Pair, broken: Callable[[str, bool], None]
 ) -> None:

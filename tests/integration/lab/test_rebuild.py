@@ -22,6 +22,9 @@ from tests.integration.lab.harness import (
 )
 from tests.integration.lab.services import wait
 
+pytestmark = pytest.mark.nightly
+
+
 LOCAL = "n1"
 REBUILD_HINT = "hamgr rebuild"
 

@@ -23,6 +23,8 @@ from tests.integration.lab.harness import (
 )
 from tests.support import certificates
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:

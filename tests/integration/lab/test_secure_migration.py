@@ -19,6 +19,9 @@ from tests.integration.lab.harness import (
     settled_harness,
 )
 
+pytestmark = pytest.mark.nightly
+
+
 PRINT_ACLS_SCRIPT = """
 import sys
 from kazoo.client import KazooClient

@@ -57,6 +57,9 @@ from tests.integration.lab.services import (
     why_not,
 )
 
+pytestmark = pytest.mark.nightly
+
+
 CACHE_RESTART = ["stop work", "stop cache", "start cache", "start work"]
 
 
@@ -118,7 +121,7 @@ def wait_exclusion_reason(harness: Harness, node: str, host: str) -> str:
     return why_not(harness.lab, host, "app", node)
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_switchover_stops_in_reverse_and_starts_in_order(harness: Harness) -> None:
     holder, target, since = (
         harness.client.served_by,
@@ -164,7 +167,7 @@ def test_switchover_stops_in_reverse_and_starts_in_order(harness: Harness) -> No
     sys.stdout.write(f"outage of a switchover of five services: {outage:.0f} ms\n")
 
 
-@pytest.mark.sample("Services", "driver:hook")
+@pytest.mark.affected("Services", "driver:hook")
 def test_only_successor_starts_services_after_crash(harness: Harness, crashed: set[str]) -> None:
     holder, successor, since = (
         harness.client.served_by,
@@ -265,7 +268,7 @@ def test_start_failing_on_all_nodes_is_explained_and_recovers(harness: Harness) 
     wait_active_on(harness, harness.client.wait_served(LONG_WAIT_S))
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_failed_stop_blocks_start_on_other_nodes(harness: Harness) -> None:
     holder, target, since = (
         harness.client.served_by,
@@ -373,7 +376,7 @@ def kill_main(harness: Harness, node: str) -> None:
     )
 
 
-@pytest.mark.sample("driver:systemd")
+@pytest.mark.affected("driver:systemd")
 def test_killed_unit_restarts_once_then_group_moves(
     harness: Harness,
 ) -> None:

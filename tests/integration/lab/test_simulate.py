@@ -3,8 +3,13 @@
 import json
 from typing import Any
 
+import pytest
+
 from hamgr.lab.spec import GROUP
 from tests.integration.lab.harness import other_node, running_lab, settled_harness
+
+pytestmark = pytest.mark.nightly
+
 
 TOLERANCE_MS = 600.0
 """The allowed difference between measured and predicted downtime. It covers the phase of the

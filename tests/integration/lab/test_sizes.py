@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from tests.integration.lab.harness import (
     EVICTED,
     MAX_FAILOVER_MS,
@@ -9,6 +11,8 @@ from tests.integration.lab.harness import (
     running_lab,
     settled_harness,
 )
+
+pytestmark = pytest.mark.nightly
 
 
 def test_two_nodes_fail_over_through_zookeeper() -> None:

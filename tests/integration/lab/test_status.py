@@ -15,6 +15,9 @@ from hamgr.lab.spec import CLIENT, VIP, VIP6
 from tests.integration.lab.harness import running_lab
 from tests.integration.lab.services import wait
 
+pytestmark = pytest.mark.nightly
+
+
 RING = interface(1)
 """The interface that carries the VIPs."""
 WITHOUT_RINGS = """

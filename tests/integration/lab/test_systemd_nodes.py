@@ -18,6 +18,9 @@ from tests.integration.lab.harness import running_lab
 from tests.integration.lab.leftovers import leftovers
 from tests.support.netns import eventually
 
+pytestmark = pytest.mark.nightly
+
+
 HERE = "ExecStart=/bin/sh -c 'echo %H > {here}/name; exec sleep 1000'"
 UNITS = {
     "here.service": f"[Service]\n{HERE}\nExecStopPost=/bin/rm {{here}}/name\n",

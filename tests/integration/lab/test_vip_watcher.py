@@ -15,6 +15,9 @@ from hamgr.lab.vip_history import AddressWatch
 from hamgr.model.types import MILLISECOND, NEVER
 from tests.support.netns import EVENT_TIMEOUT_S, Segment
 
+pytestmark = pytest.mark.nightly
+
+
 VIP, VIP6 = "10.0.0.100", "2001:db8::100"
 
 

@@ -10,6 +10,9 @@ from tests.soak.database import running
 from tests.soak.mariadb import Mariadb
 from tests.support.databases import adoption
 
+pytestmark = pytest.mark.nightly
+
+
 OPTIONS = """\
 [mariadbd]
 bind-address = 0.0.0.0

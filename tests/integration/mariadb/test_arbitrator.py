@@ -12,7 +12,7 @@ from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mariadb.cluster import Arbitrated
 from tests.soak.database import running
 
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
 
 
 @pytest.fixture(scope="module")
@@ -21,7 +21,7 @@ def installed() -> Iterator[Arbitrated]:
         yield cluster
 
 
-@pytest.mark.sample("MariaDB", "driver:mariadb")
+@pytest.mark.affected("MariaDB", "driver:mariadb")
 def test_writer_loses_power(cluster: Arbitrated):
     cluster.holder().power_off()
     cluster.assert_nothing_lost()

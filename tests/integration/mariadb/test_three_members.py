@@ -20,7 +20,7 @@ from tests.integration.mariadb.cluster import Galera
 from tests.soak import health
 from tests.soak.mariadb import BACKUPS
 
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
 
 
 def client(cluster: Galera, address: str) -> "pymysql.Connection[pymysql.cursors.Cursor]":

@@ -22,6 +22,8 @@ from tests.support.databases.mongodb import Mongodb
 from tests.support.databases.product import PASSWORD, SYSTEM_USER
 from tests.support.databases.single import Machine, SingleMember, temporary_machine
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture
 def machine(server_units):
@@ -165,7 +167,7 @@ async def set_initiated_by_hand(machine: Machine):
         server.wait()
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 @pytest.mark.timeout(900)
 def test_adopted_member_is_not_examined_after_a_crash(server_host, machine: Machine):
     async def scenario():

@@ -14,6 +14,8 @@ from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mongodb.vendor import StandaloneMongodb
 from tests.support.databases.three_members import ThreeMembers, adopted
 
+pytestmark = pytest.mark.nightly
+
 
 def run(cluster: StandaloneMongodb, node: Node, *command):
     with cluster.client(node) as client:

@@ -10,6 +10,8 @@ from hamgr.lab.spec import GROUP
 from tests.integration.field.support import wait_until
 from tests.integration.monitoring.web_lab import NODES, PROBE_PORT, URL, WebLab
 
+pytestmark = pytest.mark.nightly
+
 
 def roles(web: WebLab, node: str) -> tuple[int, ...]:
     """Return the status codes of primary, replica and health."""
@@ -19,7 +21,7 @@ def roles(web: WebLab, node: str) -> tuple[int, ...]:
     )
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_role_endpoints_follow_a_switchover_that_the_history_records(web: WebLab) -> None:
     holder = web.holder()
     target = web.other(holder)
@@ -52,7 +54,7 @@ def test_history_names_the_client_of_each_action(
         assert mentions() > before
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_no_action_without_the_token_or_from_another_origin(web: WebLab) -> None:
     holder, body, path = web.holder(), {"group": GROUP}, "/api/v1/actions/switchover"
     valid = {"Authorization": f"Bearer {web.token}"}
@@ -72,7 +74,7 @@ def test_no_action_without_the_token_or_from_another_origin(web: WebLab) -> None
 
 @pytest.mark.parametrize(
     "fault",
-    [pytest.param("freeze", marks=pytest.mark.sample("Monitoring")), "kill_agent", "isolate"],
+    [pytest.param("freeze", marks=pytest.mark.affected("Monitoring")), "kill_agent", "isolate"],
 )
 def test_former_holder_stops_answering_before_its_successor_begins(web: WebLab, fault: str) -> None:
     holder = web.holder()

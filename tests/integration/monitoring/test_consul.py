@@ -3,12 +3,17 @@
 import secrets
 from pathlib import Path
 
+import pytest
+
 from hamgr.config.monitoring import ConsulSettings
 from hamgr.monitoring.consul import ConsulRegistrar
 from hamgr.monitoring.roles import Role
 from hamgr.monitoring.source import AgentSource
 from tests.integration.field.support import wait_until
 from tests.integration.monitoring import servers
+
+pytestmark = pytest.mark.nightly
+
 
 LOCAL = "127.0.0.1"
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
 from selenium.webdriver import Chrome, Keys
 
 from hamgr.lab import netns
@@ -10,6 +11,8 @@ from hamgr.lab.spec import GROUP
 from tests.integration.field.support import wait_until
 from tests.integration.monitoring.web_lab import URL, WebLab
 from tests.support.dashboard.browser import chromium, wait_for
+
+pytestmark = pytest.mark.nightly
 
 
 @contextmanager

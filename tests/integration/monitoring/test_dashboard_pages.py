@@ -26,7 +26,7 @@ from tests.support.dashboard.browser import (
 from tests.support.dashboard.scenes import SCENES
 from tests.support.dashboard.site import TOKEN, serve
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 PAGES = ("health", "groups", "groups/crm", "nodes", "nodes/n2", "incidents", "operations", "report")
 
 

@@ -21,6 +21,9 @@ from tests.integration.monitoring import servers
 from tests.integration.monitoring.web_lab import GROUPS, NODES, PROBE_PORT, WebLab, web_lab
 from tests.unit.monitoring.receivers import datagrams, titles, webhook
 
+pytestmark = pytest.mark.nightly
+
+
 HOST = address(CLIENT, 1)
 PRIMARY, REPLICA = (f"{role}.{GROUP}.service.consul" for role in ("primary", "replica"))
 
@@ -93,7 +96,7 @@ def failover(
         )
 
 
-@pytest.mark.sample("Monitoring")
+@pytest.mark.affected("Monitoring")
 def test_alertmanager_receives_one_alert_for_the_failover(failover: Failover) -> None:
     path = "/api/v2/alerts?filter=alertname%3DHamgrFailover"
     (alert,) = wait_until(lambda: servers.call(servers.ALERTMANAGER, path), "the alert fires")
@@ -102,7 +105,7 @@ def test_alertmanager_receives_one_alert_for_the_failover(failover: Failover) ->
     subprocess.run(["promtool", "check", "metrics"], input=text, text=True, check=True)
 
 
-@pytest.mark.sample("Monitoring")
+@pytest.mark.affected("Monitoring")
 def test_grafana_queries_return_data(failover: Failover) -> None:
     queries = servers.grafana_queries(failover.web.lab.spec.name)
     del queries["Replication lag"], queries["Transactions"]  # See test_postgresql.py.
@@ -116,14 +119,14 @@ def test_grafana_queries_return_data(failover: Failover) -> None:
     assert servers.query("max(hamgr_heartbeat_round_trip_seconds) < 5")
 
 
-@pytest.mark.sample("Monitoring")
+@pytest.mark.affected("Monitoring")
 def test_dns_name_of_the_primary_follows_the_failover(failover: Failover) -> None:
     replica = failover.web.other(failover.former, failover.holder)
     expected = ({address(failover.holder, 1)}, {address(replica, 1)})
     wait_until(lambda: (servers.resolve(PRIMARY), servers.resolve(REPLICA)) == expected, "DNS")
 
 
-@pytest.mark.sample("Monitoring")
+@pytest.mark.affected("Monitoring")
 def test_datadog_receives_one_event_and_the_new_state(failover: Failover) -> None:
     def lines(prefix: str, *parts: str) -> list[str]:
         received = b"".join(failover.statsd).decode().splitlines()
@@ -138,7 +141,7 @@ def test_datadog_receives_one_event_and_the_new_state(failover: Failover) -> Non
     assert len(lines("_e{", "cause:node_failure")) == 1
 
 
-@pytest.mark.sample("Monitoring")
+@pytest.mark.affected("Monitoring")
 def test_each_notice_arrives_once_although_the_sender_failed(failover: Failover) -> None:
     def commands() -> list[tuple[str, str]]:
         file = failover.directory / "notices"

@@ -3,12 +3,17 @@
 import time
 from pathlib import Path
 
+import pytest
+
 from hamgr.lab import netns
 from tests.integration.field.support import wait_until
 from tests.integration.monitoring import servers
 from tests.integration.monitoring.web_lab import PORT, WebLab
 from tests.integration.postgresql.cluster import GROUP, running_cluster
 from tests.integration.postgresql.writer import DATABASE
+
+pytestmark = pytest.mark.nightly
+
 
 STEPS_MAX = 70
 LOSS_MAX_PERCENT = 8

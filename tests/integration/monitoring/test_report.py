@@ -14,6 +14,9 @@ from hamgr.model.types import MILLISECOND, SECOND
 from tests.integration.field.support import INTERVAL, WAIT_S, wait_until
 from tests.integration.monitoring.web_lab import GROUPS, WebLab, web_lab
 
+pytestmark = pytest.mark.nightly
+
+
 log = logging.getLogger(__name__)
 
 KINDS = (

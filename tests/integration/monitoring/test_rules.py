@@ -5,8 +5,10 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.nightly
 
-@pytest.mark.sample
+
+@pytest.mark.affected
 def test_alert_rules() -> None:
     cases = Path(__file__).with_name("rules-test.yml")
     subprocess.run(["promtool", "test", "rules", cases], check=True)

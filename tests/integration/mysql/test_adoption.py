@@ -6,6 +6,8 @@ from tests.integration.mysql.vendor import CONFIG_FILE, VendorMysql
 from tests.soak.database import running
 from tests.support.databases import adoption
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def cluster():

@@ -12,6 +12,8 @@ from tests.soak.self_electing import DATA, Mysql
 from tests.support.databases.adoption import BALANCER
 from tests.support.databases.mysql import as_root
 
+pytestmark = pytest.mark.nightly
+
 
 class MultiPrimary(Mysql):
     packages = PACKAGES  # This image has HAProxy.

@@ -21,6 +21,9 @@ from tests.support.databases.mysql import Mysql, as_root
 from tests.support.databases.product import SYSTEM_USER, Product
 from tests.support.databases.single import Machine, SingleMember, free_port, temporary_machine
 
+pytestmark = pytest.mark.nightly
+
+
 CONNECTIONS = "SELECT id FROM performance_schema.processlist WHERE user = 'hamgr'"
 
 

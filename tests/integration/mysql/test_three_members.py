@@ -13,6 +13,8 @@ from tests.integration.security.impostor import obtains_login
 from tests.support.databases.adoption import succeeds
 from tests.support.databases.three_members import ThreeMembers, adopted
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def cluster():

@@ -11,6 +11,9 @@ import pytest
 from tests.integration.network.vips import V4, V6, VipHost
 from tests.support.netns import Segment, eventually
 
+pytestmark = pytest.mark.nightly
+
+
 LIFETIME_S = 2 + 1.25
 """The VIP lifetime plus the kernel's maximum delay in removing an expired address."""
 
@@ -30,7 +33,7 @@ def ping(lan: Segment, address: str) -> None:
     lan.run("client", "ping", "-c1", "-W3", address)
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_client_neighbour_entry_follows_the_vip(lan, vip):
     a, b = VipHost(lan, "a", g=[vip]), VipHost(lan, "b", g=[vip])
     a.add()
@@ -117,7 +120,7 @@ except ConnectionResetError:
 """
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_removal_resets_only_connections_to_the_vips(lan):
     a = VipHost(lan, "a", g=[V4, V6])
     a.add()

@@ -9,6 +9,9 @@ from hamgr.model.types import SECOND
 from tests.integration.network.vips import V4, V6, VipHost
 from tests.support.netns import Segment, eventually
 
+pytestmark = pytest.mark.nightly
+
+
 MORE4, MORE6 = ("10.0.0.101", 24, None), ("2001:db8::101", 64, None)
 LIFETIME_S = 2
 

@@ -7,6 +7,9 @@ import pytest
 from tests.integration.network.vips import V4, V6, VipHost
 from tests.support.netns import Segment, eventually
 
+pytestmark = pytest.mark.nightly
+
+
 LEASE_S = 0.3
 
 
@@ -45,7 +48,7 @@ def assert_no_vips_or_announcements(lan: Segment, a: VipHost, b: VipHost) -> Non
     assert lan.neighbour("client", V4[0]) == lan.mac("b")
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_freeze_between_lease_check_and_add(lan, owners):
     a, b = owners
     a.call("freeze_before_netlink")

@@ -13,6 +13,9 @@ import pytest
 from tests.integration.network.vips import V4, V6, VipHost
 from tests.support.netns import EVENT_TIMEOUT_S, Segment
 
+pytestmark = pytest.mark.nightly
+
+
 SO_TIMESTAMPNS = 35
 DUE_S = (0, 0.2, 1, 5, 65)
 BROADCAST, ALL_NODES = bytes.fromhex("ffffffffffff"), bytes.fromhex("333300000001")

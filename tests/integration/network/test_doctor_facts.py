@@ -11,6 +11,8 @@ from hamgr.doctor.network import UNROUTED_ADDRESS
 from tests.support.netns import Segment, eventually
 from tests.unit.doctor.local_configuration import HERE
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def lan() -> Iterator[Segment]:

@@ -3,6 +3,11 @@
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.nightly
+
+
 BUILDER = (sys.executable, "-m", "hamgr.adapters.net.scapy_frames")
 SETUP = r"""
 ip link add $'caf\xe9' up type bridge

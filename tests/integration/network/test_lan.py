@@ -15,6 +15,9 @@ from hamgr.adapters.net.vip import Vip
 from tests.integration.network.vips import V4, V6, VipHost
 from tests.support.netns import Segment, eventually
 
+pytestmark = pytest.mark.nightly
+
+
 FULL = {V4: f"{V4[0]}/32", V6: f"{V6[0]}/128"}
 
 
@@ -34,7 +37,7 @@ def add_foreign_address(lan: Segment, machine: str, vip) -> None:
     lan.ip(machine, f"address add {FULL[vip]} dev eth0" + " nodad" * (vip is V6))
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_probe_detects_conflict_before_adding(lan, vip):
     add_foreign_address(lan, "b", vip)
     a = VipHost(lan, "a", g=[vip])
@@ -253,7 +256,7 @@ def test_failure_to_open_packet_sockets_is_retried_without_stale_frames(lan, to,
     assert 1 <= len(errors) <= 2, "each distinct error is logged once"
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_frames_use_the_new_mac_after_a_change(lan, vip):
     a = VipHost(lan, "a", g=[vip])
     a.add()
@@ -262,7 +265,7 @@ def test_frames_use_the_new_mac_after_a_change(lan, vip):
     eventually(lambda: lan.neighbour("client", vip[0]) == "02:00:00:00:00:77")
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_probe_finds_every_host_with_the_address(lan, vip):
     assert lan.call("client", all_owners, vip[0]) == []
     add_foreign_address(lan, "b", vip)

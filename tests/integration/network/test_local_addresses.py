@@ -4,7 +4,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.unit.config.files import changed
+
+pytestmark = pytest.mark.nightly
+
 
 PRINT_LOCAL_ADDRESSES = """
 import sys

@@ -3,9 +3,14 @@
 import subprocess
 import sys
 
+import pytest
+
 from hamgr.lab.netns import existing
 from hamgr.lab.spec import OwnerProcess
 from tests.support.netns import EVENT_TIMEOUT_S, Segment, eventually
+
+pytestmark = pytest.mark.nightly
+
 
 RUN = """
 from tests.support.netns import Segment

@@ -7,9 +7,14 @@ import subprocess
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from hamgr.model.events import HeartbeatReceived
 from tests.support.heartbeats import heartbeat
 from tests.unit.adapters.transport_pair import Pair
+
+pytestmark = pytest.mark.nightly
+
 
 libc = ctypes.CDLL(None, use_errno=True)
 CLONE_NEWNET = 0x40000000

@@ -15,6 +15,9 @@ from tests.integration.ocf.ocf_service import Service, serve
 from tests.support.netns import Segment, eventually
 from tests.unit.drivers.hook_driver import written
 
+pytestmark = pytest.mark.nightly
+
+
 VIP = "10.0.0.100"
 
 
@@ -111,7 +114,7 @@ def test_local_file_system_is_not_mounted_as_a_clone(tmp_path: Path) -> None:
 # ---- Promotion
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_stateful_is_promoted_and_demoted_and_sets_scores(tmp_path: Path) -> None:
     async def scenario(service: Service) -> None:
         assert await service.found() == (True, ObservedState.STOPPED)
@@ -275,7 +278,7 @@ def test_server_lifecycle(tmp_path: Path, agent) -> None:
     serve(tmp_path, agent(tmp_path), check_lifecycle)
 
 
-@pytest.mark.sample("driver:ocf")
+@pytest.mark.affected("driver:ocf")
 @pytest.mark.parametrize(
     "agent, found", [(nginx, ObservedState.STOPPED), (haproxy, ObservedState.FAILED)]
 )

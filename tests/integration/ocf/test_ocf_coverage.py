@@ -3,11 +3,16 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from hamgr.drivers.ocf import commands
 from hamgr.drivers.ocf.agent import OCF_ROOT
 from hamgr.drivers.ocf.commands import CommandHandler
 from hamgr.model.topology import single_node_topology
 from tests.support.attributes import LocalAttributes
+
+pytestmark = pytest.mark.nightly
+
 
 ATTRIBUTE, MON = commands.ATTRIBUTE, commands.MON
 SERVED = {

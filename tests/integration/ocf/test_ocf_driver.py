@@ -26,6 +26,9 @@ from tests.support.processes import running
 from tests.unit.config.files import HOOK, reading
 from tests.unit.drivers.hook_driver import dies, written
 
+pytestmark = pytest.mark.nightly
+
+
 THING = ResourceAgent(name="ocf:test:thing")
 HANGS = "trap '' TERM; echo $$ >{0}/pid; while :; do sleep 1; done"
 
@@ -367,7 +370,7 @@ def test_action_cancelled_immediately_does_not_run(tmp_path: Path) -> None:
     serve(tmp_path, THING, scenario, write_agent(tmp_path, f"touch {tmp_path}/done"))
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 @pytest.mark.parametrize("action", ["probe", "start", "monitor", "stop"])
 def test_hung_agent_is_killed_at_its_timeout(tmp_path: Path, action: str) -> None:
     async def scenario(service: Service) -> None:

@@ -24,6 +24,9 @@ from tests.integration.ocf.ocf_service import (
 from tests.support.netns import eventually
 from tests.unit.drivers.hook_driver import written
 
+pytestmark = pytest.mark.nightly
+
+
 LINES = """
 [ "$1" = notify ] && [ "$OCF_RESKEY_CRM_meta_notify_operation" = start ] && exit 0
 echo "$1 $OCF_RESKEY_CRM_meta_notify_type-$OCF_RESKEY_CRM_meta_notify_operation" \

@@ -15,6 +15,9 @@ from hamgr.model.topology import ClusterTopology, ServiceLocations
 from tests.integration.ocf.ocf_service import GROUP, SERVICE, Service, serve, write_agent
 from tests.support.attributes import LocalAttributes
 
+pytestmark = pytest.mark.nightly
+
+
 PEERS = ClusterTopology(
     nodes=("n1", "n2", "n3"),
     online=("n1", "n2"),
@@ -344,7 +347,7 @@ def test_malformed_request_is_rejected(tmp_path: Path) -> None:
     with_shims(tmp_path, scenario)
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_only_root_can_access_the_commands(tmp_path: Path) -> None:
     async def scenario(service: Service) -> None:
         for path in (service.commands, service.commands.parent / "shims.sock"):

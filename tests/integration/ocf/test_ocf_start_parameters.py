@@ -8,6 +8,9 @@ from hamgr.drivers.ocf.agent import ResourceAgent
 from hamgr.model.types import ObservedState
 from tests.integration.ocf.ocf_service import GROUP, SERVICE, Service, serve, write_agent
 
+pytestmark = pytest.mark.nightly
+
+
 KEY = (GROUP, SERVICE)
 THING = """
 case $1 in

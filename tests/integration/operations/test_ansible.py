@@ -15,7 +15,7 @@ from tests.integration.install.nodes import fresh_nodes
 from tests.integration.operations.cluster import OperatedCluster
 from tests.soak.database import Options
 
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
 
 SOURCE = ROOT / "packaging/ansible"
 ENVIRONMENT = {"PATH": os.defpath + ":/usr/sbin", "LC_ALL": "C.UTF-8"}

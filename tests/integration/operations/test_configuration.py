@@ -22,7 +22,7 @@ from tests.integration.operations.configuration_changes import (
 )
 from tests.soak.database import running
 
-pytestmark = pytest.mark.usefixtures("writer")
+pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("writer")]
 
 VIPS, BUFFERS = 'vips = ["10.0.0.101/24"]', 'parameters.shared_buffers = "16MB"'
 LISTEN, BACKEND, MONITOR = (

@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.install.nodes import wait_for
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 FILES = "/etc/hamgr/cluster.key /etc/hamgr/zookeeper.password /etc/hamgr/tls/ca.key /srv/secret"
 HOOK = f"#!/bin/sh\n(echo careless $1 $(cat {FILES}); sleep 3) | logger -t hook --size 9000\n"

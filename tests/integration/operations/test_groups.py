@@ -18,7 +18,11 @@ from tests.integration.install.nodes import Node, wait_for
 from tests.integration.operations.cluster import OperatedCluster
 from tests.soak.database import running
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("writer", "nothing_left_stopped")]
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.timeout(900),
+    pytest.mark.usefixtures("writer", "nothing_left_stopped"),
+]
 
 TOKEN = "0123456789abcdef0123456789abcdef"
 GROUPS = """

@@ -10,7 +10,7 @@ import pytest
 from tests.integration.install.cluster import problem_codes
 from tests.integration.install.nodes import wait_for
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 ENDLESS = """
 import signal, sys, time

@@ -19,6 +19,9 @@ from tests.support.databases.mongodb import Mongodb
 from tests.support.databases.mysql import Mysql
 from tests.support.databases.product import Product
 
+pytestmark = pytest.mark.nightly
+
+
 BASE = """
 cluster = { name = "crm", zookeeper = ["10.0.0.1"], key_file = "/key" }
 node.n1.addresses = ["10.0.0.1"]

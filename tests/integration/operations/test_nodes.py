@@ -20,7 +20,7 @@ from tests.integration.operations.cluster import OperatedCluster
 from tests.integration.postgresql.writer import Writer
 from tests.integration.security.local_users import NOBODY, connects
 
-pytestmark = [pytest.mark.timeout(1200), pytest.mark.usefixtures("writer")]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200), pytest.mark.usefixtures("writer")]
 
 GUIDE = "change-nodes.md"
 ADD, REMOVE, REPLACE = "Add a node", "Remove a node", "Replace a node"

@@ -12,13 +12,13 @@ from tests.integration.operations.configuration_changes import (
     texts,
 )
 
-pytestmark = pytest.mark.usefixtures("writer")
+pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("writer")]
 
 PROGRAM = "/usr/local/bin/mailer"
 SERVICE = f'\n[[group.crm.service]]\nname = "mail"\nstart = "{PROGRAM}"\nstop = "/bin/true"\n'
 
 
-@pytest.mark.sample("Safe changes")
+@pytest.mark.affected("Safe changes")
 def test_wrong_change_is_refused_or_rolled_back(cluster: OperatedCluster) -> None:
     first, _, last = cluster.nodes
     before, count, text = texts(cluster), len(history(first)), first.read(FILE) + SERVICE

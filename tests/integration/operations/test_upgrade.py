@@ -26,7 +26,7 @@ from tests.integration.security.database_members import (
 )
 from tests.soak.database import running
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
 PIP_GUIDE, SOURCES, EXTRAS = "install-with-pip.md", "/usr/src/hamgr", "[postgresql,web]"
 ARCHIVE = "/var/lib/postgresql/archive"

@@ -25,6 +25,9 @@ from tests.unit.engine.script_runner import parse_blocks
 from tests.unit.placement.generator import as_commands, random_input, shrink
 from tests.unit.placement.interpreter import CASES, Case
 
+pytestmark = pytest.mark.nightly
+
+
 SEEDS = range(100)
 WORKERS = 2
 PAGE = Path(__file__).resolve().parents[3] / "docs/explanation/placement.md"
@@ -49,7 +52,7 @@ def describe_unexplained(seed: int) -> str:
     return "\n".join([f"seed {seed}", as_commands(small), *results])
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_random_clusters_differ_only_in_known_ways() -> None:
     with ThreadPoolExecutor(WORKERS) as pool:
         classes = dict(zip(SEEDS, pool.map(class_of_seed, SEEDS), strict=True))
@@ -72,7 +75,7 @@ def is_translatable(inputs: PlacementInput) -> bool:
     )
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_placement_cases_differ_only_in_known_ways() -> None:
     compared, unexplained = 0, []
     for path in CASES:

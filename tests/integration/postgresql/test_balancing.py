@@ -12,7 +12,7 @@ from tests.integration.balancers.cluster import balancer, wait_pool
 from tests.integration.postgresql.cluster import GROUP, Cluster, example, running_cluster
 from tests.integration.postgresql.writer import conninfo
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 WRITES, READS = 5000, 5001
 BACKENDS = f'group = "{GROUP}", port = 5432'

@@ -11,7 +11,7 @@ from tests.integration.balancers.cluster import wait_pool
 from tests.integration.postgresql.crm import UNIT, Crm, running_crm
 
 log = logging.getLogger(__name__)
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
 
 
 @pytest.fixture(scope="module")

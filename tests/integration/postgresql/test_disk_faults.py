@@ -16,7 +16,7 @@ from tests.soak.database import running
 from tests.soak.postgresql import Postgresql
 
 log = logging.getLogger(__name__)
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 LONGER_THAN_TIMEOUT_S = 12
 
 

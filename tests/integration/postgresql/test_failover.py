@@ -16,7 +16,7 @@ from tests.integration.postgresql.cluster import (
     running_cluster,
 )
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(

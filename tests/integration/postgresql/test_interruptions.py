@@ -20,7 +20,7 @@ from hamgr.model.types import SECOND
 from tests.integration.postgresql.cluster import Cluster, running_cluster
 from tests.integration.postgresql.writer import DATABASE, PASSWORD, USER
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 log = logging.getLogger(__name__)
 
 
@@ -62,7 +62,7 @@ def isolate_primary(cluster: Cluster) -> str:
 
 
 @pytest.mark.parametrize(
-    "seconds", [pytest.param(0.5, marks=pytest.mark.sample("driver:postgresql")), 3]
+    "seconds", [pytest.param(0.5, marks=pytest.mark.affected("driver:postgresql")), 3]
 )
 def test_sessions_survive_an_interruption_of_the_network(cluster: Cluster, seconds: float) -> None:
     primary, spec, writer = cluster.primary(), cluster.lab.spec, cluster.writers[0]

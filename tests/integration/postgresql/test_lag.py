@@ -18,7 +18,7 @@ from hamgr.lab.spec import address
 from tests.integration.postgresql.cluster import SMALL, Cluster, example, running_cluster
 
 log = logging.getLogger(__name__)
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 PROMOTE_TIMEOUT_S = 6
 KEYS = f'{SMALL}promote_timeout = "{PROMOTE_TIMEOUT_S}s"\n'
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.integration.postgresql.cluster import Cluster, log, running_cluster
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 
 def wait_served(cluster: Cluster) -> None:

@@ -9,7 +9,7 @@ from hamgr.drivers.postgresql.configuration import REPLICATION_USER
 from hamgr.lab.spec import LabError, address
 from tests.integration.postgresql.cluster import DEBIAN_VERSION, GROUP, Cluster, running_cluster
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 END_SENDERS = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_replication"
 
 

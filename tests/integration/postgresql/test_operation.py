@@ -17,7 +17,7 @@ from tests.integration.postgresql.cluster import (
 )
 from tests.support import certificates
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 KEYS = f"""
 [group.crm.service.tls]

@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.postgresql.cluster import GROUP, Cluster, running_cluster
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")

@@ -23,7 +23,7 @@ from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, pr
 from tests.support import certificates
 from tests.support.limitations import expect, known_limitation
 
-pytestmark = pytest.mark.usefixtures("server_units")
+pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("server_units")]
 
 VIP, PASSWORD = "192.0.2.100", 'a "quoted" password'
 DATABASE = f"""
@@ -201,7 +201,7 @@ def test_pause_awaits_transactions_and_hides_a_restart(pooler, keys, pg_ctl):
         waiting.result(30)
 
 
-@pytest.mark.sample("driver:pgbouncer")
+@pytest.mark.affected("driver:pgbouncer")
 def test_clients_stay_connected_through_a_crash(pooler, keys, pg_ctl):
     pooler.start(keys('pause_timeout = "1m"'))
     wait_working(pooler)

@@ -17,6 +17,9 @@ from hamgr.lab.node import AGENT
 from tests.integration.postgresql.cluster import GROUP, SMALL, Cluster, example, running_cluster
 from tests.integration.postgresql.writer import DATABASE, PASSWORD, USER
 
+pytestmark = pytest.mark.nightly
+
+
 STARTED = "SELECT pg_postmaster_start_time(), pg_is_in_recovery()"
 
 

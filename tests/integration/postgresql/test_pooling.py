@@ -18,7 +18,7 @@ from tests.integration.lab.services import wait_role
 from tests.integration.postgresql.cluster import GROUP, Cluster, example, running_cluster
 from tests.integration.postgresql.writer import PASSWORD, conninfo
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 USERS_VIP = "10.77.1.177"
 PORTS = {"haproxy": 80, "nginx": 81}

@@ -21,7 +21,7 @@ from tests.integration.postgresql.cluster import (
     prepared_cluster,
 )
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 DISK_MB = 400
 OTHER_DISK = "/var/log/postgresql"

@@ -11,7 +11,7 @@ from tests.integration.postgresql.writer import Commit
 from tests.soak.database import GROUP, STATE_VOLUME, running
 from tests.soak.postgresql import Postgresql
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from hamgr.replication.model import Fetch, Install, Rewind
 from tests.integration.postgresql.cluster import DEBIAN_VERSION, WAIT_S, programs
 from tests.support.netns import eventually
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 
 class Server:

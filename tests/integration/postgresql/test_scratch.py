@@ -14,6 +14,8 @@ from hamgr.drivers.postgresql.scratch import find_errors
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.settings import ServiceConfig
 
+pytestmark = pytest.mark.nightly
+
 
 def errors(segment_mb: int, min_wal_size: str) -> list[str]:
     os.setuid(pwd.getpwnam("postgres").pw_uid)

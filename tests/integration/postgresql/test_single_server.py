@@ -36,7 +36,7 @@ from tests.integration.postgresql.machine import Machine
 from tests.support.netns import eventually
 from tests.support.server_units import ServerHost
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(params=[DEBIAN_VERSION, 18], ids=["debian", "v18"])

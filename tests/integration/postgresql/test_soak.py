@@ -10,7 +10,7 @@ from tests.soak.faults import cold_start, single
 from tests.soak.postgresql import Postgresql
 from tests.soak.run import started
 
-pytestmark = [pytest.mark.sample, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.affected, pytest.mark.timeout(1500)]
 
 
 @pytest.fixture(scope="module")
@@ -19,7 +19,7 @@ def run():
         yield run
 
 
-@pytest.mark.sample("PostgreSQL", "driver:postgresql")
+@pytest.mark.affected("PostgreSQL", "driver:postgresql")
 @pytest.mark.parametrize("kind", ["power-cut", "partition", "failing-data-disk", "cold-start"])
 def test_fault_loses_no_commit(run, kind):
     run.inject(single(kind))

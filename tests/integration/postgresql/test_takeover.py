@@ -13,7 +13,7 @@ from tests.soak.database import example, running
 from tests.soak.postgresql import Postgresql
 from tests.support.databases import adoption
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
 PAGE = "migrate-from-patroni.md"
 CLIENT_RULE = "host all,replication all 10.0.0.0/24 scram-sha-256"

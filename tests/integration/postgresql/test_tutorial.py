@@ -18,7 +18,7 @@ from tests.integration.postgresql.crm import SAMPLE
 from tests.integration.postgresql.writer import Writer
 
 log = logging.getLogger(__name__)
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
 PAGE = "../tutorial/crm.md"
 PACKAGES = ("postgresql", "pgbouncer", "haproxy", "python3-venv", "curl")

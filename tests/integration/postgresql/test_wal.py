@@ -13,6 +13,9 @@ from hamgr.drivers.postgresql.programs import parse_lsn
 from hamgr.drivers.postgresql.wal import EndFinder
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, WAIT_S, programs
 
+pytestmark = pytest.mark.nightly
+
+
 SEGMENT = 1 << 20
 PAGE = 8192
 

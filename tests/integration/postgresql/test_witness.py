@@ -7,7 +7,7 @@ import pytest
 
 from tests.integration.postgresql.cluster import GROUP, SMALL, Cluster, example, running_cluster
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 SYNCHRONOUS = 'replication = "synchronous"'
 
 
@@ -19,7 +19,7 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.sample("PostgreSQL", "driver:postgresql")
+@pytest.mark.affected("PostgreSQL", "driver:postgresql")
 def test_replica_takes_over_and_commits_alone(cluster: Cluster) -> None:
     with cluster.checked():
         old = cluster.primary()

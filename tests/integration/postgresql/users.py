@@ -73,7 +73,8 @@ class Users:
         since = time.monotonic()
         wait_for(
             lambda: (
-                len({r.user for r in self.requests if r.began > since and not r.error}) == self._count
+                len({r.user for r in self.requests if r.began > since and not r.error})
+                == self._count
             ),
             "a response to each user",
         )
@@ -120,7 +121,9 @@ def longest_s(requests: list[Request]) -> float:
 
 
 @contextmanager
-def working_users(namespace: str, address: str, port: int = 80, count: int = COUNT) -> Iterator[Users]:
+def working_users(
+    namespace: str, address: str, port: int = 80, count: int = COUNT
+) -> Iterator[Users]:
     """Log the users in from a network namespace, and let them work. Raises ApiError."""
     users, workers = Users(count), []
     with ThreadPoolExecutor(count) as pool:

@@ -21,7 +21,7 @@ from tests.soak.postgresql import Postgresql
 from tests.soak.self_electing import DATA, Mongodb, Mysql
 from tests.support.databases.mysql import as_root
 
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
 
 
 class MixedPostgresql(Postgresql):

@@ -23,7 +23,7 @@ from tests.integration.postgresql.writer import Writer, by_former_primaries
 from tests.soak.database import GROUP, SERVICE, running
 from tests.soak.postgresql import Postgresql
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 PORT = 5432
 _ETH_P_IP, _IP_AND_UDP_HEADERS, _HAMGR_HEADER = 0x0800, 28, 33
 OCCUPY = f"""

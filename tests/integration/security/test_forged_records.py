@@ -20,6 +20,9 @@ from tests.integration.security.intruder import (
     wait_rejected,
 )
 
+pytestmark = pytest.mark.nightly
+
+
 HUGE = 2**62 - 2
 
 
@@ -33,7 +36,7 @@ def rejection_texts(lab: Lab, node: str) -> str:
     )
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_forged_requests_are_reported_and_removed(lab: Lab, intruder: Intruder) -> None:
     with undisturbed(lab) as active:
         incarnation = intruder.get(f"members/{active}")["incarnation"]

@@ -16,7 +16,7 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.types import SECOND
 from tests.integration.field.support import INTERVAL, active_nodes, field_lab, wait_until
 
-pytestmark = pytest.mark.timeout(280)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(280)]
 PORT = 7410
 _ETH_P_IP, _IP_AND_UDP_HEADERS = 0x0800, 28
 

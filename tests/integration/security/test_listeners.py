@@ -17,7 +17,7 @@ from tests.integration.install.nodes import CLIENT_ADDRESS, fresh_nodes, wait_fo
 from tests.integration.security import flood
 from tests.integration.security.local_users import NOBODY, PYTHON, connects
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 PROBE_PORT = 7412
 CONFIG = "/etc/hamgr/hamgr.toml"

@@ -8,6 +8,9 @@ from hamgr.lab.lab import Lab
 from tests.integration.field.support import wait_until
 from tests.integration.security.intruder import Intruder, apply, holder, succeed
 
+pytestmark = pytest.mark.nightly
+
+
 PASSWORD = "correct-horse-battery"
 GROUP = '\n[group.extra]\nnodes = ["n1", "n2", "n3"]\nstop_within = "0s"\n'
 SERVICE = f'{GROUP}[[group.extra.service]]\nname = "extra"\n'

@@ -27,7 +27,7 @@ print(flush=True)
 sys.stdin.read()
 """
 
-pytestmark = pytest.mark.usefixtures("intruder")
+pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("intruder")]
 
 
 def udp_socket(lab: Lab, host: str, family: int = socket.AF_INET) -> socket.socket:

@@ -10,7 +10,7 @@ from tests.integration.install.nodes import Node, wait_for
 from tests.soak.database import GROUP, running
 from tests.soak.postgresql import Postgresql
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 
 def install_certificate(node: Node) -> str:

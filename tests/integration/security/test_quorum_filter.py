@@ -9,6 +9,9 @@ from hamgr.options.values import Server
 from hamgr.provision import quorum_filter, zookeeper
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.nightly
+
+
 LOAD = ("unshare", "--net", "sh", "-ec", "nft --file -; nft list ruleset")
 
 

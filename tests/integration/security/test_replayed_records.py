@@ -4,6 +4,7 @@ import json
 import threading
 from collections.abc import Callable
 
+import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 from hamgr.lab.lab import Lab
@@ -21,6 +22,8 @@ from tests.integration.security.intruder import (
     undisturbed,
     wait_rejected,
 )
+
+pytestmark = pytest.mark.nightly
 
 
 def with_hook(lab: Lab) -> Callable[[str], str]:

@@ -8,6 +8,8 @@ from tests.integration.databases.mariadb_cluster import PASSWORD, SCORE, WAITING
 from tests.integration.field.support import INTERVAL, wait_until
 from tests.integration.security.intruder import agent_status, intruding, wait_rejected
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.mark.timeout(600)
 def test_forged_attribute_runs_no_command_and_zookeeper_holds_no_password() -> None:

@@ -20,7 +20,7 @@ from tests.integration.postgresql.writer import Writer, by_former_primaries
 from tests.soak.database import GROUP, STATE_VOLUME, running
 from tests.soak.postgresql import Postgresql
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
 UNIT = "hamgr-server-crm:db.service"
 AGENT, WORKER = "hamgr agent --config ", "PostgresqlHandler"
@@ -108,7 +108,7 @@ def database(shared: Adopted) -> Iterator[Adopted]:
     shared.site.heal()
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_server_inherits_nothing_and_only_hamgr_starts_it(database: Adopted) -> None:
     node = database.others(database.primary())[0]
     server = database.server(node)
@@ -130,7 +130,7 @@ def test_server_inherits_nothing_and_only_hamgr_starts_it(database: Adopted) -> 
 
 
 @pytest.mark.parametrize(
-    "started_by", [pytest.param("systemd", marks=pytest.mark.sample("PostgreSQL")), "0.2"]
+    "started_by", [pytest.param("systemd", marks=pytest.mark.affected("PostgreSQL")), "0.2"]
 )
 def test_primary_stops_although_its_worker_cannot_start(database: Adopted, started_by: str) -> None:
     old = database.primary()
@@ -194,7 +194,7 @@ def test_primary_outlives_the_handover_at_a_shutdown(database: Adopted) -> None:
 
 
 @pytest.mark.parametrize(
-    "fault", [SIGKILL, pytest.param(SIGSTOP, marks=pytest.mark.sample)], ids=["killed", "frozen"]
+    "fault", [SIGKILL, pytest.param(SIGSTOP, marks=pytest.mark.affected)], ids=["killed", "frozen"]
 )
 def test_deadman_kills_an_asynchronous_primary_without_systemd(
     database: Adopted, fault: Signals

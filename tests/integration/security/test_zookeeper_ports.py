@@ -25,7 +25,7 @@ from hamgr.provision.zookeeper import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT
 from tests.support.netns import eventually
 from tests.support.zookeeper import JAVA, START_S
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(300)]
 
 NAMES = ("n1", "n2", "n3")
 ABSENT = 3

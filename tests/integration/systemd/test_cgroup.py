@@ -11,7 +11,7 @@ import pytest
 from hamgr.adapters.process import cgroup
 from tests.unit.drivers.hook_driver import driver, hook_service
 
-pytestmark = pytest.mark.sample
+pytestmark = pytest.mark.affected
 
 
 def test_only_starting_commands_run_in_the_control_group_of_their_group() -> None:

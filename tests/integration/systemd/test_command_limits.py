@@ -6,6 +6,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.nightly
+
+
 AGENT = """
 import contextlib, os, resource, signal, sys
 from hamgr.adapters.runtime.realtime import become_realtime

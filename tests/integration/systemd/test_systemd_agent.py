@@ -11,6 +11,9 @@ from tests.integration.agent.machine import zookeeper
 from tests.integration.systemd.systemd_node import SystemdNode
 from tests.support.netns import eventually
 
+pytestmark = pytest.mark.nightly
+
+
 VIP = "10.0.0.100"
 CONFIG = f"""\
 [cluster]
@@ -72,7 +75,7 @@ def log(node, *filters: str) -> str:
     return node.do("journalctl", "--quiet", "-o", "cat", *filters)
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_agent_becomes_ready_with_deadman_in_own_unit(node):
     assert show(node, "ActiveState") == "active"
     assert "own unit" in log(node, "-u", "hamgr.service")
@@ -114,7 +117,7 @@ def test_hook_has_no_notify_socket_and_no_extra_capabilities(node):
     assert f"CapBnd:\t{allowed:016x}" in promoted
 
 
-@pytest.mark.parametrize("whom", [pytest.param("main", marks=pytest.mark.sample), "all"])
+@pytest.mark.parametrize("whom", [pytest.param("main", marks=pytest.mark.ci), "all"])
 def test_killed_agent_loses_vip_to_deadman_and_restarts(node, whom):
     before = show(node, "MainPID")
     node.do("systemctl", "kill", f"--kill-whom={whom}", "--signal=KILL", "hamgr.service")

@@ -10,6 +10,9 @@ from hamgr.adapters.deadman import SOCKET_NAME
 from tests.integration.systemd.systemd_node import ROOT, SystemdNode
 from tests.support.netns import eventually
 
+pytestmark = pytest.mark.nightly
+
+
 STANDIN = Path(__file__).with_name("standin.py")
 VIP = "10.99.0.100"
 SHORT_TIMEOUTS = "[Service]\nWatchdogSec=1\nTimeoutAbortSec=1\nRestartSec=100ms\n"
@@ -74,7 +77,7 @@ def test_agent_shares_host_mount_namespace(node):
     assert node.do(*mounts.format(agent).split()) == node.do(*mounts.format(1).split())
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_agent_and_deadman_have_minimal_capabilities(node):
     pids = {
         "agent": show(node, "MainPID"),
@@ -89,7 +92,7 @@ def test_agent_and_deadman_have_minimal_capabilities(node):
     assert capabilities == {"agent": agent, "deadman": net_admin}
 
 
-@pytest.mark.parametrize("whom", ["main", pytest.param("all", marks=pytest.mark.sample)])
+@pytest.mark.parametrize("whom", ["main", pytest.param("all", marks=pytest.mark.ci)])
 def test_deadman_survives_kill_of_agent_or_its_control_group(node, whom):
     node.do("systemctl", "kill", f"--kill-whom={whom}", "--signal=KILL", "hamgr.service")
     assert "vip=False deadman=False" in wait_for_cleanup(node, 1)
@@ -98,7 +101,7 @@ def test_deadman_survives_kill_of_agent_or_its_control_group(node, whom):
     assert deadman_units(node)
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 def test_deadman_kills_service_of_frozen_agent(node):
     eventually(lambda: node.do("cat", "/run/service", check=False))
     service, agent = node.do("cat", "/run/service"), show(node, "MainPID")
@@ -187,7 +190,7 @@ def test_journal_entries_can_be_selected_by_field(node):
     assert entry["_SYSTEMD_UNIT"] == "hamgr.service"
 
 
-@pytest.mark.sample
+@pytest.mark.ci
 @pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.name)
 def test_units_pass_systemd_analyze_verify(unit, tmp_path):
     """Errors about missing executables are ignored, because hamgr is not installed on the host."""

@@ -9,7 +9,7 @@ from hamgr.model.types import MILLISECOND, ObservedState
 from tests.integration.systemd.units import SHORT, Driver, booted, driven, install
 from tests.support.drivers import systemd_services
 
-pytestmark = pytest.mark.sample
+pytestmark = pytest.mark.affected
 
 
 @pytest.fixture(scope="module")

@@ -9,6 +9,9 @@ from tests.integration.systemd.systemd_node import ROOT, SystemdNode
 from tests.integration.systemd.units import Driver, driven, drop_in, install
 from tests.support.drivers import systemd_services
 
+pytestmark = pytest.mark.nightly
+
+
 FAKE_AGENT = """[Service]
 Type=simple
 WatchdogSec=0

@@ -18,6 +18,8 @@ from tests.integration.systemd.units import (
 )
 from tests.support.drivers import systemd_services
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):

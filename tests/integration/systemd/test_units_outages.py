@@ -24,6 +24,8 @@ from tests.integration.systemd.units import (
 )
 from tests.support.drivers import systemd_driver
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):

@@ -9,7 +9,7 @@ import pytest
 
 VAGRANT = Path(__file__).resolve().parents[3] / "vagrant"
 
-pytestmark = pytest.mark.sample
+pytestmark = pytest.mark.affected
 
 
 def test_provision_script_has_valid_syntax() -> None:

@@ -4,6 +4,8 @@ import pytest
 
 from tests.integration.vm import kit
 
+pytestmark = pytest.mark.nightly
+
 
 def test_error_names_the_package_of_a_missing_program(monkeypatch) -> None:
     monkeypatch.setattr(kit, "PROGRAMS", {"sh": "dash", "no-such-emulator": "qemu-none"})

@@ -5,7 +5,7 @@ import pytest
 from tests.integration.vm.kit import kit
 from tests.integration.vm.node import Node, zookeeper
 
-pytestmark = pytest.mark.timeout(1500)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1500)]
 
 RESET_S = 60
 """How long to wait for a reset; much longer than any watchdog timeout used here."""
@@ -106,7 +106,7 @@ def test_hardware(nodes) -> None:
     assert reset(node) not in (boot, second)
 
 
-@pytest.mark.sample("Fencing")
+@pytest.mark.affected("Fencing")
 def test_watchdog_resets_the_node_if_a_stop_hangs_after_lease_expiry(nodes, server) -> None:
     node = nodes("i6300esb", OTHER)
     boot = node.booted()

@@ -20,6 +20,9 @@ from tests.support.coordinator import Node as Coordinator
 from tests.support.zookeeper import Server, ensemble
 from tests.unit.attributes.fakes import GIVEN, Disk, Node
 
+pytestmark = pytest.mark.nightly
+
+
 REBOOT, FOREVER = Lifetime.REBOOT, Lifetime.FOREVER
 
 
@@ -83,7 +86,7 @@ async def attribute_nodes(
             await node.coordinator.zk.close(2)
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 @async_test
 async def test_updates_are_replicated_and_batched_into_one_write(server: Server) -> None:
     async with attribute_nodes(server, "n1", "n2") as (n1, n2):
@@ -102,7 +105,7 @@ async def test_updates_are_replicated_and_batched_into_one_write(server: Server)
         assert await n1.version("n2") == 2
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 @async_test
 async def test_concurrent_updates_are_not_lost(server: Server) -> None:
     async with attribute_nodes(server, *GIVEN) as nodes:

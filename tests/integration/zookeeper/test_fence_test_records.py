@@ -13,6 +13,8 @@ from tests.support.coordinator import TIMEOUT_S, Node
 from tests.support.zookeeper import Server, ensemble
 from tests.unit.adapters.fence_test_records import CYCLE, TEST
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Server]:
@@ -42,7 +44,7 @@ class Follower(FenceTestRecords):
                 await self.record_read.wait()
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_successful_fence_test_is_replicated_to_all_nodes(server: Server) -> None:
     async def run() -> None:
         cluster = uuid.uuid4().hex

@@ -2,11 +2,16 @@
 
 import asyncio
 
+import pytest
+
 from hamgr.drivers.settings import JobConfig
 from hamgr.jobs.records import JobRecords
 from hamgr.model.jobs import JobHistory
 from tests.support.coordinator import TIMEOUT_S, Node
 from tests.support.zookeeper import ensemble
+
+pytestmark = pytest.mark.nightly
+
 
 KEPT, REMOVED = (JobConfig(group="crm", name=name, command=()) for name in "ab")
 

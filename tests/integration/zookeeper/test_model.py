@@ -25,6 +25,9 @@ from tests.support.zookeeper import Server as RealServer
 from tests.support.zookeeper import ensemble as real_ensemble
 from tests.unit.simulation.client import Client
 
+pytestmark = pytest.mark.nightly
+
+
 SEEDS = range(6)
 
 
@@ -34,7 +37,7 @@ def servers() -> Iterator[list[RealServer]]:
         yield three
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_model_matches_servers_on_random_sequences(servers: list[RealServer]) -> None:
     results, found = asyncio.run(run_all(SEEDS, servers))
     assert not found, "\n\n".join(map(str, found))
@@ -42,14 +45,14 @@ def test_model_matches_servers_on_random_sequences(servers: list[RealServer]) ->
     assert sum(result.unknown for result in results) > 0, "no connection broke during a write"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(1800)
 def test_model_matches_servers_on_many_random_sequences(servers: list[RealServer]) -> None:
     _, found = asyncio.run(run_all(range(100, 400), servers))
     assert not found, "\n\n".join(map(str, found))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(1800)
 def test_model_matches_servers_when_servers_crash() -> None:
     with real_ensemble(3) as servers:

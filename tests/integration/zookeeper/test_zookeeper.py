@@ -31,7 +31,7 @@ from tests.support.coordinator import (
 from tests.support.records import CLUSTER_ID, KEY, codec
 from tests.support.zookeeper import Server, ensemble
 
-pytestmark = pytest.mark.sample
+pytestmark = pytest.mark.ci
 
 
 @pytest.fixture(scope="module")

@@ -45,6 +45,9 @@ from tests.support.coordinator import (
 from tests.support.records import CLUSTER_ID, KEY
 from tests.support.zookeeper import Server, ensemble
 
+pytestmark = pytest.mark.nightly
+
+
 ERROR_TIMEOUT_S = 10.0
 
 
@@ -103,7 +106,7 @@ async def wait_for_access_error(node: Node) -> str:
     return node.zk.access_error
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_created_znodes_are_writable_only_by_cluster_user(server: Server, cluster: str) -> None:
     async def run() -> None:
         async with nodes([server], cluster=cluster, access=access(server)) as (n1,):
@@ -132,7 +135,7 @@ def test_created_znodes_are_writable_only_by_cluster_user(server: Server, cluste
     asyncio.run(run())
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_unauthenticated_client_can_neither_read_nor_write(server: Server, cluster: str) -> None:
     asyncio.run(populate_cluster(server, cluster, access(server)))
     with client(server) as anonymous, client(server, **as_user(server)) as owner:
@@ -297,7 +300,7 @@ def test_server_that_requires_sasl_is_reported(cluster: str) -> None:
         asyncio.run(run())
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 def test_node_without_login_is_reported_until_the_acls_admit_it(
     server: Server, cluster: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

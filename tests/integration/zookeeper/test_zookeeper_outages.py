@@ -31,6 +31,9 @@ from tests.support.coordinator import (
 )
 from tests.support.zookeeper import Server, ensemble
 
+pytestmark = pytest.mark.nightly
+
+
 LOOPBACK = "127.0.0.1"
 
 
@@ -40,7 +43,7 @@ def server() -> Iterator[Server]:
         yield started
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 @outage(1)
 async def test_writes_are_not_queued_while_server_is_down(servers: list[Server]) -> None:
     (server,) = servers
@@ -77,7 +80,7 @@ async def test_write_after_undetected_disconnect_is_refused(
         assert (await n1.read("leader", since=up)).version == 0
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 @outage(1)
 async def test_only_conflicts_that_contradict_the_reads_end_the_session(
     servers: list[Server],
@@ -224,7 +227,7 @@ async def write_until_done(node: Node, path: str) -> None:
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.sample
+@pytest.mark.affected
 @async_test
 async def test_expired_session_is_replaced(server: Server) -> None:
     async with nodes([server]) as (n1,):

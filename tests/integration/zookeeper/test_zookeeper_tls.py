@@ -18,7 +18,7 @@ from hamgr.adapters.zookeeper.servers import Address
 from hamgr.options.secrets import client_context
 from tests.support import certificates
 
-pytestmark = pytest.mark.sample
+pytestmark = pytest.mark.affected
 
 LOOPBACK = "127.0.0.1"
 TIMEOUT_S = 5.0

@@ -22,7 +22,7 @@ from tests.support.netns import eventually
 from tests.support.zookeeper import START_S, Server
 from tests.unit.doctor.healthy_facts import here
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 SHIPPED = re.findall(r"-Dzookeeper\.\S+", (ROOT / "systemd" / UNIT).read_text())
 
@@ -76,7 +76,7 @@ def lost_writes(servers: list[Server]) -> set[str]:
 @pytest.mark.parametrize(
     ("options", "lines", "lost", "severity"),
     [
-        pytest.param(SHIPPED, [], set(), Severity.NOTE, id="unit", marks=pytest.mark.sample),
+        pytest.param(SHIPPED, [], set(), Severity.NOTE, id="unit", marks=pytest.mark.affected),
         pytest.param([], ["forceSnapshotSync=true"], set(), Severity.NOTE, id="remedy"),
         pytest.param([], [], {"during"}, Severity.WARNING, id="defaults"),
     ],

@@ -11,6 +11,8 @@ import pytest
 from hamgr.adapters.net import frames, probe, scapy_frames
 from hamgr.adapters.net.timers import Announcer
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(("version", "size"), [(4, 4), (6, 16)])
 def test_filled_templates_equal_the_frames_that_scapy_builds(version: int, size: int) -> None:

@@ -9,6 +9,8 @@ from hamgr.model.freshness import ECHO_AGE_MAX, Session
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.support.channels import Network
 
+pytestmark = pytest.mark.quick
+
 
 class Reporting(Network):
     """n1 reports the time to n2, which sends no messages."""

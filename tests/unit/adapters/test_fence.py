@@ -25,6 +25,9 @@ from tests.unit.adapters.fencing import (
     written,
 )
 
+pytestmark = pytest.mark.quick
+
+
 SECRET = "tr0ub4dor \\&3'"
 
 

@@ -7,6 +7,8 @@ import pytest
 from hamgr.adapters.fence import AgentUnknownError, Catalogue
 from hamgr.adapters.fence.metadata import MetadataError, parse
 
+pytestmark = pytest.mark.quick
+
 
 def test_error_for_a_missing_agent_names_the_package() -> None:
     with pytest.raises(AgentUnknownError, match=r"fence_zzzzzz.*fence-agents"):

@@ -10,6 +10,8 @@ from hamgr.adapters.fence.last_tests import decoded, encoded
 from hamgr.ports import FenceTestRecord
 from tests.unit.adapters.fence_test_records import CYCLE, TEST
 
+pytestmark = pytest.mark.quick
+
 
 def waits(records: FenceTestRecords, test: FenceTestRecord) -> None:
     """Record a test of n1 that is not written to ZooKeeper."""

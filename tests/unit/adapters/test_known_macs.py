@@ -6,6 +6,8 @@ import pytest
 
 from hamgr.adapters.net import neighbours
 
+pytestmark = pytest.mark.quick
+
 
 def test_interface_that_disappears_during_the_scan_is_skipped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -3,9 +3,13 @@
 import asyncio
 import os
 
+import pytest
+
 from hamgr.adapters import peer_status
 from hamgr.adapters.peer_status import PeerStatusExchange
 from tests.support.channels import Network
+
+pytestmark = pytest.mark.quick
 
 
 def connect(status, deliver):

@@ -3,7 +3,12 @@
 import asyncio
 import time
 
+import pytest
+
 from hamgr.adapters.runtime.periodic import PeriodicTask
+
+pytestmark = pytest.mark.quick
+
 
 EVERY_S = 0.1
 

@@ -11,6 +11,8 @@ from hamgr import deadman
 from hamgr.adapters.runtime import realtime
 from hamgr.adapters.runtime.realtime import ManualCollector
 
+pytestmark = pytest.mark.quick
+
 
 def test_deadman_has_a_higher_priority_than_the_agent():
     assert deadman.PRIORITY > realtime.PRIORITY

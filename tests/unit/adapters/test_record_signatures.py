@@ -12,6 +12,9 @@ from hamgr.model.records import Root
 from hamgr.model.types import Rejection
 from tests.support.records import CLUSTER_ID, CREATED, KEY, VERSION, codec, signed
 
+pytestmark = pytest.mark.quick
+
+
 OTHER_KEY = b"o" * 32
 BODIES = {
     "": b'{"cluster_id":"c1"}',

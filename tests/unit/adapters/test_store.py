@@ -11,6 +11,9 @@ import pytest
 
 from hamgr.adapters.store import Configuration, DirectoryStore, StoreError, current_boot_id, salvage
 
+pytestmark = pytest.mark.quick
+
+
 ROOT = Path(__file__).resolve().parents[3]
 
 

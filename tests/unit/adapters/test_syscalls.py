@@ -8,6 +8,8 @@ import pytest
 
 from hamgr.adapters.process import syscalls
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(autouse=True, params=["as built", "without the functions"])
 def interpreter(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,6 +31,9 @@ from hamgr.model.effects import Log
 from hamgr.model.reasons import Code
 from hamgr.model.types import SECOND
 
+pytestmark = pytest.mark.quick
+
+
 ROOT = Path(__file__).resolve().parents[3]
 
 

@@ -5,8 +5,13 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 
+import pytest
+
 from hamgr.adapters.runtime.timer import PreciseTimer
 from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND
+
+pytestmark = pytest.mark.quick
+
 
 EVENT_TIMEOUT_S = 5
 

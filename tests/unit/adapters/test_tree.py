@@ -2,8 +2,13 @@
 
 import asyncio
 
+import pytest
+
 from hamgr.model.records import Leader
 from tests.support.records import KEY, Records, Unsigned, tree
+
+pytestmark = pytest.mark.quick
+
 
 DEEP = b"[" * 100_000 + b"]" * 100_000
 ROOT = {"": b'{"cluster_id": "c1"}'}

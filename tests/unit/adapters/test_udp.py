@@ -17,6 +17,8 @@ from hamgr.model.types import SECOND
 from tests.support.heartbeats import heartbeat
 from tests.unit.adapters.transport_pair import WIRE, loopback, pair
 
+pytestmark = pytest.mark.quick
+
 
 def test_a_heartbeat_arrives_over_every_ring() -> None:
     async def scenario() -> None:

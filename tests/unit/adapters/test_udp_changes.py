@@ -2,9 +2,13 @@
 
 import asyncio
 
+import pytest
+
 from hamgr.adapters.datagram.heartbeats import UdpTransport
 from tests.support.heartbeats import heartbeat
 from tests.unit.adapters.transport_pair import WIRE, Inbox, loopback, pair
+
+pytestmark = pytest.mark.quick
 
 
 def test_adding_and_removing_peers_keeps_the_sockets() -> None:

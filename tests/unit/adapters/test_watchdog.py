@@ -13,6 +13,9 @@ from hamgr.model.timing import watchdog_reset_time
 from hamgr.model.types import SECOND
 from tests.support.netns import eventually
 
+pytestmark = pytest.mark.quick
+
+
 TIMEOUT = 10 * SECOND
 STOP_WITHIN = 60 * SECOND
 RESERVE = watchdog_reset_time(TIMEOUT)

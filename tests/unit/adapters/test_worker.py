@@ -18,6 +18,9 @@ from hamgr.adapters.process.worker import (
 )
 from tests.support.worker_handler import Do, Notice
 
+pytestmark = pytest.mark.quick
+
+
 LONG = 60
 
 

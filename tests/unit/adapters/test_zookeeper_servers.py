@@ -9,6 +9,8 @@ import pytest
 
 from hamgr.adapters.zookeeper.servers import Address, DialRound, ServerList
 
+pytestmark = pytest.mark.quick
+
 
 def wait_until(condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + 60

@@ -17,6 +17,8 @@ from hamgr.model.spec import ClusterSpec, GroupSpec, ServiceSpec
 from hamgr.model.timing import timing_for_interval
 from hamgr.model.types import MILLISECOND, ObservedState
 
+pytestmark = pytest.mark.quick
+
 
 def _spec(*groups: GroupSpec) -> ClusterSpec:
     return ClusterSpec(name="c", nodes=(), groups=groups, timing=timing_for_interval(1))

@@ -16,6 +16,9 @@ from hamgr.control import SOCKET, STATUS_SOCKET, CommandError, ErrorCode
 from hamgr.model.records import Request
 from tests.unit.agent.fake_handlers import handlers
 
+pytestmark = pytest.mark.quick
+
+
 REQUEST = {"do": "request", "request": {"id": "7", "kind": "switchover", "group": "crm"}}
 
 

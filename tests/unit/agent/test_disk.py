@@ -7,6 +7,8 @@ import pytest
 
 from hamgr.agent.disk import DiskWorker
 
+pytestmark = pytest.mark.quick
+
 
 def test_jobs_run_in_order_and_complete_in_the_loop_thread() -> None:
     done: list[tuple[int, bool]] = []

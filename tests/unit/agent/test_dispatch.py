@@ -37,6 +37,9 @@ from hamgr.model.types import Outcome
 from hamgr.ports import Ports
 from tests.support.heartbeats import heartbeat
 
+pytestmark = pytest.mark.quick
+
+
 HEARTBEAT = heartbeat()
 WRITE = Write(write=4, ops=())
 POWER_OFF = RunDevice(run=5, device="ipmi", node="n2", action="off", timeout=1)

@@ -6,7 +6,12 @@ An import contract cannot detect attribute access on an Engine object.
 import ast
 from pathlib import Path
 
+import pytest
+
 import hamgr
+
+pytestmark = pytest.mark.quick
+
 
 PUBLIC_METHODS = {"handle", "deadline"}
 

@@ -18,6 +18,9 @@ from hamgr.model.types import MILLISECOND, SECOND, Power
 from hamgr.ports import FenceTestRecord
 from tests.unit.engine.cluster import SPEC, Cluster, settled
 
+pytestmark = pytest.mark.quick
+
+
 IPMI = DeviceSpec(name="ipmi", nodes=("n1", "n2", "n3"), timeout=10 * SECOND)
 PDU = DeviceSpec(name="pdu", nodes=("n1",), level=2, has_status=False)
 REQUEST = Request(id="7", kind="fence", node="n1")

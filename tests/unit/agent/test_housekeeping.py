@@ -4,6 +4,7 @@ import asyncio
 from pathlib import Path
 from typing import Any, cast
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -21,6 +22,9 @@ from hamgr.model.effects import Effect, Log, RunService, SetDeadline, Write
 from hamgr.model.events import StopRequested, Tick
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER, SECOND, Instant
+
+pytestmark = pytest.mark.quick
+
 
 SUSPECTED = Log(reason=Code.SUSPECTED(peer="n2"))
 

@@ -2,6 +2,8 @@
 
 from collections.abc import Callable
 
+import pytest
+
 from hamgr.agent.loop import LATENESS_THRESHOLD, EngineLoop
 from hamgr.model.effects import Effect, Read
 from hamgr.model.events import (
@@ -18,6 +20,8 @@ from hamgr.model.events import (
 from hamgr.model.records import Request
 from hamgr.model.snapshot import Snapshot
 from hamgr.model.types import MILLISECOND, NEVER, Instant, Outcome
+
+pytestmark = pytest.mark.quick
 
 
 class Timer:

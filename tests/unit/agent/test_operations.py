@@ -17,6 +17,9 @@ from hamgr.model.records import Request
 from hamgr.model.types import SECOND, Outcome, RequestKind
 from tests.unit.engine.cluster import SPEC, Cluster, settled
 
+pytestmark = pytest.mark.quick
+
+
 REQUEST = Request(id="r", kind="operation", operation=Operation(name="cluster stop"))
 PATH = "requests/r"
 

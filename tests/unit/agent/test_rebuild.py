@@ -15,6 +15,8 @@ from hamgr.model.records import PLAN, Plan
 from hamgr.model.types import SECOND, Outcome
 from tests.unit.engine.cluster import SPEC, Cluster, settled
 
+pytestmark = pytest.mark.quick
+
 
 class FakeCoordinator:
     """A coordinator that answers every write with the same outcome."""

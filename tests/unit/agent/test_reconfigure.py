@@ -25,6 +25,9 @@ from hamgr.ports import ConfigRefusedError, NodeConfig, RefusalCode
 from tests.unit.engine import cluster as engines
 from tests.unit.engine.script_runner import ScriptRunner
 
+pytestmark = pytest.mark.quick
+
+
 SPEC = ClusterSpec(name="crm", nodes=())
 CURRENT = ConfigRecord(revision=4, document="old", digest="old")
 UNUSABLE = Reason("UNUSABLE")

@@ -13,6 +13,8 @@ from hamgr.model.events import LoopDelayed, StopRequested
 from hamgr.model.reasons import Code
 from hamgr.model.types import SECOND
 
+pytestmark = pytest.mark.quick
+
 
 def opened(directory: Path, segment_bytes: int = module.SEGMENT_BYTES) -> Recorder:
     recorder = Recorder(directory, segment_bytes)

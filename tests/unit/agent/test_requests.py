@@ -13,6 +13,9 @@ from hamgr.model.events import RecordRead, WriteAnswered
 from hamgr.model.records import Request
 from hamgr.model.types import Outcome
 
+pytestmark = pytest.mark.quick
+
+
 REQUEST = Request(id="r1", kind="down", node="n2")
 
 

@@ -11,6 +11,8 @@ from hamgr.model.events import Event
 from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant
 from tests.unit.engine.cluster import SPEC, Cluster, active, settled
 
+pytestmark = pytest.mark.quick
+
 
 def _record(cluster: Cluster, node: str, delay: Duration) -> TimelineRecorder:
     engine = cluster.engines[node]

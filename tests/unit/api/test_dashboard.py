@@ -33,6 +33,9 @@ from hamgr.status.model import ProblemCode, degraded
 from tests.support.dashboard.scenes import CRM, SCENES, VIEWER, Scene
 from tests.support.dashboard.site import RECORDED_S, TOKEN, serve
 
+pytestmark = pytest.mark.quick
+
+
 NOW = 1.9e9
 HOSTILE = "<img src=x> `<img src=y>` \"'><img src=z>"
 

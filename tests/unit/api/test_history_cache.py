@@ -4,6 +4,7 @@ import asyncio
 import time
 from types import SimpleNamespace
 
+import pytest
 from msgspec.structs import replace
 
 from hamgr.api.dashboard import history
@@ -11,6 +12,8 @@ from hamgr.model.event_log import EntryKind
 from hamgr.monitoring.collector import Collector
 from hamgr.monitoring.event_log import new_entry
 from tests.unit.monitoring.restarted_agent import Agent
+
+pytestmark = pytest.mark.quick
 
 
 def test_only_a_new_incident_replaces_a_cached_report(tmp_path, monkeypatch):

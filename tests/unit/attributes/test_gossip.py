@@ -12,6 +12,9 @@ from hamgr.model.types import SECOND
 from tests.unit.attributes.fakes import FOREVER, REBOOT, Node
 from tests.unit.attributes.gossip_cluster import SOON, Cluster
 
+pytestmark = pytest.mark.quick
+
+
 SCORE, STATUS = "master-crm-db", "crm-db-data-status"
 
 
@@ -112,7 +115,7 @@ def test_newest_update_wins_even_if_its_author_saw_the_same_value_before(
     assert {cluster[name].get("n3", SCORE, REBOOT) for name in cluster.members} == {"-5"}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("by", ["n1", "n3"])
 @pytest.mark.parametrize("meanwhile", ["restart", "boot", ""])
 def test_deleted_attribute_does_not_reappear(by: str, meanwhile: str) -> None:
@@ -270,7 +273,7 @@ moves = st.lists(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @settings(max_examples=100, deadline=None)
 @given(moves, st.sampled_from((0.0, 0.2)), st.integers(0, 2**16))
 def test_nodes_converge_on_the_last_value_of_a_single_writer(
@@ -314,7 +317,7 @@ turns = st.lists(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @settings(max_examples=100, deadline=None)
 @given(turns)
 def test_last_writer_wins(history: list[tuple[str, str, str]]) -> None:

@@ -8,6 +8,9 @@ from hamgr.model.events import HeartbeatReceived
 from tests.unit.attributes.fakes import FOREVER, REBOOT
 from tests.unit.attributes.gossip_cluster import SOON, Cluster
 
+pytestmark = pytest.mark.quick
+
+
 SCORE = "master-crm-db"
 
 
@@ -195,7 +198,7 @@ steps = st.lists(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @settings(max_examples=100, deadline=None)
 @given(steps, st.permutations(("n1", "n2", "n3")))
 def test_last_writer_wins_in_any_order_of_reconnection(

@@ -16,6 +16,8 @@ from hamgr.drivers.ocf.commands import CommandHandler
 from hamgr.model.topology import single_node_topology
 from tests.unit.attributes.fakes import FOREVER, GIVEN, REBOOT, Node, Records
 
+pytestmark = pytest.mark.quick
+
 
 def test_attribute_set_for_another_node_reaches_all_nodes() -> None:
     zookeeper, n1, n2, n3 = Records(), Node("n1"), Node("n2"), Node("n3")
@@ -265,7 +267,7 @@ def test_invalid_attribute_is_rejected(node: str, name: str, value: str, reason:
     assert n1.names() == ("n1", CLUSTER_RECORD) and n1.of("n1") == {"disk": "ssd"}
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "count, size, reason",
     [

@@ -9,6 +9,9 @@ from tests.bench.crm.endurance import check_limits, summarize
 from tests.bench.crm.usage import Sample, Usage
 from tests.bench.metrics import Figure
 
+pytestmark = pytest.mark.quick
+
+
 MINUTES = 60
 FLAT = Usage(30, 20, 4)
 Web = Callable[[int], tuple[int, Usage] | None]

@@ -32,6 +32,9 @@ from tests.bench.report import text
 from tests.bench.scenarios import SCENARIOS
 from tests.bench.settings import HAMGR, KEEPALIVED, SETTINGS, TUNED, Setting, select_settings
 
+pytestmark = pytest.mark.quick
+
+
 MS = MILLISECOND
 
 

@@ -1,9 +1,14 @@
 """Test that CPU stalls are excluded from the measured outage."""
 
+import pytest
+
 from hamgr.model.outage import Acknowledged
 from hamgr.model.types import MILLISECOND
 from tests.bench.metrics import RunTimes, down_ms, outage_ms, reply_gaps, still_ms
 from tests.bench.stalls import Stall, merged, stall_time
+
+pytestmark = pytest.mark.quick
+
 
 MS = MILLISECOND
 

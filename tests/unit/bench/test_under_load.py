@@ -9,6 +9,8 @@ from tests.bench.metrics import down_ms
 from tests.bench.stalls import Stall
 from tests.bench.under_load import failovers, outages
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("periods", "expected"),

@@ -12,6 +12,9 @@ from hamgr.model.events import ServiceChanged
 from hamgr.model.types import CheckState
 from hamgr.options.values import TimeSpan
 
+pytestmark = pytest.mark.quick
+
+
 SAMPLES = {"+": Sample("", 0.001), "-": Sample("refused", 0.002), "?": Sample("the worker died")}
 CHECK = Check(tcp="127.0.0.1:1", interval=TimeSpan(1), rise=2, fall=3)
 SERVICE = Use("web", "app", "nginx")

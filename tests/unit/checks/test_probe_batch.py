@@ -3,9 +3,13 @@
 import socket
 import threading
 
+import pytest
+
 from hamgr.checks.probe_batch import run_batch
 from hamgr.checks.settings import Question
 from hamgr.model.probes import ProbeKind, Target
+
+pytestmark = pytest.mark.quick
 
 
 def fails(server, must_accept=False):

@@ -15,6 +15,9 @@ from hamgr.checks.settings import Check, Sample
 from hamgr.options.values import Command, TimeSpan
 from tests.support import certificates
 
+pytestmark = pytest.mark.quick
+
+
 LONG, SHORT = TimeSpan.parse("60s"), TimeSpan.parse("300ms")
 
 

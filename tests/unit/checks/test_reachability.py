@@ -5,6 +5,9 @@ import pytest
 from hamgr.checks.reachability import Placement, Reachability
 from hamgr.model.probes import ProbeKind, Target
 
+pytestmark = pytest.mark.quick
+
+
 NODES = ("n1", "n2", "n3")
 
 

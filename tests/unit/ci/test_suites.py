@@ -16,7 +16,9 @@ DRIVER = "hamgr/drivers/mongodb/driver.py"
 
 def suites_with(place):
     modules = ROOT.glob("tests/integration/*/test_*.py")
-    return {each.parent.name for each in modules if re.search(rf"mark\.{place}\b", each.read_text())}
+    return {
+        each.parent.name for each in modules if re.search(rf"mark\.{place}\b", each.read_text())
+    }
 
 
 def test_map_has_each_package_and_no_path_that_is_gone():

@@ -8,6 +8,9 @@ from click.testing import CliRunner
 from hamgr.cli.main import main
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.quick
+
+
 ELSEWHERE = (
     GOOD.replace("10.0.0.", "192.0.2.")
     .replace("10.1.0.", "198.51.100.")

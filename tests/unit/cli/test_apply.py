@@ -22,6 +22,9 @@ from hamgr.model.records import ConfigRecord, Plan, Voters
 from tests.unit.config.files import GOOD
 from tests.unit.status import cluster
 
+pytestmark = pytest.mark.quick
+
+
 Invoke = Callable[..., Result]
 
 

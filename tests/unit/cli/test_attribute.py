@@ -11,6 +11,9 @@ from hamgr.cli.main import main
 from hamgr.client import agent as client
 from hamgr.client.agent import AgentDown, AgentRefused
 
+pytestmark = pytest.mark.quick
+
+
 ATTRIBUTES = (
     {"name": "disk", "value": "ssd", "kept": "config"},
     {"name": "master-db", "value": "100\x1b[2J", "kept": "reboot"},

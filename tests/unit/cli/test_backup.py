@@ -14,6 +14,9 @@ from hamgr.control import ErrorCode
 from hamgr.model.jobs import Run, RunState, Trigger
 from hamgr.replication.backups import REPEATED
 
+pytestmark = pytest.mark.quick
+
+
 NO_HOLDER = AgentRefused("no holder", ErrorCode.NOT_ALLOWED)
 INTERRUPTED, SUCCEEDED, FAILED = (
     Run(id=1, node="n1", trigger=Trigger.REQUEST, queued_at=1, state=state)

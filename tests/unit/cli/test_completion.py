@@ -8,6 +8,8 @@ from click.shell_completion import ShellComplete
 from hamgr.cli.main import main
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.quick
+
 
 def complete(line: str) -> list[str]:
     *arguments, prefix = line.split(" ")

@@ -12,6 +12,8 @@ from hamgr.config.keys import new_key, read_keys
 from hamgr.config.load import digest, load
 from tests.unit.config.files import GOOD, changed
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:

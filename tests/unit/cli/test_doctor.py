@@ -19,6 +19,9 @@ from hamgr.doctor.registry import examine
 from tests.unit.config.files import GOOD
 from tests.unit.doctor.healthy_facts import agent, facts
 
+pytestmark = pytest.mark.quick
+
+
 AGENT = agent()
 TEXT = """\
 doctor on n2, cluster crm, agent pid 812

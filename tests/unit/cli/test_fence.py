@@ -8,6 +8,9 @@ from hamgr.cli.fence import fence
 from hamgr.cli.screen import NOT_INTERACTIVE
 from tests.support.fake_agent import Agent, completed, last_request, lines, run, was_contacted
 
+pytestmark = pytest.mark.quick
+
+
 DONE = lines(completed("done", "n1 was fenced"))
 
 

@@ -11,6 +11,9 @@ from hamgr.cli.fence import fence
 from hamgr.cli.screen import NOT_INTERACTIVE
 from tests.support.fake_agent import Agent, last_request, lines, run, was_contacted
 
+pytestmark = pytest.mark.quick
+
+
 PROGRESS = {"progress": "ipmi-n1: n1 is on (0.26 s)"}
 DEVICE = {
     "device": "ipmi-n1",

@@ -17,6 +17,8 @@ from hamgr.model.events import Tick, ZooKeeperChanged
 from hamgr.model.reasons import Code, Reason
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def recorded(tmp_path: Path) -> Path:

@@ -22,6 +22,9 @@ from tests.unit.config.files import GOOD
 from tests.unit.status import cluster
 from tests.unit.status.cluster import peer, snapshot
 
+pytestmark = pytest.mark.quick
+
+
 OLD, NEW, THIRD = (bytes([number]) * 32 for number in (1, 2, 3))
 OLD_ID, NEW_ID = fingerprint(OLD), fingerprint(NEW)
 BEFORE, BOTH, USED, AFTER = (OLD_ID,), (OLD_ID, NEW_ID), (NEW_ID, OLD_ID), (NEW_ID,)

@@ -10,6 +10,8 @@ from hamgr.cli.main import main
 from hamgr.lab import demo
 from hamgr.lab.spec import LabError
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("interval, reason", [("1ms", "at least 5ms"), ("11s", "at most 10s")])
 def test_up_rejects_an_invalid_interval(

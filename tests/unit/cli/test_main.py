@@ -12,6 +12,9 @@ from click.testing import CliRunner
 from hamgr import __version__
 from hamgr.cli.main import COMMANDS, SECTIONS, LazyGroup, Subcommand, main
 
+pytestmark = pytest.mark.quick
+
+
 SAMPLE = Path(__file__).parents[3] / "etc/hamgr.toml"
 HEAVY = {"kazoo", "pyroute2", "scapy", "asyncio", "rich"}
 

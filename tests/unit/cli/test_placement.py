@@ -13,6 +13,9 @@ from click.testing import CliRunner
 from hamgr.cli.placement import maintenance, resume, standby, switchover
 from tests.support.fake_agent import Agent, completed, last_request, lines, run, was_contacted
 
+pytestmark = pytest.mark.quick
+
+
 PROGRESS = {"progress": "plan 7: n1 hands over to n2"}
 DONE = completed("done", "n2 is active")
 

@@ -9,6 +9,8 @@ from click.testing import CliRunner
 from hamgr.cli.rebuild import rebuild
 from tests.support.fake_agent import Agent, last_request, lines, was_contacted
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("response", "code", "state"),

@@ -3,7 +3,12 @@
 import runpy
 from pathlib import Path
 
+import pytest
+
 from hamgr.status.model import ProblemCode
+
+pytestmark = pytest.mark.quick
+
 
 DOCS = Path(__file__).parents[3] / "docs"
 GENERATOR = DOCS / "generate_cli.py"

@@ -13,6 +13,9 @@ from hamgr.status.model import ClusterStatus
 from tests.unit.status import cluster
 from tests.unit.status.cluster import NO_REPLIES, from_agent, member, on_holder, plan, snapshot
 
+pytestmark = pytest.mark.quick
+
+
 HEALTHY = """\
 cluster crm   leader n1 (term 3)   zookeeper connected   voters 3/3 reachable   failure tolerance 1
 source: agent on n2 (pid 812, SCHED_RR 40, memory locked, max delay 6 ms)

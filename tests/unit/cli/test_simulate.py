@@ -26,6 +26,9 @@ from hamgr.status.initial_state import IneligibleNode, InitialState
 from tests.unit.cli.saved_state import grant, healthy_state, members
 from tests.unit.status import cluster
 
+pytestmark = pytest.mark.quick
+
+
 PREDICTIONS = Path(__file__).parent / "predictions"
 
 

@@ -23,6 +23,8 @@ from tests.support.netns import interrupts
 from tests.unit.status import cluster
 from tests.unit.status.cluster import on_holder, peer, snapshot
 
+pytestmark = pytest.mark.quick
+
 
 def with_peers(status: AgentStatus) -> AgentStatus:
     peers = (cluster.status(snapshot(groups=()), node=node) for node in ("n1", "n3"))

@@ -22,6 +22,9 @@ from tests.support.fake_agent import Agent
 from tests.support.netns import interrupts
 from tests.unit.status import cluster
 
+pytestmark = pytest.mark.quick
+
+
 TIMEOUT_S = 30.0
 HOME, ENTER, LEAVE = "\x1b[H", "\x1b[?1049h", "\x1b[?1049l"
 STYLE = re.compile(r"\x1b\[[\d;]*m")

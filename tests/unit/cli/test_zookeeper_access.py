@@ -13,6 +13,9 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.spec import LabError, LabSpec
 from tests.unit.config.files import changed
 
+pytestmark = pytest.mark.quick
+
+
 SECURE_ZOOKEEPER = """\
 [zookeeper]
 ca_file = "/nowhere/ca.pem"

@@ -14,6 +14,9 @@ from tests.support.fake_agent import Agent
 from tests.unit.config.files import GOOD
 from tests.unit.status import cluster
 
+pytestmark = pytest.mark.quick
+
+
 COMMANDS = (["status"], ["doctor"], ["key", "show"], ["config", "diff"])
 
 

@@ -20,6 +20,9 @@ from hamgr.status.model import JournalEntry
 from tests.support.fake_agent import Agent
 from tests.unit.status import cluster
 
+pytestmark = pytest.mark.quick
+
+
 ENTRIES = (
     JournalEntry(
         time="2026-11-23T11:03:58.420+00:00",

@@ -19,6 +19,9 @@ from hamgr.status.model import (
 )
 from tests.unit.client.trial_configuration import TEXT
 
+pytestmark = pytest.mark.quick
+
+
 NODES = {"n1": 1, "n2": 1, "n3": 1}
 DATABASE = TEXT + 'service = [{ name = "db", driver = "postgresql", promotable = true }]\n'
 OLD, NEW = parse(TEXT).config, parse(f"{TEXT}priority = 5\n").config

@@ -10,6 +10,8 @@ from hamgr.client.agent import AgentRefused
 from hamgr.client.configuration import ChangeRefused, ConfigClient, StateUnknown
 from hamgr.control import ErrorCode
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("code", "state", "exception"),

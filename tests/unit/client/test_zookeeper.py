@@ -20,6 +20,9 @@ from hamgr.model.records import ConfigRecord
 from tests.support.records import Unsigned, tree
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.quick
+
+
 CONFIG = parse(GOOD).config
 NEWER = b'{"format": 999, "revision": 9}'
 Store = Callable[..., None]

@@ -13,6 +13,9 @@ from tests.support import certificates
 from tests.support.certificates import expired
 from tests.unit.config.files import GOOD, changed, errors, pretend_owner, warnings
 
+pytestmark = pytest.mark.quick
+
+
 HEADER = "[heartbeat]\n"
 """The [zookeeper] table is inserted before this header, at line 6."""
 ALL = (

@@ -9,6 +9,9 @@ import tomli_w
 from hamgr.config.load import digest, parse, to_tables
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.quick
+
+
 BASE = f"""{GOOD}
 [web]
 probe_listen = "0.0.0.0:7412"

@@ -6,6 +6,9 @@ import tomli_w
 from hamgr.config.load import cluster_spec, digest, parse, to_tables
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.quick
+
+
 TRACKING = GOOD.replace("stop_within", 'track_checks = ["web"]\nstop_within')
 
 

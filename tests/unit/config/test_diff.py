@@ -17,6 +17,9 @@ from hamgr.model.records import Grant, GroupPlan, Plan, Voters
 from hamgr.model.timing import Timing
 from tests.unit.config.files import matches
 
+pytestmark = pytest.mark.quick
+
+
 FILE = """
 [cluster]
 name = "crm"

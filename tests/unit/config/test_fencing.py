@@ -18,6 +18,9 @@ from hamgr.options import secrets
 from hamgr.options.secrets import read_secret
 from tests.unit.config.files import GOOD, changed, matches
 
+pytestmark = pytest.mark.quick
+
+
 NODES = 'nodes = ["n1", "n2"]'
 REQUIRED = changed((NODES, NODES + '\nfencing = "required"'))
 IPMI = """

@@ -8,6 +8,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.quick
+
+
 HOOKS = Path(__file__).parents[3] / "etc/hooks"
 
 SYSTEMCTL = """#!/bin/sh

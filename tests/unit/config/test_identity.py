@@ -9,6 +9,8 @@ from hamgr.config.load import IdentityError, NoMatchingNodeError, host_names, id
 from hamgr.config.schema import Config
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.quick
+
 
 def document(text: str = GOOD) -> Config:
     found = parse(text).config

@@ -16,6 +16,9 @@ from hamgr.config.keys import (
 )
 from tests.unit.config.files import pretend_owner
 
+pytestmark = pytest.mark.quick
+
+
 ONE, TWO = "ab" * 32, "cd" * 64
 
 

@@ -16,6 +16,8 @@ from hamgr.options.issues import ConfigError
 from hamgr.options.values import Command, Server, TimeSpan
 from tests.unit.config.files import GOOD, changed
 
+pytestmark = pytest.mark.quick
+
 
 def document(*changes: tuple[str, str], text: str = "") -> Config:
     reading = parse(text or changed(*changes))

@@ -7,6 +7,9 @@ from hamgr.config.load import parse
 from hamgr.config.schema import Config
 from tests.unit.config.files import GOOD, changed
 
+pytestmark = pytest.mark.quick
+
+
 VIP, OTHER = "10.0.0.100", "10.0.0.101"
 
 

@@ -12,6 +12,9 @@ from hamgr.config.network import group_networks
 from hamgr.config.schema import Config
 from tests.unit.config.files import GOOD, errors, reading, warnings
 
+pytestmark = pytest.mark.quick
+
+
 VIPS = 'vips = ["10.0.0.100/24"]'
 OTHER = '[group.web]\nnodes = ["n1", "n2"]\n{}\n[group.crm]'
 ROUTE = 'routes = [{ destination = "0.0.0.0/0", gateway = "10.0.0.1" }]'

@@ -7,6 +7,9 @@ import pytest
 from hamgr.config.load import parse
 from hamgr.config.specs import group_specs
 
+pytestmark = pytest.mark.quick
+
+
 EXAMPLES = Path(__file__).parents[3] / "etc/examples"
 TEXT = (EXAMPLES / "crm.toml").read_text()
 KEY = 'database_group = "crm"'

@@ -1,7 +1,11 @@
 """The limit on the number of groups that follows from ZooKeeper's maximum record size."""
 
+import pytest
+
 from hamgr.config.load import parse
 from tests.unit.config.files import changed
+
+pytestmark = pytest.mark.quick
 
 
 def groups(count: int) -> str:

@@ -4,9 +4,13 @@ import runpy
 import tomllib
 from pathlib import Path
 
+import pytest
 from msgspec import Struct, structs
 
 from hamgr.config import schema
+
+pytestmark = pytest.mark.quick
+
 
 ROOT = Path(__file__).parents[3]
 SAMPLE = ROOT / "etc/hamgr.toml"

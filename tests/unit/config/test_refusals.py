@@ -10,6 +10,9 @@ from hamgr.config.load import parse
 from hamgr.daemon.startup import load_startup_config
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.quick
+
+
 GROUP = f'{GOOD}[group.sql]\nnodes = ["n1", "n2"]\n'
 
 

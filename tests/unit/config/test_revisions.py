@@ -12,6 +12,9 @@ from hamgr.config.revisions import next_record, outdated_reason, unpack, with_he
 from hamgr.model import codec
 from hamgr.model.records import CONFIG, ConfigRecord
 
+pytestmark = pytest.mark.quick
+
+
 FIRST = ConfigRecord(revision=1, document="a\n")
 SECOND = next_record(FIRST, "b\n", "", "root")
 THIRD = next_record(SECOND, "c\n", "", "root")

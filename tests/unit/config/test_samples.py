@@ -7,6 +7,9 @@ import pytest
 
 from hamgr.config.load import read
 
+pytestmark = pytest.mark.quick
+
+
 ROOT = Path(__file__).parents[3]
 SAMPLES = sorted(str(path.relative_to(ROOT)) for path in (ROOT / "etc").rglob("*.toml"))
 

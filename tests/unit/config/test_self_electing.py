@@ -6,6 +6,9 @@ import pytest
 
 from hamgr.config.load import parse
 
+pytestmark = pytest.mark.quick
+
+
 EXAMPLES = Path(__file__).parents[3] / "etc/examples"
 SECRETS = 'secrets = { password = "/etc/hamgr/DRIVER.password" }'
 REPLICA = '\n[[group.crm.service]]\nname = "pg"\ndriver = "postgresql"\npromotable = true\n'

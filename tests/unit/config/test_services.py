@@ -6,6 +6,9 @@ from hamgr.config.load import parse
 from hamgr.drivers.ocf.agent import instance_name
 from tests.unit.config.files import DEMOTE, GOOD, HOOK, MONITOR, PROMOTE, changed, errors, reading
 
+pytestmark = pytest.mark.quick
+
+
 NODES = 'nodes = ["n1", "n2"]'
 
 SERVICE = [

@@ -6,6 +6,9 @@ import pytest
 
 from hamgr.config.load import parse
 
+pytestmark = pytest.mark.quick
+
+
 SAMPLE = (Path(__file__).parents[3] / "etc/examples/creme.toml").read_text()
 
 

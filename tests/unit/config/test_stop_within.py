@@ -10,6 +10,9 @@ from hamgr.model.timing import watchdog_reset_time
 from hamgr.model.types import SECOND
 from tests.unit.config.files import GOOD, reading
 
+pytestmark = pytest.mark.quick
+
+
 EXPLICIT = 'stop_within = "0s"\n'
 OMITTED = (EXPLICIT, "")
 SERVICE = GOOD[GOOD.index("[[group.crm.service]]") :]

@@ -6,6 +6,9 @@ from hamgr.config.load import parse
 from hamgr.options.values import TimeSpan
 from tests.unit.config.files import GOOD, changed, errors, reading, warnings
 
+pytestmark = pytest.mark.quick
+
+
 INTERVAL = 'interval = "100ms"'
 STOP_WITHIN = 'stop_within = "0s"'
 VIPS = 'vips = ["10.0.0.100/24"]'

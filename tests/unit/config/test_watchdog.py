@@ -5,6 +5,9 @@ import pytest
 from hamgr.config.load import digest
 from tests.unit.config.files import errors, reading
 
+pytestmark = pytest.mark.quick
+
+
 PLACE = "[node.n1]\n"
 DEVICE = '[watchdog]\ndevice = "/dev/watchdog"\n'
 STOP_WITHIN = 'stop_within = "0s"'

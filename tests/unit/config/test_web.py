@@ -5,6 +5,9 @@ import pytest
 from hamgr.config.load import parse
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.quick
+
+
 TLS = 'cert_file = "/c"\nkey_file = "/k"\n'
 
 

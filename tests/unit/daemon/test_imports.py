@@ -3,6 +3,11 @@
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.quick
+
+
 HEAVY = {
     *("pyroute2.iproute", "pyroute2.ndb", "scapy", "rich", "cryptography", "jinja2", "aiohttp"),
     *("psycopg", "pymysql", "pymongo", "boto3", "google"),

@@ -11,6 +11,8 @@ from hamgr.model.records import ConfigRecord
 from hamgr.ports import ConfigRefusedError, RefusalCode
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.quick
+
 
 def config_record(text: str) -> ConfigRecord:
     return ConfigRecord(revision=2, document=text, digest="d")

@@ -8,6 +8,9 @@ from hamgr.adapters.store import Configuration, DirectoryStore
 from hamgr.daemon import startup
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.quick
+
+
 APPLIED = GOOD.replace("[group.crm", "[group.erp")
 
 

@@ -13,6 +13,9 @@ from hamgr.daemon.startup import load_startup_config
 from hamgr.model.records import GroupPlan
 from hamgr.model.types import Maintenance
 
+pytestmark = pytest.mark.quick
+
+
 EXAMPLE = Path(__file__).parents[3] / "etc/examples/postgresql.toml"
 
 

@@ -11,6 +11,8 @@ from hamgr.doctor.archive.assembly import Archive
 from hamgr.doctor.archive.part import decrypt, encrypt
 from hamgr.doctor.archive.redaction import Redaction
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     "line",

@@ -53,6 +53,9 @@ from tests.unit.doctor.healthy_facts import (
 from tests.unit.status import cluster
 from tests.unit.status.cluster import peer, plan, snapshot
 
+pytestmark = pytest.mark.quick
+
+
 OK, NOTE, WARNING, UNKNOWN, FAULT = Severity
 KEY, NEW = cluster.KEY, "9d00aa31"
 

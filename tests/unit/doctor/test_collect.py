@@ -22,6 +22,9 @@ from tests.unit.config.files import GOOD
 from tests.unit.doctor.local_configuration import DOCUMENT, HERE
 from tests.unit.doctor.tcp_server import HOST, listening
 
+pytestmark = pytest.mark.quick
+
+
 assert DOCUMENT is not None
 
 

@@ -8,6 +8,9 @@ from hamgr.adapters.fence import Catalogue
 from hamgr.options import secrets
 from tests.unit.doctor.fence_devices import seen
 
+pytestmark = pytest.mark.quick
+
+
 DEVICE = """
 [fence.{name}]
 {program}

@@ -17,6 +17,8 @@ from tests.support import certificates
 from tests.unit.doctor.healthy_facts import here
 from tests.unit.doctor.tcp_server import HOST, listening
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:

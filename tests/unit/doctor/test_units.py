@@ -5,6 +5,8 @@ import pytest
 from hamgr.doctor.facts import Units
 from tests.unit.doctor.healthy_facts import found
 
+pytestmark = pytest.mark.quick
+
 
 def test_a_masked_unit_is_unmasked_first() -> None:
     (item,) = found({"units": Units(enabled={"hamgr.service": "masked"})}, "units enabled")

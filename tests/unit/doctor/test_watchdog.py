@@ -13,6 +13,9 @@ from hamgr.doctor.watchdog import watchdog as check
 from tests.unit.doctor import healthy_facts
 from tests.unit.doctor.healthy_facts import process
 
+pytestmark = pytest.mark.quick
+
+
 NOBODY = Missing("no agent")
 
 

@@ -6,6 +6,9 @@ from hamgr.drill.runner import _shows
 from hamgr.model.drill import DrillFault, DrillKind
 from hamgr.status.model import ClusterStatus, GroupRow, Health, ServiceRow
 
+pytestmark = pytest.mark.quick
+
+
 FAULT = DrillFault(kind=DrillKind.KILL_SERVICE, group="crm", node="n1", service="db")
 
 

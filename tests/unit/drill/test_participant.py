@@ -20,6 +20,9 @@ from hamgr.model.drill import (
 )
 from tests.support.channels import Network
 
+pytestmark = pytest.mark.quick
+
+
 FAULT = DrillFault(kind=DrillKind.ISOLATE, group="g", node="n2", duration_s=300)
 RESERVE = Reserve(FAULT, "root@n1")
 

@@ -30,6 +30,9 @@ from hamgr.status.model import (
 )
 from tests.unit.cli.saved_state import healthy_state
 
+pytestmark = pytest.mark.quick
+
+
 TEXT = """
 [cluster]
 name = "crm"

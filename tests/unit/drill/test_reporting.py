@@ -1,11 +1,14 @@
 """Drills appear in the availability report, from which the dashboard takes them too."""
 
+import pytest
 from msgspec.structs import replace
 
 from hamgr.model.drill import DrillFault, DrillKind, DrillResult, DrillState
 from hamgr.monitoring import presentation
 from hamgr.monitoring.report import build_report
 from hamgr.monitoring.store import Store
+
+pytestmark = pytest.mark.quick
 
 
 def test_report_has_the_final_result_of_the_drills_in_its_period(tmp_path):

@@ -12,6 +12,8 @@ from hamgr.drill import traffic
 from hamgr.drill.traffic import Endpoint, Traffic
 from hamgr.model.types import SECOND
 
+pytestmark = pytest.mark.quick
+
 
 class StatusInPath(BaseHTTPRequestHandler):
     def do_GET(self):

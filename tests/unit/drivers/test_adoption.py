@@ -13,6 +13,8 @@ from hamgr.drivers.mysql.driver import MysqlDriver
 from hamgr.drivers.replicated.adoption import examine, unit_obstacles
 from hamgr.drivers.replicated.inspection import Assessment, Essential, Inspection, assess
 
+pytestmark = pytest.mark.quick
+
 
 def test_only_an_essential_difference_refuses_and_no_secret_is_shown():
     running = {"port": "1", "cache": "2", "same": "3", "keyFilePassword": "hidden"}

@@ -18,6 +18,9 @@ from hamgr.replication.model import State
 from hamgr.replication.summary import MemberSummary, Summary
 from tests.support.attributes import LocalAttributes
 
+pytestmark = pytest.mark.quick
+
+
 NODES = ("n1", "n2", "n3")
 ADDRESSES = {name: (f"10.0.0.{name[1]}", f"10.1.0.{name[1]}") for name in NODES}
 UP = {name: Instance(node=name, up=True) for name in NODES}

@@ -3,7 +3,11 @@
 import asyncio
 from unittest.mock import AsyncMock
 
+import pytest
+
 from hamgr.drivers.replicated.client_hold import ClientHold
+
+pytestmark = pytest.mark.quick
 
 
 def test_missing_nft_prevents_a_suspension_but_no_promotion() -> None:

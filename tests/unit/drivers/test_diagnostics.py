@@ -20,6 +20,9 @@ from tests.integration.ocf.ocf_service import write_agent
 from tests.unit.config.files import GOOD
 from tests.unit.drivers.hook_driver import hook_service
 
+pytestmark = pytest.mark.quick
+
+
 AGENT = """cat <<'E'
 <resource-agent name="thing"><parameters>
 <parameter name="config" unique="1" required="1"><content type="string"/></parameter>

@@ -5,8 +5,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
+import pytest
+
 from hamgr.drivers.postgresql.volumes import CHECK_FILE, check_files
 from hamgr.drivers.replicated.disk_check import DiskCheck
+
+pytestmark = pytest.mark.quick
 
 
 def test_new_tablespace_on_a_failing_volume_is_reported(tmp_path: Path) -> None:

@@ -2,7 +2,11 @@
 
 import asyncio
 
+import pytest
+
 from hamgr.drivers.self_electing.evidence import Evidence
+
+pytestmark = pytest.mark.quick
 
 
 def test_each_exit_of_a_working_server_counts_once():

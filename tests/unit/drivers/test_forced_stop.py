@@ -10,6 +10,8 @@ import pytest
 from hamgr.drivers.units.definition import Profile, Unit, UnitError
 from hamgr.drivers.units.processes import force_stop
 
+pytestmark = pytest.mark.quick
+
 
 def test_only_a_listener_of_the_servers_user_fails_a_forced_stop(tmp_path):
     def stop(user):

@@ -17,6 +17,8 @@ from hamgr.model.types import MILLISECOND
 from tests.support.processes import running
 from tests.unit.drivers.hook_driver import LONG, STUBBORN, Driver, dies, driver, once, written
 
+pytestmark = pytest.mark.quick
+
 
 def hooked(script: str | tuple[str, ...], scenario: Callable[[Driver], Awaitable[None]]) -> None:
     async def main() -> None:

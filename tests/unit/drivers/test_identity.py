@@ -13,6 +13,9 @@ from hamgr.adapters import certificates
 from hamgr.drivers.replicated import identity
 from hamgr.drivers.replicated.identity import Identity
 
+pytestmark = pytest.mark.quick
+
+
 OLD, NEW = b"\x00" * 32, b"\xff" * 32
 
 

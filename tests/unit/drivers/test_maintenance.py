@@ -13,6 +13,9 @@ from hamgr.model.topology import ClusterTopology, Instance
 from hamgr.model.types import SECOND
 from hamgr.ports import ServiceDetails
 
+pytestmark = pytest.mark.quick
+
+
 KEY = "crm", "db"
 
 

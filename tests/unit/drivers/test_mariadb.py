@@ -14,6 +14,9 @@ from hamgr.drivers.mariadb.settings import MariadbSettings, arbitrator_node
 from hamgr.drivers.mariadb.unreplicated import UnreplicatedTables
 from hamgr.replication.membership import Observation, Phase, Report, choose
 
+pytestmark = pytest.mark.quick
+
+
 EXAMPLE = (Path(__file__).parents[3] / "etc/examples/mariadb.toml").read_text()
 
 

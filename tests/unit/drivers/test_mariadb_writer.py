@@ -15,6 +15,8 @@ from hamgr.drivers.mariadb.state import Claim, State
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.replication.membership import Observation, Phase
 
+pytestmark = pytest.mark.quick
+
 
 class Galera:
     """Orders the versions of the row, and is the members' clock."""

@@ -12,6 +12,9 @@ from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import ObservedState, ServiceAction
 from tests.support.attributes import LocalAttributes
 
+pytestmark = pytest.mark.quick
+
+
 NODES = ("n1", "n2", "n3")
 
 

@@ -11,6 +11,9 @@ from hamgr.drivers.ocf.metadata import AgentMetadata, MetadataError, duration, p
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.integration.ocf.ocf_service import write_agent
 
+pytestmark = pytest.mark.quick
+
+
 OLD = """<?xml version="1.0"?>
 <!DOCTYPE resource-agent SYSTEM "ra-api-1.dtd">
 <resource-agent name="old" version="0.9">

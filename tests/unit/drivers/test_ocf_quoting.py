@@ -2,7 +2,11 @@
 
 from xml.etree.ElementTree import fromstring
 
+import pytest
+
 from hamgr.drivers.ocf.quoting import quoted
+
+pytestmark = pytest.mark.quick
 
 
 def test_parser_restores_a_quoted_value():

@@ -7,6 +7,9 @@ from hamgr.drivers.ocf.commands import OK, CommandHandler
 from hamgr.model.topology import single_node_topology
 from tests.unit.attributes.fakes import Node
 
+pytestmark = pytest.mark.quick
+
+
 QUERIES = (
     ("attrd_updater", ("-n", "a", "-Q")),
     ("attrd_updater", ("-n", "a", "-Q", "-A")),

@@ -8,6 +8,8 @@ import pytest
 from hamgr.drivers.replicated.store import SECTOR_BYTES, PositionFile
 from hamgr.replication.model import Ballot, Position
 
+pytestmark = pytest.mark.quick
+
 
 def test_each_write_replaces_all_positions(tmp_path: Path) -> None:
     for count in (3, 40, 1, 0):

@@ -22,6 +22,9 @@ from hamgr.drivers.units import definition
 from hamgr.model.types import SECOND
 from hamgr.replication.model import Ballot, Policy, Stored, SyncReplicas
 
+pytestmark = pytest.mark.quick
+
+
 SAMPLE = (Path(__file__).parents[3] / "etc/examples/postgresql.toml").read_text()
 EXAMPLE = SAMPLE[SAMPLE.index("\n[group.") :]
 NODES = '[cluster]\nname = "crm"\nzookeeper = ["10.0.0.11:2181"]\nkey_file = "/key"\n' + "".join(

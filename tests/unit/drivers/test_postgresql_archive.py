@@ -11,6 +11,8 @@ from hamgr.drivers.postgresql.layout import Layout
 from hamgr.drivers.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.postgresql.volumes import MB
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("cause", ["dropped", "inherited"])
 def test_slots_retain_no_more_than_the_budget(tmp_path, cause):

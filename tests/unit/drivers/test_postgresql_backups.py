@@ -13,6 +13,8 @@ from hamgr.model.jobs import JobStatus, Run, RunState, Trigger
 from hamgr.options.times import format_time
 from hamgr.replication.backups import LAST_PROVEN_RESTORE, RECOVERABLE_FROM
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(("start", "is_proven"), [(100, True), (300, False), (None, False)])
 def test_drill_proves_only_the_period_in_which_it_began(start, is_proven):

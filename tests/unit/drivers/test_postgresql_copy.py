@@ -13,6 +13,8 @@ from hamgr.drivers.postgresql.driver import PostgresqlDriver
 from hamgr.drivers.replicated.system import ServerError
 from hamgr.replication.backups import Task, TaskKind, TaskResult, TaskState
 
+pytestmark = pytest.mark.quick
+
 
 def test_worker_cannot_choose_the_user_of_a_copy():
     key, reply = ("g", "db"), TaskState(result=TaskResult(user="root"))

@@ -9,6 +9,8 @@ import pytest
 
 from hamgr.drivers.postgresql.session import Session
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("is_refused", [False, True])
 def test_cancellation_that_psycopg_ignores_reaches_the_caller(

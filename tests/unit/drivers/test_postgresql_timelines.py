@@ -1,6 +1,10 @@
 """Tests the interpretation of history files."""
 
+import pytest
+
 from hamgr.drivers.postgresql.timelines import Lineage
+
+pytestmark = pytest.mark.quick
 
 
 def test_promotions_after_the_target_of_a_restore_contribute_no_wal():

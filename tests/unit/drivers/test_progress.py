@@ -12,6 +12,8 @@ from hamgr.model.events import Event, ServiceAnswered
 from hamgr.model.types import SECOND, ServiceAction
 from tests.support.drivers import driver_context
 
+pytestmark = pytest.mark.quick
+
 
 class Settings(Struct):
     reports: int

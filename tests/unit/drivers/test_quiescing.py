@@ -12,6 +12,9 @@ from hamgr.model.effects import RunService
 from hamgr.model.topology import ClusterTopology
 from hamgr.model.types import CLIENTS, SECOND, ServiceAction
 
+pytestmark = pytest.mark.quick
+
+
 NODES = ("n1", "n2", "n3")
 PAUSES, RESUMES = ["hold db n1", "hold db n2"], ["release db n1", "release db n2"]
 

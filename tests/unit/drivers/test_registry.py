@@ -36,6 +36,9 @@ from hamgr.model.types import SECOND, ObservedState
 from hamgr.options.issues import ConfigError
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.quick
+
+
 GUIDE = (Path(__file__).parents[3] / "docs/how-to/write-a-driver.md").read_text()
 (EXAMPLE,) = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
 PYPROJECT, SERVICE = re.findall(r"```toml\n(.*?)```", GUIDE, re.DOTALL)

@@ -5,6 +5,8 @@ import pytest
 from hamgr.drivers.balancer.request_errors import RequestErrors
 from hamgr.ports import BackendState, BackendStatus
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     "counters, is_failing",

@@ -18,6 +18,9 @@ from hamgr.model.events import Event, ServiceAnswered
 from hamgr.model.types import SECOND
 from tests.unit.config.files import GOOD
 
+pytestmark = pytest.mark.quick
+
+
 SECRET = "correct-horse-1"
 Run = Callable[[str], Awaitable[ServiceAnswered]]
 SERVICE = '[[group.crm.service]]\nname = "db"\n'

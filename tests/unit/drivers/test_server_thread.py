@@ -3,7 +3,11 @@
 import asyncio
 import threading
 
+import pytest
+
 from hamgr.drivers.replicated.server_thread import ServerThread
+
+pytestmark = pytest.mark.quick
 
 
 def test_cancellation_waits_for_blocked_work_while_the_event_loop_runs() -> None:

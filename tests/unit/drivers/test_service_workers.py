@@ -3,7 +3,12 @@
 import asyncio
 from unittest.mock import AsyncMock
 
+import pytest
+
 from hamgr.drivers.service_workers import ServiceWorkers
+
+pytestmark = pytest.mark.quick
+
 
 A, B = ("g", "a"), ("g", "b")
 

@@ -11,6 +11,9 @@ from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ServiceAction
 from tests.support.drivers import driver_context
 
+pytestmark = pytest.mark.quick
+
+
 SETTINGS = shared_mount.SharedMountSettings(path="/srv/files", user="crm")
 
 

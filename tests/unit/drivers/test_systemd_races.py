@@ -16,6 +16,9 @@ from hamgr.model.events import Event, ServiceAnswered, ServiceScored
 from hamgr.model.types import SECOND, ObservedState
 from tests.support.drivers import systemd_driver
 
+pytestmark = pytest.mark.quick
+
+
 PATH = "/org/freedesktop/systemd1/unit/app_2eservice"
 FAILED = {"ActiveState": "failed", "SubState": "failed", "Job": (0, "/")}
 

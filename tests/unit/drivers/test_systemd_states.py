@@ -15,6 +15,9 @@ from hamgr.drivers.systemd.states import ExitInfo
 from hamgr.drivers.systemd.unit_tracker import WatchedUnit
 from hamgr.model.types import ObservedState
 
+pytestmark = pytest.mark.quick
+
+
 FIRST, SECOND = b"first", b"second"
 ROOT = Path(__file__).parents[3]
 

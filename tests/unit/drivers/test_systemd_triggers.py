@@ -15,6 +15,8 @@ from hamgr.model.types import SECOND, ObservedState
 from tests.support.drivers import systemd_driver
 from tests.unit.client.trial_configuration import TEXT
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("unit", "setting", "is_refused"),

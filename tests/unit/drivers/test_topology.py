@@ -5,6 +5,8 @@ import pytest
 from hamgr.engine.inspect import cluster_topology
 from tests.unit.engine.script_runner import ScriptRunner
 
+pytestmark = pytest.mark.quick
+
 
 def view_from(script: ScriptRunner, node: str) -> tuple[str, str]:
     """Return the online nodes and "PRIMARY / REPLICAS" as one node sees them."""

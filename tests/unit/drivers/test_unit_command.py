@@ -8,6 +8,8 @@ import pytest
 from hamgr.drivers.units import jobs
 from hamgr.drivers.units.definition import Profile, Unit, UnitError
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("program", "is_sent"),

@@ -8,6 +8,9 @@ from hamgr.config.specs import drivers_config
 from hamgr.drivers.untried import UntriedChanges
 from hamgr.model.effects import RunService
 
+pytestmark = pytest.mark.quick
+
+
 BASE = """
 cluster = { name = "crm", zookeeper = ["10.0.0.1"], key_file = "/key" }
 node.n1.addresses = ["10.0.0.1"]

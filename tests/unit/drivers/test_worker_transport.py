@@ -4,6 +4,7 @@ import asyncio
 import socket
 from contextlib import asynccontextmanager
 
+import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
@@ -13,6 +14,9 @@ from hamgr.replication.membership import Report
 from hamgr.replication.model import Policy
 from hamgr.replication.summary import MemberSummary, Summary, Traffic
 from tests.unit.adapters.transport_pair import free_port, loopback
+
+pytestmark = pytest.mark.quick
+
 
 OLD, NEW = b"o" * 32, b"n" * 32
 

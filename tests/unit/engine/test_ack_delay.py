@@ -2,11 +2,16 @@
 
 from collections.abc import Callable
 
+import pytest
+
 from hamgr.engine.inspect import snapshot
 from hamgr.model.records import Request
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.types import MILLISECOND, SECOND, Instant
 from tests.unit.engine.cluster import SPEC, Cluster
+
+pytestmark = pytest.mark.quick
+
 
 STEP = 10 * MILLISECOND
 ACK_DELAY = SPEC.timing.failure_timeout * 22 // 10

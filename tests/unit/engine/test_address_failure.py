@@ -1,6 +1,10 @@
 """Tests of the time for which a failed address operation makes a node ineligible."""
 
+import pytest
+
 from hamgr.engine.address_failure import FIRST_PAUSE, AddressFailure
+
+pytestmark = pytest.mark.quick
 
 
 def test_pause_doubles_only_for_a_failure_after_a_pause() -> None:

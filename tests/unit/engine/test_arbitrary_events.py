@@ -74,6 +74,9 @@ from hamgr.model.types import (
 )
 from tests.unit.engine.cluster import Cluster
 
+pytestmark = pytest.mark.quick
+
+
 CODEC = HeartbeatCodec("t", [b"k" * 32])
 NODES = ("n1", "n2", "n3")
 SPEC = ClusterSpec(

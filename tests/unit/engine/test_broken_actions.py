@@ -15,6 +15,9 @@ from tests.unit.engine.cluster import Cluster
 from tests.unit.engine.leader.placement_checks import acting
 from tests.unit.engine.script_runner import SERVICE_KINDS, ScriptRunner
 
+pytestmark = pytest.mark.quick
+
+
 WITH_BALANCER = "groups=lb,crm clone=lb colocate_with=crm:lb omit=crm:a,crm:b"
 WITH_DATABASE = "groups=db,crm colocate_with=crm:db start_after=crm:db omit=crm:a,db:b"
 LAYOUTS = (
@@ -59,7 +62,7 @@ def is_served(cluster: Cluster) -> bool:
 @pytest.mark.parametrize(
     ("config", "node", "broken", "trigger"),
     [
-        pytest.param(*case, marks=pytest.mark.slow if number % SAMPLE else ())
+        pytest.param(*case, marks=pytest.mark.nightly if number % SAMPLE else ())
         for number, case in enumerate(cases())
     ],
 )

@@ -1,9 +1,14 @@
 """The deadlines of actions (rule 27). The scripts deadline-*.txt show their effect on groups."""
 
+import pytest
+
 from hamgr.engine.deadlines import ADDRESS_TIMEOUT, GRACE, ActionDeadlines
 from hamgr.model import effects as fx
 from hamgr.model import events as ev
 from hamgr.model.types import MILLISECOND, SECOND, DeviceAction, ServiceAction
+
+pytestmark = pytest.mark.quick
+
 
 LIMIT = SECOND + GRACE
 

@@ -1,10 +1,14 @@
 """The order of arming, disarming and setting the deadline of the deadman (rules 4 and 14)."""
 
+import pytest
+
 from hamgr.engine.engine import Engine
 from hamgr.model.effects import ArmDeadman, DisarmDeadman, Effect, SetDeadline
 from hamgr.model.records import Request
 from hamgr.model.types import SECOND, Instant
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
+
+pytestmark = pytest.mark.quick
 
 
 class DeadmanCluster(Cluster):

@@ -13,6 +13,9 @@ from hamgr.model.timing import Timing
 from hamgr.model.types import SECOND, LeaseId, majority
 from tests.support import heartbeats
 
+pytestmark = pytest.mark.quick
+
+
 TIMING = Timing()
 
 

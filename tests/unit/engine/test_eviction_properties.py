@@ -7,6 +7,7 @@ and delays heartbeats.
 from collections.abc import Sequence
 from random import Random
 
+import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
@@ -17,6 +18,9 @@ from hamgr.model.heartbeat import Echo, Heartbeat, Suspicion
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, NO_LEASE_ID, SECOND, Duration, Instant, LeaseId
 from tests.support import heartbeats
+
+pytestmark = pytest.mark.quick
+
 
 TIMING = Timing()
 STEP = 10 * MILLISECOND

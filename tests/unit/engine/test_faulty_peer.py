@@ -2,6 +2,7 @@
 
 from functools import partial
 
+import pytest
 from msgspec.structs import replace
 
 from hamgr.engine.detector import FailureDetector
@@ -12,6 +13,9 @@ from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, SECOND, LeaseId
 from tests.support import heartbeats
 from tests.unit.engine.cluster import SPEC, Cluster, settled
+
+pytestmark = pytest.mark.quick
+
 
 heartbeat = partial(
     heartbeats.heartbeat,

@@ -1,8 +1,13 @@
 """Leases stay fresh when no further acker can be spared (rule 1.6)."""
 
+import pytest
+
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration
 from tests.unit.engine.cluster import Cluster
+
+pytestmark = pytest.mark.quick
+
 
 NODES = ("n1", "n2", "n3", "n4")
 SPEC = ClusterSpec(

@@ -2,6 +2,8 @@
 
 import pickle
 
+import pytest
+
 from hamgr.engine.group_report import build_report
 from hamgr.model.events import AttributeChanged, ServiceScored
 from hamgr.model.heartbeat import GroupReport
@@ -9,6 +11,8 @@ from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.unit.engine.cluster import Cluster
 from tests.unit.engine.script_runner import ScriptRunner
+
+pytestmark = pytest.mark.quick
 
 
 def run(*commands: str) -> Cluster:

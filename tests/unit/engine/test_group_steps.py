@@ -24,6 +24,9 @@ from hamgr.model.events import AddressesAdded, AddressesRemoved, ServiceAnswered
 from hamgr.model.spec import GroupSpec, ServiceSpec
 from hamgr.model.types import NEVER, SECOND, Cause, ObservedState, Phase, ProbeMode, Role
 
+pytestmark = pytest.mark.quick
+
+
 MOVES = ("start", "stop", "succeed", "fail", "repeat_result", "advance")
 LENGTH = 7
 CAUSE = Cause(None)

@@ -2,6 +2,8 @@
 
 from collections import Counter
 
+import pytest
+
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import snapshot
 from hamgr.engine.sender import HeartbeatTimer
@@ -9,6 +11,9 @@ from hamgr.model import effects as fx
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import MILLISECOND, SECOND, Instant
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, settled
+
+pytestmark = pytest.mark.quick
+
 
 INTERVAL = SPEC.timing.interval
 TWO_HOLDERS = SPEC.__class__(

@@ -1,11 +1,15 @@
 """Heartbeat traffic and report size with many groups."""
 
 import msgspec
+import pytest
 
 from hamgr.model.heartbeat import ATTRIBUTE_BYTES, REASON_MAX, ROOM_MIN, GroupReport
 from hamgr.model.reasons import Code, truncate
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.bench.scale import Counted, with_groups
+
+pytestmark = pytest.mark.quick
+
 
 GROUPS = 40
 

@@ -1,5 +1,6 @@
 """Lease deadlines and the member record (rules 4 to 7, 21, 24)."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,6 +14,9 @@ from hamgr.model.records import LEADER, PLAN, ROOT, Leader, MemberRecord, Root
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, MemberState, Outcome
 from tests.unit.engine.cluster import NODES, SPEC
+
+pytestmark = pytest.mark.quick
+
 
 TIMING = Timing()
 

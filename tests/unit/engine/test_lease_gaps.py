@@ -10,6 +10,8 @@ from hamgr.model.types import MILLISECOND, SECOND
 from tests.simulator import mutants_lease
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
 
+pytestmark = pytest.mark.quick
+
 
 def without_n3() -> Cluster:
     cluster = settled(Cluster(SPEC))

@@ -7,6 +7,7 @@ faults end, the local state and the member record must agree (rule 7.4).
 
 from enum import Enum
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
@@ -27,6 +28,9 @@ from hamgr.model.types import (
     Outcome,
 )
 from tests.unit.engine.cluster import SPEC
+
+pytestmark = pytest.mark.quick
+
 
 TIMING = Timing()
 ENDINGS = frozenset({LeaseState.EXPIRED, LeaseState.LEFT})

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
@@ -9,6 +10,9 @@ from hamgr.engine.detector import Quorum
 from hamgr.engine.lease import Lease
 from hamgr.model.timing import Timing, max_lease, min_failure_timeout, timing_violations
 from hamgr.model.types import NEVER, SECOND, Duration, Instant
+
+pytestmark = pytest.mark.quick
+
 
 OWN = "n1"
 NAMES = (OWN, "n2", "n3", "n4", "n5", "n6", "n7")

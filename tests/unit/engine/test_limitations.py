@@ -1,11 +1,14 @@
 """Documented faults of the engine. Each test states the correct behaviour."""
 
+import pytest
 from msgspec.structs import replace
 
 from hamgr.model.spec import GroupSpec, ServiceSpec
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.support.limitations import expect, known_limitation
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
+
+pytestmark = pytest.mark.quick
 
 
 @known_limitation("L50")

@@ -37,6 +37,8 @@ from hamgr.model.types import (
 )
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
 
+pytestmark = pytest.mark.quick
+
 
 def test_node_with_empty_disk_does_not_create_second_cluster() -> None:
     """ZooKeeper's data is lost, and a node restarts without saved state (rule 25)."""

@@ -21,6 +21,9 @@ from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, SECOND, Outcome
 from tests.unit.engine.cluster import NODES, SPEC, Cluster
 
+pytestmark = pytest.mark.ci
+
+
 LATE = 300 * MILLISECOND
 FIRST_WRITES = 6
 

@@ -24,6 +24,9 @@ from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.unit.engine.cluster import Cluster, active
 
+pytestmark = pytest.mark.quick
+
+
 NODES = tuple(f"a-node-whose-name-is-as-long-as-{number}"[-32:] for number in range(1, 8))
 GROUPS = tuple(f"a-group-whose-name-is-as-long-{number:02}"[-32:] for number in range(1, 41))
 

@@ -4,7 +4,7 @@ import pytest
 
 from tests.bench.scale import measure
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nightly
 
 FEW, MANY = 16, 31
 

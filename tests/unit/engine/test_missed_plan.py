@@ -1,8 +1,12 @@
 """A node loses ZooKeeper just as the plan names it successor, and never reads the grant."""
 
+import pytest
+
 from hamgr.model.records import PLAN
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.unit.engine.cluster import NODES, SPEC, Cluster
+
+pytestmark = pytest.mark.quick
 
 
 def successor(cluster: Cluster) -> str:

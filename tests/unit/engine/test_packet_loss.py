@@ -13,6 +13,9 @@ from tests.support.heartbeats import heartbeat
 from tests.support.limitations import expect, known_limitation
 from tests.unit.engine.cluster import NODES, SPEC, Cluster
 
+pytestmark = pytest.mark.quick
+
+
 INTERVAL = SPEC.timing.interval
 SETTLED = 4 * SECOND
 
@@ -46,7 +49,7 @@ def lease_ids(cluster: Cluster) -> dict[str, LeaseId | None]:
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 10))]
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(2, 10))]
 )
 def test_one_minute_of_20_percent_loss_moves_no_group(seed: int) -> None:
     cluster = LossyCluster(0.2, seed)

@@ -1,6 +1,7 @@
 """A holder follows the plan, and only the leader writes it (rules 11, 16)."""
 
 import msgspec
+import pytest
 
 from hamgr.engine.engine import Engine
 from hamgr.model.effects import Write
@@ -8,6 +9,8 @@ from hamgr.model.events import HeartbeatReceived, RecordRead
 from hamgr.model.records import LEADER, PLAN, Plan
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
+
+pytestmark = pytest.mark.quick
 
 
 def test_rule_11_holder_stops_when_a_higher_epoch_is_in_use() -> None:

@@ -13,6 +13,9 @@ from hamgr.model.spec import Constraint, GroupSpec, ServiceSpec
 from hamgr.model.types import MILLISECOND, SECOND, RequestKind, RequestState
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, settled
 
+pytestmark = pytest.mark.quick
+
+
 DATABASE = GroupSpec(
     name="crm", nodes=NODES, services=(ServiceSpec(name="db", prepare_timeout=3 * SECOND),)
 )

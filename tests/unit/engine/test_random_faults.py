@@ -18,6 +18,9 @@ from tests.unit.engine.cluster import Cluster
 from tests.unit.engine.leader.placement_checks import acting, misplaced, revision
 from tests.unit.engine.script_runner import ScriptRunner
 
+pytestmark = pytest.mark.ci
+
+
 SEEDS = range(20, 32)
 STEP = 20 * MILLISECOND
 RECOVERY_TIME = 100 * SECOND

@@ -14,6 +14,9 @@ from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec, ServiceSpec
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.unit.engine.cluster import Cluster, settled
 
+pytestmark = pytest.mark.quick
+
+
 NODES = ("n1", "n2", "n3", "n4")
 GROUPS = ("crm", "web", "app")
 SERVICES = ("db", "queue", "web")

@@ -11,6 +11,9 @@ from hamgr.model.records import EPOCHS_SKIPPED, PLAN, Recovery
 from hamgr.model.types import SECOND, Maintenance
 from tests.unit.engine.cluster import SPEC, Cluster, settled
 
+pytestmark = pytest.mark.quick
+
+
 LOST = ("n2", "n3")
 ORDER = Recovery(node="n1", by="ann", since="today", down=LOST)
 GROUP = SPEC.groups[0].name

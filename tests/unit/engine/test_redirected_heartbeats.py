@@ -10,6 +10,8 @@ from hamgr.model.records import PLAN
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.unit.engine.cluster import HEARTBEAT_LATENCY, NODES, SPEC, WIRE, Cluster
 
+pytestmark = pytest.mark.quick
+
 
 class RedirectingCluster(Cluster):
     """Also delivers the datagrams from `source` to `recipient` to `victim`.

@@ -8,6 +8,8 @@ from hamgr.model.records import LEADER, PLAN, ROOT, member_path
 from hamgr.model.types import SECOND, Rejection
 from tests.unit.engine.cluster import SPEC, Cluster, active, settled
 
+pytestmark = pytest.mark.quick
+
 
 class DamagedCluster(Cluster):
     """A cluster in which a znode can hold rejected data until it is written again."""

@@ -10,6 +10,8 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.unit.engine.cluster import SPEC, Cluster, active, settled
 
+pytestmark = pytest.mark.quick
+
 
 def capture(cluster: Cluster, sender: str, receiver: str) -> Heartbeat:
     return cluster.engines[sender].heartbeats.build([receiver], cluster.now)[0].heartbeat

@@ -10,6 +10,9 @@ from hamgr.model.types import SECOND
 from tests.unit.engine.cluster import Cluster, settled
 from tests.unit.engine.script_runner import _spec
 
+pytestmark = pytest.mark.quick
+
+
 UNIX_TIME = 1_800_000_000
 REQUESTS = [
     {"kind": "switchover", "group": "crm", "node": "n3"},

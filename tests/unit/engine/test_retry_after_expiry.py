@@ -10,6 +10,9 @@ from hamgr.model.spec import ServiceSpec
 from hamgr.model.types import MILLISECOND, SECOND, ServiceAction
 from tests.unit.engine.cluster import SPEC, Cluster
 
+pytestmark = pytest.mark.quick
+
+
 SERVICE = ServiceSpec(name="app", actions=("start", "stop"), max_restarts=0)
 
 

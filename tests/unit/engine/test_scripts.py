@@ -20,6 +20,9 @@ import pytest
 
 from tests.unit.engine.script_runner import REWRITE, ScriptRunner, parse_blocks
 
+pytestmark = pytest.mark.ci
+
+
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 
 

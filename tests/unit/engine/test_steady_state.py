@@ -13,6 +13,9 @@ from hamgr.model.records import LEADER, PLAN, Leader, Request
 from hamgr.model.types import MILLISECOND, SECOND, Instant, Outcome
 from tests.unit.engine.cluster import REPLY_LATENCY, SPEC, Cluster, settled
 
+pytestmark = pytest.mark.quick
+
+
 TIMING = SPEC.timing
 
 

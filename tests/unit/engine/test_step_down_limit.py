@@ -5,6 +5,8 @@ import pytest
 from hamgr.engine.eligibility import MAX_STEP_DOWNS
 from tests.unit.engine.script_runner import ScriptRunner
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("failed", ["db", "app"])
 def test_colocated_groups_leave_a_failed_network_without_a_leader(failed: str) -> None:

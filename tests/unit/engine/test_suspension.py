@@ -11,6 +11,8 @@ from hamgr.model.reasons import Code
 from hamgr.model.spec import GroupSpec, ServiceSpec
 from hamgr.model.types import Cause
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("code", "is_synchronous", "fencing", "expected"),

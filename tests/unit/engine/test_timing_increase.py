@@ -1,11 +1,15 @@
 """A longer `failure_timeout` is not applied to the past (rule 24.8)."""
 
+import pytest
 from msgspec.structs import replace
 
 from hamgr.model.records import Request
 from hamgr.model.timing import Timing
 from hamgr.model.types import SECOND, LeaseId, RequestKind
 from tests.unit.engine.cluster import SPEC, Cluster, active, settled
+
+pytestmark = pytest.mark.quick
+
 
 BEFORE = Timing(lease_ttl=60 * SECOND)
 AFTER = replace(BEFORE, failure_timeout=10 * SECOND)

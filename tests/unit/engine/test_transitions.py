@@ -35,6 +35,9 @@ from hamgr.model.spec import GroupSpec, ServiceSpec
 from hamgr.model.transitions import next_state
 from hamgr.model.types import ObservedState, Role, ServiceAction
 
+pytestmark = pytest.mark.quick
+
+
 Table = Mapping[Any, Mapping[Any, Any]]
 
 MACHINES = pytest.mark.parametrize(

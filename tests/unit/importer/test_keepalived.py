@@ -17,6 +17,9 @@ from hamgr.importer.notes import InputError, Kind
 from hamgr.model.types import SECOND
 from hamgr.provision.config_text import NodeEntry
 
+pytestmark = pytest.mark.quick
+
+
 GUIDE = Path(__file__).resolve().parents[3] / "docs/how-to/migrate-from-keepalived.md"
 OPTIONS = Options(
     nodes=[NodeEntry("a", ("10.0.0.1",)), NodeEntry("b", ("10.0.0.2",))], zookeeper=["zk"]

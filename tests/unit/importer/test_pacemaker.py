@@ -11,6 +11,9 @@ from hamgr.importer.pacemaker.translate import translate
 from hamgr.model.spec import FORBIDDEN
 from hamgr.model.types import SECOND
 
+pytestmark = pytest.mark.quick
+
+
 COROSYNC = (
     "totem {\n# A comment with a } brace.\ncluster_name: Shop\ntoken: 7000\n}\nnodelist {\n"
     + "".join(

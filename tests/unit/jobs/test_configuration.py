@@ -8,6 +8,9 @@ from hamgr.config.load import parse, to_tables
 from hamgr.drivers.hook import HookDriver
 from hamgr.drivers.settings import JobConfig
 
+pytestmark = pytest.mark.quick
+
+
 GROUP = """
 cluster = { name = "crm", zookeeper = ["zk"], key_file = "/key" }
 node.n1.addresses = ["10.0.0.11"]

@@ -12,6 +12,9 @@ from hamgr.jobs.supervisor import MESSAGE_BYTES_MAX, VALUE_BYTES_MAX
 from hamgr.model.jobs import JobReply, JobRequest, Run, RunState, Trigger
 from tests.support.channels import Network
 
+pytestmark = pytest.mark.quick
+
+
 KEYS = (b"a" * 32, b"b" * 32)
 QUERY = JobRequest(action="query", group="crm", name="j")
 

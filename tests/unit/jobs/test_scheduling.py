@@ -19,6 +19,9 @@ from hamgr.options.schedule import next_time
 from hamgr.status.model import ProblemCode
 from tests.unit.status import cluster as statuses
 
+pytestmark = pytest.mark.quick
+
+
 MIDNIGHT = 20000 * 86400
 
 

@@ -7,8 +7,12 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from hamgr.jobs import supervisor
 from hamgr.jobs.supervisor import PERMIT, REPORT, SPEC, read, write
+
+pytestmark = pytest.mark.quick
 
 
 def start(directory, script, permit_s=600, **changes):

@@ -8,6 +8,8 @@ from hamgr.config.load import parse
 from hamgr.lab.config_text import text
 from hamgr.lab.spec import LabSpec
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("nodes", range(3, 17))
 def test_configuration_is_valid_for_every_lab_size(nodes: int) -> None:

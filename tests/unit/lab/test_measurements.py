@@ -20,6 +20,8 @@ from hamgr.model.outage import Acknowledged, Gap, ProbeResult
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER
 
+pytestmark = pytest.mark.quick
+
 
 def record(*replies: tuple[int, str]) -> ProbeResult:
     """Return a probe record from pairs of reply time in milliseconds and node."""

@@ -5,6 +5,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.quick
+
+
 WITHOUT_OPTIONAL_PACKAGES = """
 import sys
 sys.modules.update(dict.fromkeys(["kazoo", "pyroute2", "scapy", "systemd"]))

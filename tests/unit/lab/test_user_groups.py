@@ -7,6 +7,9 @@ import pytest
 from hamgr.lab import hook, user_groups
 from hamgr.lab.spec import LabSpec
 
+pytestmark = pytest.mark.quick
+
+
 TEXT = """
 [group.web]
 nodes = ["n1", "n2"]

@@ -50,6 +50,9 @@ from hamgr.model.records import (
 from hamgr.model.timing import Timing
 from hamgr.model.types import NEVER, Maintenance, MemberState, RequestKind
 
+pytestmark = pytest.mark.quick
+
+
 CODEC = HeartbeatCodec("crm", [bytes(range(32))])
 COUNT = 2**31
 """An upper bound for incarnations, generations and revisions."""

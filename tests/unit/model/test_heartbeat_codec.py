@@ -18,6 +18,9 @@ from hamgr.model.reasons import Code, truncate
 from hamgr.model.types import NEVER, LeaseState
 from tests.support.heartbeats import heartbeat
 
+pytestmark = pytest.mark.quick
+
+
 KEY = bytes(range(32))
 OTHER_KEY = bytes(range(1, 33))
 CODEC = HeartbeatCodec("crm", [KEY])

@@ -10,6 +10,8 @@ import hamgr
 from hamgr.model.heartbeat import REASON_MAX
 from hamgr.model.reasons import LOG_CODES, Code, Reason, Severity, join, text, truncate
 
+pytestmark = pytest.mark.quick
+
 
 def _source_nodes() -> list[tuple[Path, ast.AST]]:
     paths = Path(hamgr.__file__).parent.rglob("*.py")

@@ -27,6 +27,9 @@ from hamgr.model.records import (
 )
 from hamgr.model.timing import Timing
 
+pytestmark = pytest.mark.quick
+
+
 PATHS = (ROOT, LEADER, PLAN, CONFIG, f"{MEMBERS}/n1", f"{REQUESTS}/1", f"{HISTORY}/1")
 
 

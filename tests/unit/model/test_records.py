@@ -8,6 +8,9 @@ from hamgr.model.records import PLAN, Grant, MemberRecord, Plan, Voters
 from hamgr.model.timing import Timing
 from tests.unit.engine.cluster import NODES
 
+pytestmark = pytest.mark.quick
+
+
 TIMING = Timing()
 
 PLANNED = Plan(

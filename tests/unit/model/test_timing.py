@@ -1,10 +1,13 @@
 """Default timing and the timing constraints."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from hamgr.model.timing import Timing, min_failure_timeout, timing_for_interval, timing_violations
 from hamgr.model.types import MILLISECOND
+
+pytestmark = pytest.mark.quick
 
 
 @given(st.integers(5, 2000))

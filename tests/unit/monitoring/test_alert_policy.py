@@ -20,6 +20,9 @@ from hamgr.status.model import (
 )
 from tests.unit.status.cluster import snapshot, status
 
+pytestmark = pytest.mark.quick
+
+
 NODES = ("n1", "n2", "n3")
 FAILOVER = ("event", "failover/crm/8")
 

@@ -22,6 +22,9 @@ from hamgr.monitoring.samples import Metric, Sample, Series
 from hamgr.ports import CheckStatus
 from tests.unit.status.cluster import status
 
+pytestmark = pytest.mark.quick
+
+
 HOUR, DAY = 3600, 86400
 USUAL = {LOSS: 0.1, ROUND_TRIP: 0.4, ZOOKEEPER: 1.5, LAG: 0.2, CHECK: 12.0}
 

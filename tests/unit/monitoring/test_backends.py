@@ -1,11 +1,15 @@
 """The backends of a load balancer in the status output, the metrics and the report's samples."""
 
+import pytest
+
 from hamgr.cli.render import text
 from hamgr.model.spec import ClusterSpec
 from hamgr.monitoring.metrics import Family, _group_values
 from hamgr.monitoring.samples import Metric, Sampler
 from hamgr.ports import BackendStatus
 from hamgr.status.model import ClusterStatus, GroupRow, Health, ServiceRow
+
+pytestmark = pytest.mark.quick
 
 
 def status(requests: int, errors: int) -> ClusterStatus:

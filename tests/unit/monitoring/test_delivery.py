@@ -20,6 +20,9 @@ from hamgr.monitoring.alerts.notices import Notice
 from hamgr.options.values import Command
 from tests.unit.monitoring.receivers import webhook
 
+pytestmark = pytest.mark.quick
+
+
 NOTICE = Notice(
     cluster="crm",
     sender="n2",

@@ -28,6 +28,9 @@ from hamgr.status.model import (
 from tests.unit.monitoring.observations import START, observe, outage, report, times
 from tests.unit.status.cluster import snapshot, status
 
+pytestmark = pytest.mark.quick
+
+
 GROUP = GroupRow(name="crm", holder="n1", active=("n1",), epoch=1)
 GOOD = ClusterStatus(
     source="agent",

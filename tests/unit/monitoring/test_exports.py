@@ -24,6 +24,9 @@ from hamgr.monitoring.datadog import DatadogReporter
 from hamgr.monitoring.metrics import Family, current_values
 from tests.unit.status.cluster import on_holder, peer, snapshot, status
 
+pytestmark = pytest.mark.quick
+
+
 ROOT = Path(__file__).parents[3]
 OUTAGE = Outage(
     group="crm",

@@ -12,6 +12,8 @@ from hamgr.monitoring.samples import Metric, Sample, Series
 from hamgr.monitoring.store import Store
 from tests.unit.monitoring.observations import START, observe, outage, report, times
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Store]:

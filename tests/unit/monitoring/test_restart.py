@@ -17,6 +17,8 @@ from hamgr.monitoring.integration import IntegrationError
 from hamgr.monitoring.store import Store
 from tests.unit.monitoring.restarted_agent import Agent
 
+pytestmark = pytest.mark.quick
+
 
 def test_restart_sends_each_receiver_only_what_it_lacks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

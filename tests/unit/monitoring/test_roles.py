@@ -16,6 +16,8 @@ from tests.unit.engine.cluster import Cluster, settled
 from tests.unit.engine.script_runner import _spec
 from tests.unit.status.cluster import on_holder
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("clone", [False, True])
 @pytest.mark.parametrize(

@@ -34,6 +34,9 @@ from hamgr.monitoring.source import AgentSource
 from hamgr.options.values import Command
 from tests.unit.agent.fake_handlers import handlers
 
+pytestmark = pytest.mark.quick
+
+
 SAMPLE = Path(__file__).parents[3] / "etc/examples/postgresql.toml"
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 

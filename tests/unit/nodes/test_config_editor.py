@@ -5,6 +5,9 @@ import pytest
 from hamgr.nodes.config_editor import NodeEditor
 from hamgr.provision import config_text, zookeeper
 
+pytestmark = pytest.mark.quick
+
+
 HEAD = """[cluster]
 name = "crm"
 zookeeper = ["10.0.0.11:2281", "10.0.0.12:2281", "10.0.0.13:2281"]

@@ -11,6 +11,8 @@ from hamgr.config.schema import Cluster, Config
 from hamgr.nodes import ensemble
 from hamgr.options.values import Server
 
+pytestmark = pytest.mark.quick
+
 
 def config(*ids: int) -> Config:
     servers = tuple(Server(f"10.0.0.{n}") for n in ids)

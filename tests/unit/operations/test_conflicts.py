@@ -33,6 +33,8 @@ from tests.unit.client.trial_configuration import TEXT
 from tests.unit.operations.outcomes import done
 from tests.unit.status.cluster import on_holder
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(("is_strict", "admitted"), [(True, 1), (False, 2)])
 def test_simultaneous_standbys_keep_a_required_replica(start, is_strict, admitted):

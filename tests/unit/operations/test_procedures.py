@@ -12,6 +12,9 @@ from hamgr.status.inputs import StatusInputs
 from tests.unit.engine.script_runner import SERVICE_KINDS
 from tests.unit.operations.outcomes import done
 
+pytestmark = pytest.mark.quick
+
+
 CRM = {
     "groups": "db,app,lb",
     "services": "sql:replica,s:unit",

@@ -12,6 +12,9 @@ from hamgr.replication.backups import RECOVERABLE_UNTIL, Task, TaskKind, TaskRes
 from hamgr.replication.model import Ballot, State
 from hamgr.replication.summary import MemberSummary, Summary
 
+pytestmark = pytest.mark.quick
+
+
 OLD, NEW = Ballot(1, 2), Ballot(5, 2)
 RESTORED = TaskState(result=TaskResult(), origin=NEW)
 INTERRUPTED = TaskState(error="interrupted", origin=NEW)

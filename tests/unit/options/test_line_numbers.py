@@ -5,6 +5,9 @@ import pytest
 from hamgr.config.load import parse
 from hamgr.options.line_numbers import key_lines
 
+pytestmark = pytest.mark.quick
+
+
 TEXT = """\
 # comment
 title = "x"

@@ -8,6 +8,8 @@ from hamgr.config.load import read
 from hamgr.options.permissions import unsafe_command, unsafe_path
 from tests.unit.config.files import changed
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def script(tmp_path: Path) -> Path:

@@ -13,6 +13,9 @@ import pytest
 from tests.unit.engine.script_runner import REWRITE, parse_blocks
 from tests.unit.placement.interpreter import CASES, Case
 
+pytestmark = pytest.mark.quick
+
+
 PAGE = Path(__file__).resolve().parents[3] / "docs/explanation/placement.md"
 
 

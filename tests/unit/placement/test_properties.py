@@ -18,6 +18,9 @@ from hamgr.placement.validate import CHAIN_MAX, find_errors
 from tests.unit.placement.generator import CONDITION_FAILED, random_input
 from tests.unit.placement.interpreter import UNREACHABLE
 
+pytestmark = pytest.mark.quick
+
+
 INPUTS = st.integers(0, 2**32).map(lambda seed: random_input(Random(seed)))
 EXAMPLES = settings(max_examples=300, deadline=None)
 STEPS_MAX = 2

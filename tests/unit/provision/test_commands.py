@@ -22,6 +22,9 @@ from hamgr.provision import bundle, config_text, files, initial_members, zookeep
 from hamgr.provision.bundle import Admission
 from hamgr.provision.files import Changes
 
+pytestmark = pytest.mark.quick
+
+
 NODES = ["--node", "n1=10.0.0.11", "--node", "n2=10.0.0.12", "--node", "n3=10.0.0.13"]
 CLUSTER = ["--name", "crm", *NODES, "--vip", "10.0.0.100/24"]
 PREPARED = """\

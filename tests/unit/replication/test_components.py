@@ -12,6 +12,8 @@ from tests.simulator.following.galera import GaleraModel
 from tests.simulator.following.membership import NODES, Violation
 from tests.unit.replication.member_reports import choice, member, report
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("component", "peer_has", "founder"),

@@ -9,6 +9,9 @@ from hamgr.replication.departure import copy_risk, standby_risk
 from hamgr.replication.model import State
 from hamgr.replication.summary import MemberSummary, Summary
 
+pytestmark = pytest.mark.quick
+
+
 STATES = {"P": State.PRIMARY, "S": State.STREAMING, "s": State.STREAMING, "C": State.COPYING}
 
 

@@ -1,10 +1,13 @@
 """The conversion of a member's details from the text in which they travel."""
 
+import pytest
 from msgspec import json
 
 from hamgr.replication import backups, summary
 from hamgr.replication.details import Details
 from hamgr.replication.summary import MemberSummary
+
+pytestmark = pytest.mark.quick
 
 
 def test_details_are_typed_but_still_travel_as_text() -> None:

@@ -13,6 +13,8 @@ from tests.simulator.database.world import DatabaseWorld
 from tests.simulator.scenario import Fault, Scenario
 from tests.unit.replication.situations import THREE, WITNESSED, commits_during, member, started
 
+pytestmark = pytest.mark.quick
+
 
 def is_eligible(run: Adversary, name: str) -> bool:
     return member(run, name).score(run.now).value >= 0

@@ -12,6 +12,9 @@ from hamgr.replication.membership import WORKING, Action, Member, Observation, P
 from tests.unit.replication import member_reports
 from tests.unit.replication.member_reports import report
 
+pytestmark = pytest.mark.quick
+
+
 NODES = ("n1", "n2", "n3")
 RECORD = DataRecord(0, DataPosition((5,), "5"))
 PRIMARY, REPLICA, STOPPED = (Observation(phase=Phase(p)) for p in ("primary", "replica", "stopped"))

@@ -14,6 +14,9 @@ from hamgr.replication.membership import Action, Member, Observation, Phase, Rep
 from tests.simulator.following.membership import NODES, Model, Violation
 from tests.unit.replication.member_reports import choice, member, report
 
+pytestmark = pytest.mark.quick
+
+
 NUMBERS = st.sets(st.tuples(st.sampled_from(["a", "b", "a:tag"]), st.integers(1, 12)))
 
 

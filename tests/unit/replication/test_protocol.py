@@ -45,6 +45,8 @@ from tests.unit.replication.situations import (
     started,
 )
 
+pytestmark = pytest.mark.ci
+
 
 def summary(run: Adversary, name: str) -> Summary:
     own = member(run, name)

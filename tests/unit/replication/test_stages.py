@@ -4,6 +4,8 @@ import pytest
 
 from hamgr.replication.stages import GOALS, STAGE_TRANSITIONS, Goal, Stage, StageEvent
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("stage", Stage)
 def test_member_can_always_step_down(stage: Stage) -> None:

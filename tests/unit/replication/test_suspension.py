@@ -5,6 +5,8 @@ import pytest
 from tests.simulator.database.adversary import Adversary
 from tests.unit.replication.situations import commits_during, isolate, lagging, member, started
 
+pytestmark = pytest.mark.quick
+
 
 def alone_in_sync_set() -> Adversary:
     """Return a run in which n2 commits alone, because n3 lagged when n1 failed."""

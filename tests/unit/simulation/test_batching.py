@@ -11,12 +11,18 @@ from tests.simulator.generators import scenario_for
 from tests.simulator.mutants import SAFETY_VIOLATIONS
 from tests.simulator.world import World
 
+pytestmark = pytest.mark.quick
+
+
 _QUICK, _ALL = 4, 100
 
 
 @pytest.mark.parametrize(
     "seed",
-    [pytest.param(seed, marks=() if seed < _QUICK else pytest.mark.slow) for seed in range(_ALL)],
+    [
+        pytest.param(seed, marks=() if seed < _QUICK else pytest.mark.nightly)
+        for seed in range(_ALL)
+    ],
 )
 def test_postponed_evaluations_are_safe(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     delay = engine.BATCH_DELAY_MAX if seed % 2 else 25 * MILLISECOND

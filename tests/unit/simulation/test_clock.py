@@ -5,6 +5,8 @@ import pytest
 from hamgr.model.types import MILLISECOND, NEVER, SECOND
 from hamgr.simulation.clock import Clock, Livelock, Scheduler
 
+pytestmark = pytest.mark.quick
+
 
 def test_actions_run_in_order_of_time_then_insertion() -> None:
     scheduler, seen = Scheduler(), []

@@ -15,6 +15,9 @@ from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.sources import source_files
 from tests.simulator.world import World
 
+pytestmark = pytest.mark.quick
+
+
 CRASH = Scenario(
     seed=2, fault_period=5 * SECOND, faults=(Fault(at=5 * SECOND, kind="crash", target="holder"),)
 )

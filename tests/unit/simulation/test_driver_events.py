@@ -6,6 +6,8 @@ from hamgr.model.types import SECOND
 from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.world import World
 
+pytestmark = pytest.mark.quick
+
 
 def run(*faults: Fault) -> tuple[World, str]:
     """Run a replicated group without violations. Return the world and the final holder."""

@@ -19,6 +19,8 @@ from tests.simulator.following.world import (
 )
 from tests.simulator.scenario import Fault
 
+pytestmark = pytest.mark.quick
+
 
 def quiet_world(
     *faults: Fault, seconds: int = 5, nodes: int = 3, ensemble_inside: bool = True
@@ -170,7 +172,7 @@ def test_member_that_is_elected_during_a_failing_switchover_is_not_restarted():
 
 
 @pytest.mark.parametrize(
-    "seed", [5, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 30))]
+    "seed", [5, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(6, 30))]
 )
 def test_random_faults_violate_nothing(seed):
     assert FollowingWorld(following_scenario(seed)).run().violations == ()

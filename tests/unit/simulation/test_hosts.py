@@ -1,5 +1,6 @@
 """Tests of the simulated host: which state survives the agent, the deadman and a power loss."""
 
+import pytest
 from msgspec.structs import replace
 
 from hamgr.model.effects import (
@@ -24,6 +25,9 @@ from hamgr.simulation.deadman import LATENESS_MAX
 from hamgr.simulation.kernel import REAPER_LATENESS, VALID_LFT
 from tests.support.heartbeats import heartbeat
 from tests.unit.simulation.stub import emit, make_active, promote, world_of_stubs
+
+pytestmark = pytest.mark.quick
+
 
 HEARTBEAT = heartbeat("n2", lease_state="", revision=0, voters=0)
 

@@ -19,7 +19,7 @@ from tests.simulator.shrink import shrink
 from tests.simulator.trace import format_timeline
 from tests.simulator.world import World
 
-pytestmark = pytest.mark.timeout(600)  # A quick mutant has taken over 2 minutes on a busy machine.
+pytestmark = [pytest.mark.ci, pytest.mark.timeout(600)]
 
 QUICK = (
     "eviction-threshold-too-low",
@@ -74,7 +74,7 @@ QUICK = (
 )
 """The mutants that are detected within about ten runs."""
 SLOW = [
-    pytest.param(name, marks=(pytest.mark.slow, pytest.mark.timeout(3600)))
+    pytest.param(name, marks=(pytest.mark.nightly, pytest.mark.timeout(3600)))
     for name in MUTANTS
     if name not in QUICK
 ]

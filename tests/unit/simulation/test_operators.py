@@ -1,8 +1,12 @@
 """Tests that simulated operator actions, fence devices and upgrades take effect."""
 
+import pytest
+
 from hamgr.model.types import SECOND
 from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.world import World
+
+pytestmark = pytest.mark.quick
 
 
 def run_until(

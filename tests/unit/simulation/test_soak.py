@@ -11,6 +11,9 @@ from tests.simulator import soak as soaking
 from tests.simulator.main import main
 from tests.simulator.soak import SoakState
 
+pytestmark = pytest.mark.quick
+
+
 QUICK = ("--nodes", "2", "--seconds", "5")
 
 

@@ -23,6 +23,9 @@ from tests.simulator.trace import format_timeline
 from tests.simulator.world import World
 from tests.unit.simulation.fingerprint import SHORT, fingerprint
 
+pytestmark = pytest.mark.ci
+
+
 REGRESSIONS = sorted((Path(__file__).parent / "regressions").glob("*.json"))
 """Reduced scenarios that once failed. `-check-` in a name marks a bug in an invariant check."""
 SEEDS = 4

@@ -13,6 +13,9 @@ from hamgr.simulation.session import CALL_DEADLINE
 from hamgr.simulation.zookeeper import ELECTION_MIN, ELECTION_SPREAD, Ensemble
 from tests.unit.simulation.client import Client
 
+pytestmark = pytest.mark.quick
+
+
 Connected = ZooKeeperChanged(connected=True)
 Disconnected = ZooKeeperChanged(connected=False)
 

@@ -16,6 +16,9 @@ from tests.integration.zookeeper.sequences import NAMES, Transactions, next_step
 from tests.unit.simulation.client import Client
 from tests.unit.simulation.linearizability import Transaction, content, find_serial_order
 
+pytestmark = pytest.mark.quick
+
+
 SESSION_ZNODE = "sessions/n1"
 CREATE = Op(kind="create", path="leader", record=Leader(term=1))
 

@@ -1,7 +1,11 @@
 """The soak test's judgment of alerts and downtime."""
 
+import pytest
+
 from hamgr.model.types import SECOND
 from tests.soak.monitoring import Alert, agrees, missed, outages, seconds
+
+pytestmark = pytest.mark.quick
 
 
 def test_long_outage_needs_an_alert_about_it_if_a_node_was_left() -> None:

@@ -10,6 +10,8 @@ from tests.soak.faults import KINDS, sequence
 from tests.soak.health import Statement, false_healthy
 from tests.soak.known_failures import KNOWN_FAILURES
 
+pytestmark = pytest.mark.quick
+
 
 def test_sequence_is_repeatable_and_has_every_kind_alone_and_in_pairs() -> None:
     faults, again = (list(itertools.islice(sequence(1, list(KINDS)), 600)) for _ in range(2))

@@ -16,6 +16,8 @@ from hamgr.status.model import ProblemCode
 from tests.unit.status import cluster
 from tests.unit.status.cluster import codes, from_agent, member, peer, plan, snapshot
 
+pytestmark = pytest.mark.quick
+
 
 def test_json_schema() -> None:
     node = {

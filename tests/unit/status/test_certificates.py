@@ -6,6 +6,8 @@ from hamgr.status.model import ProblemCode
 from tests.unit.status import cluster
 from tests.unit.status.cluster import codes, from_agent
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("day", "is_reported"), [("2030-02-01", False), ("2030-01-30", True), ("2029-12-31", True)]

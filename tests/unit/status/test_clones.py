@@ -15,6 +15,9 @@ from hamgr.status.model import ClusterStatus, ProblemCode
 from tests.unit.status import cluster
 from tests.unit.status.cluster import codes, from_agent, group, peer, snapshot, texts
 
+pytestmark = pytest.mark.quick
+
+
 SPEC = replace(
     cluster.SPEC,
     groups=(*cluster.SPEC.groups, GroupSpec(name="lb", nodes=("n1", "n2"), clone=True)),

@@ -9,6 +9,8 @@ from hamgr.status.model import ProblemCode
 from tests.unit.status import cluster
 from tests.unit.status.cluster import codes, from_agent
 
+pytestmark = pytest.mark.quick
+
 
 def test_key_mismatch_is_a_problem_and_network_faults_are_notes() -> None:
     counters = {

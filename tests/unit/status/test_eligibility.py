@@ -15,6 +15,9 @@ from hamgr.status.model import ProblemCode
 from tests.unit.status import cluster
 from tests.unit.status.cluster import codes, from_agent, group, peer, plan, snapshot, texts
 
+pytestmark = pytest.mark.quick
+
+
 N2 = Grant(node="n2", incarnation=2, generation=1, epoch=8)
 N3 = replace(N2, node="n3")
 LOW_SCORE = Code.SCORE(service="db", score=-1000000)

@@ -13,6 +13,9 @@ from hamgr.status.inputs import FenceTestHistory
 from hamgr.status.model import ClusterStatus, ProblemCode
 from tests.unit.status import cluster
 
+pytestmark = pytest.mark.quick
+
+
 DAY_S = 86400
 MONTH_S = 30.0 * DAY_S
 NOW = "2026-11-30T12:00:00+00:00"

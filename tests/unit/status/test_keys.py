@@ -9,6 +9,9 @@ from hamgr.status.model import ProblemCode
 from tests.unit.status import cluster
 from tests.unit.status.cluster import codes, from_agent, peer, snapshot, texts
 
+pytestmark = pytest.mark.quick
+
+
 OLD, NEW = "01d01d01", "4e34e34e"
 BEFORE, ADDED, USED, AFTER = (OLD,), (OLD, NEW), (NEW, OLD), (NEW,)
 

@@ -36,6 +36,9 @@ from tests.unit.status.cluster import (
     without_agent,
 )
 
+pytestmark = pytest.mark.quick
+
+
 REJECTED = RejectedRecord(kind=Rejection.INVALID, reason="it has no data")
 VIP = cluster.VIPS[0].address
 N1, N3, STRANGER = ("02:00:00:00:00:01", "n1"), ("02:00:00:00:00:03", "n3"), ("de:ad:be:ef:0:1", "")

@@ -27,6 +27,9 @@ from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from tests.unit.status import cluster
 
+pytestmark = pytest.mark.quick
+
+
 SAMPLE = (Path(__file__).parents[3] / "etc/examples/crm.toml").read_text()
 CONFIG = parse(SAMPLE + '[alerts]\ncommand = "/bin/true"\n').config
 SPEC, PLAN = cluster_spec(CONFIG), probe_plan(CONFIG)

@@ -7,6 +7,9 @@ from hamgr.status.model import ProblemCode
 from tests.unit.status import cluster
 from tests.unit.status.cluster import codes, from_agent, peer, snapshot
 
+pytestmark = pytest.mark.quick
+
+
 RECENT, OLD = 31 * MILLISECOND, 42 * SECOND
 
 

@@ -1,10 +1,14 @@
 """The status of a node that a peer suspects, built from a running engine."""
 
+import pytest
+
 from hamgr.engine.inspect import snapshot
 from hamgr.model.types import MILLISECOND, SECOND
 from hamgr.status.model import ProblemCode
 from tests.unit.engine.cluster import SPEC, Cluster, settled
 from tests.unit.status import cluster as fixtures
+
+pytestmark = pytest.mark.quick
 
 
 def test_node_learns_from_heartbeats_that_it_is_suspected() -> None:

@@ -1,5 +1,6 @@
 """What the status derives from the other agents' own status."""
 
+import pytest
 from msgspec.structs import replace
 
 from hamgr.agent.status import encode_for_peers
@@ -12,6 +13,9 @@ from hamgr.model.types import SECOND
 from hamgr.ports import CheckStatus, ServiceDetails
 from hamgr.status.model import Health, ProblemCode
 from tests.unit.status import cluster
+
+pytestmark = pytest.mark.quick
+
 
 GROUP = replace(cluster.SPEC.groups[0], services=(ServiceSpec(name="db", promotable=True),))
 SPEC = replace(cluster.SPEC, groups=(GROUP,))

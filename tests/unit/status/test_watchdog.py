@@ -6,6 +6,9 @@ from hamgr.ports import WatchdogStatus
 from tests.unit.status import cluster
 from tests.unit.status.cluster import from_agent
 
+pytestmark = pytest.mark.quick
+
+
 DEVICE = "/dev/watchdog"
 BUSY = WatchdogStatus(device=DEVICE, error="cannot be opened: busy")
 

@@ -1,5 +1,6 @@
 """The plan counts how often each node was fenced within the last hour (rule 13)."""
 
+import pytest
 from msgspec.structs import replace
 
 from hamgr.engine.leader.draft import HOUR, Draft, FenceCounter
@@ -7,6 +8,8 @@ from hamgr.model.records import PLAN, Plan, Request
 from hamgr.model.spec import DeviceSpec
 from hamgr.model.types import SECOND, Instant
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, settled
+
+pytestmark = pytest.mark.quick
 
 
 def cluster_after_fencing() -> Cluster:

@@ -8,6 +8,8 @@ from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.types import SECOND
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, settled
 
+pytestmark = pytest.mark.quick
+
 
 def test_only_newest_history_entries_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader, "HISTORY_KEPT", 5)

@@ -9,6 +9,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import cast
 
+import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -44,6 +45,9 @@ from hamgr.model.types import (
     MemberState,
     Outcome,
 )
+
+pytestmark = pytest.mark.quick
+
 
 NODES = ("n1", "n2", "n3", "n4")
 GROUPS = ("crm", "erp")

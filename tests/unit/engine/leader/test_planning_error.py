@@ -7,6 +7,8 @@ from hamgr.model.records import LEADER, Leader
 from hamgr.model.types import SECOND
 from tests.unit.engine.cluster import SPEC, Cluster, active, settled
 
+pytestmark = pytest.mark.quick
+
 
 def leader(cluster: Cluster) -> str:
     record = cluster.tree[LEADER][0]

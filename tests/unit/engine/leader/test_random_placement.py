@@ -15,6 +15,9 @@ from tests.unit.engine.cluster import Cluster
 from tests.unit.engine.leader.placement_checks import misplaced, revision
 from tests.unit.engine.script_runner import ScriptRunner
 
+pytestmark = pytest.mark.quick
+
+
 CONVERGE, OBSERVE = "advance 10s", "advance 2s"
 SEEDS = range(12)
 
