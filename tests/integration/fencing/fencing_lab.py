@@ -32,7 +32,7 @@ from tests.integration.fencing.power import (
     USER,
     PowerEvent,
 )
-from tests.integration.lab.harness import Harness, running_lab, settled_harness
+from tests.integration.lab.harness import TIMING, Harness, running_lab, settled_harness
 from tests.integration.lab.services import LIMITS, group_toml, hook_toml, wait
 
 NODES = ("n1", "n2", "n3")
@@ -138,7 +138,9 @@ def lab_with_devices(purpose: str, folder: Path) -> Iterator[tuple[Lab, FenceDev
     secret = folder / PASSWORD_FILE
     secret.touch(mode=0o600)
     secret.write_text(f"{PASSWORD}\n")
-    with running_lab(purpose, custom_groups=text(folder), nodes=7, non_members=4) as lab:
+    with running_lab(
+        purpose, custom_groups=text(folder), nodes=7, non_members=4, interval=TIMING.interval
+    ) as lab:
         devices = FenceDevices(lab, folder)
         devices.set_mode(NORMAL)
         for device in DEVICES:

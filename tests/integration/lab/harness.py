@@ -15,19 +15,13 @@ from hamgr.lab.timeline import AgentLog, agent_logs
 from hamgr.lab.vip_history import AddressWatch, Tenure
 from hamgr.model.outage import ProbeResult
 from hamgr.model.reasons import Code
-from hamgr.model.types import NEVER, Instant
+from hamgr.model.timing import timing_for_interval
+from hamgr.model.types import MILLISECOND, NEVER, Instant
 from tests.integration.lab.leftovers import leftovers
 
-WAIT_S = 15.0
-MAX_JITTER_MS = 150.0
-"""The longest pause that a busy machine causes for a client. Waiting for a lease to expire (280 ms)
-always takes longer.
-"""
-MAX_FAILOVER_MS = 2000.0
-"""Upper limit for a failover. Detection takes 350 ms and the takeover a few more. A failover
-exceeds this limit if it waits for a ZooKeeper lease (2 s), the kernel's address lifetime (2 s) or a
-ZooKeeper session.
-"""
+WAIT_S = 30.0
+TIMING = timing_for_interval(500 * MILLISECOND)
+"""The preset for virtual machines. With a shorter lease, a pause of the host causes a failover."""
 RELEASED = "{} released"
 EVICTED = "the holder {} was evicted"
 """How the logged cause of a takeover begins. The placeholder is the previous holder."""
@@ -71,6 +65,19 @@ class Harness(NamedTuple):
         newest: dict[str, Any] = max(plans, key=lambda plan: plan["revision"])
         group: dict[str, Any] = newest["groups"][self.group]
         return group
+
+    @property
+    def max_jitter_ms(self) -> float:
+        """The longest pause that a busy machine may cause. A lease lasts nearly twice as long."""
+        return 1.5 * self.lab.spec.interval / MILLISECOND
+
+    @property
+    def max_failover_ms(self) -> float:
+        """A limit that a failover exceeds if it waits for a ZooKeeper lease or session.
+
+        The simulator checks the exact durations, in virtual time.
+        """
+        return timing_for_interval(self.lab.spec.interval).failure_timeout / MILLISECOND + 1650
 
     def wait_moved_from(self, excluded: str) -> str:
         """Wait until another node serves the client and alone has all VIPs. Return that node."""
@@ -167,7 +174,7 @@ def assert_uninterrupted(harness: Harness, holder: str, since: Instant = 0) -> N
     assert [(tenure.node, tenure.end) for tenure in harness.tenures()] == [(holder, NEVER)] * 2
     record = harness.finish()
     assert record.nodes == [holder]
-    assert record.outage(since).ms < MAX_JITTER_MS
+    assert record.outage(since).ms < harness.max_jitter_ms
 
 
 def original_config(lab: Lab) -> str:

@@ -14,7 +14,6 @@ from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND
 from tests.integration.lab.confirmation_prompt import ConfirmationPrompt
 from tests.integration.lab.harness import (
-    MAX_JITTER_MS,
     RELEASED,
     WAIT_S,
     Harness,
@@ -199,7 +198,7 @@ def test_group_moves_as_predicted_without_waiting_for_lease(harness: Harness) ->
         assert moving.wait_moved_from(holder) == successor
         assert_took_over(moving, successor, holder, since, RELEASED)
         record = moving.finish()
-        assert record.nodes == [holder, successor] and record.outage().ms < MAX_JITTER_MS
+        assert record.nodes == [holder, successor] and record.outage().ms < harness.max_jitter_ms
     assert_uninterrupted(harness, other_holder, since)
     assert harness.shared() == 0
 

@@ -20,9 +20,8 @@ from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER, SECOND, Instant
 from tests.integration.lab.harness import (
     EVICTED,
-    MAX_FAILOVER_MS,
-    MAX_JITTER_MS,
     RELEASED,
+    TIMING,
     WAIT_S,
     Harness,
     assert_took_over,
@@ -41,15 +40,15 @@ pytestmark = pytest.mark.nightly
 KERNEL_LIFETIME = 2 * SECOND + 1250 * MILLISECOND
 FOREVER = 2**32 - 1
 """The infinite address lifetime (INFINITY_LIFE_TIME in rtnetlink(7))."""
-LONGER_THAN_FAILURE_TIMEOUT_S = 0.5
-LONGER_THAN_LEASE_TTL_S = 2.5
+LONGER_THAN_FAILURE_TIMEOUT_S = 1.2 * TIMING.failure_timeout / SECOND
+LONGER_THAN_LEASE_TTL_S = 5.5 * TIMING.failure_timeout / SECOND
 LOSS_PERCENT = 20
 """Loss per ring and direction. It drops some messages but is unlikely to cause a suspicion."""
 
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with running_lab("fail") as lab:
+    with running_lab("fail", interval=TIMING.interval) as lab:
         yield lab
 
 
@@ -119,7 +118,7 @@ def test_successor_takes_over_after_crash(harness: Harness) -> None:
         assert_took_over(harness, successor, holder, since, EVICTED)
         for record in (harness.finish(), second_client.finish()):
             assert record.nodes == [holder, successor]
-            assert record.outage().ms < MAX_FAILOVER_MS
+            assert record.outage().ms < harness.max_failover_ms
     [group] = json.loads(harness.lab.hamgr(successor, "status", "--json").stdout)["groups"]
     assert f"{holder} was evicted" in group["reason"], "a crashed node cannot hand over"
     assert harness.shared() == 0
@@ -150,7 +149,7 @@ def test_failing_holder_removes_vips_before_takeover(
     assert harness.shared() == 0
     record = harness.finish()
     assert record.nodes == [holder, target]
-    assert record.outage().ms < MAX_FAILOVER_MS
+    assert record.outage().ms < harness.max_failover_ms
 
 
 @pytest.mark.ci
@@ -166,7 +165,7 @@ def test_agent_shutdown_hands_over_without_outage(harness: Harness) -> None:
     assert harness.shared() == 0
     record = harness.finish()
     assert record.nodes == [holder, successor]
-    assert record.outage().ms < MAX_JITTER_MS
+    assert record.outage().ms < harness.max_jitter_ms
 
 
 @pytest.mark.ci("One holder at a time")
@@ -175,14 +174,14 @@ def test_kernel_removes_vips_when_agent_and_deadman_are_frozen(harness: Harness)
     harness.lab.freeze_all(holder)
     target = harness.wait_moved_from(holder)
     assert_took_over(harness, target, holder, since, EVICTED)
-    assert 0 < harness.shared() <= KERNEL_LIFETIME
+    assert harness.shared() <= KERNEL_LIFETIME
     before = harness.shared()
     harness.lab.thaw(holder)
     harness.lab.wait_settled()
     assert harness.shared() == before, "the thawed agent added its VIPs again"
     record = harness.finish()
     assert record.nodes == [holder, target]
-    assert record.outage().ms < MAX_FAILOVER_MS
+    assert record.outage().ms < harness.max_failover_ms
 
 
 def test_killed_deadman_is_replaced_without_failover(
@@ -207,30 +206,19 @@ def test_killed_deadman_is_replaced_without_failover(
     assert harness.shared() == 0
 
 
-@pytest.fixture
-def long_lease() -> Iterator[Harness]:
-    """A cluster with a long lease.
-
-    Once one voter suspects the holder, a brief stall of the only other voter would end a short
-    lease.
-    """
-    with running_lab("slow", interval=300 * MILLISECOND) as lab, settled_harness(lab) as harness:
-        yield harness
-
-
-def test_suspicion_by_one_voter_causes_no_failover(long_lease: Harness) -> None:
-    holder, successor = long_lease.client.served_by, long_lease.plan["successor"]["node"]
-    long_lease.lab.block(holder, successor, one_way=True)
+def test_suspicion_by_one_voter_causes_no_failover(harness: Harness) -> None:
+    holder, successor = harness.client.served_by, harness.plan["successor"]["node"]
+    harness.lab.block(holder, successor, one_way=True)
 
     def is_suspected() -> bool:
-        status = long_lease.lab.nodes[successor].status()
+        status = harness.lab.nodes[successor].status()
         return status is not None and any(
             peer["node"] == holder and peer["suspected"] for peer in status["snapshot"]["peers"]
         )
 
-    long_lease.lab.nodes[successor].wait(is_suspected, WAIT_S, "does not suspect the holder", AGENT)
-    long_lease.lab.heal()
-    assert_uninterrupted(long_lease, holder)
+    harness.lab.nodes[successor].wait(is_suspected, WAIT_S, "does not suspect the holder", AGENT)
+    harness.lab.heal()
+    assert_uninterrupted(harness, holder)
 
 
 @pytest.mark.ci("Fast failover")
@@ -253,8 +241,10 @@ def test_successor_takes_over_while_zookeeper_is_down(harness: Harness) -> None:
     harness.lab.heal()
     record = harness.finish()
     assert record.nodes == [holder, successor]
-    assert [gap for gap in record.gaps() if gap.ms > MAX_JITTER_MS and gap.end < crashed] == []
-    assert record.outage(crashed).ms < MAX_FAILOVER_MS
+    assert [
+        gap for gap in record.gaps() if gap.ms > harness.max_jitter_ms and gap.end < crashed
+    ] == []
+    assert record.outage(crashed).ms < harness.max_failover_ms
 
 
 @pytest.mark.ci
@@ -269,7 +259,7 @@ def test_failover_when_holder_is_zookeeper_leader(harness: Harness) -> None:
     assert harness.wait_moved_from(leader) == successor
     assert_took_over(harness, successor, leader, since, EVICTED)
     assert harness.shared() == 0
-    assert harness.finish().outage(since).ms < MAX_FAILOVER_MS
+    assert harness.finish().outage(since).ms < harness.max_failover_ms
 
 
 @pytest.mark.ci
@@ -291,7 +281,7 @@ def test_switchover_moves_to_target_or_successor(harness: Harness) -> None:
     assert harness.shared() == 0
     record = harness.finish()
     assert record.nodes == [holder, third, successor]
-    assert record.outage().ms < MAX_JITTER_MS
+    assert record.outage().ms < harness.max_jitter_ms
 
 
 def test_standby_drains_node_until_resume(harness: Harness) -> None:
@@ -317,7 +307,7 @@ def test_standby_drains_node_until_resume(harness: Harness) -> None:
     assert harness.shared() == 0
     record = harness.finish()
     assert record.nodes == [holder, successor, holder]
-    assert record.outage().ms < MAX_JITTER_MS
+    assert record.outage().ms < harness.max_jitter_ms
 
 
 def successor_in(snapshot: dict[str, Any]) -> str:

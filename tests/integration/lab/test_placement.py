@@ -18,6 +18,7 @@ from hamgr.lab.hook_log import HookRun
 from hamgr.lab.lab import Lab
 from tests.integration.lab.control_requests import explanation, set_attribute, wait_for_explanation
 from tests.integration.lab.harness import (
+    TIMING,
     WAIT_S,
     Harness,
     healing_harness,
@@ -85,7 +86,9 @@ class Pair(NamedTuple):
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with running_lab("place", custom_groups=GROUPS, nodes=6, non_members=3) as lab:
+    with running_lab(
+        "place", custom_groups=GROUPS, nodes=6, non_members=3, interval=TIMING.interval
+    ) as lab:
         yield lab
 
 

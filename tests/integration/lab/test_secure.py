@@ -12,8 +12,6 @@ from hamgr.lab.lab import Lab
 from hamgr.lab.spec import CLIENT, GROUP
 from tests.integration.lab.harness import (
     EVICTED,
-    MAX_FAILOVER_MS,
-    MAX_JITTER_MS,
     RELEASED,
     Harness,
     assert_took_over,
@@ -44,7 +42,7 @@ def test_failover_and_switchover_work_with_secure_zookeeper(harness: Harness) ->
     harness.lab.heal()
     crashed = harness.finish()
     assert crashed.nodes == [holder, successor]
-    assert crashed.outage().ms < MAX_FAILOVER_MS
+    assert crashed.outage().ms < harness.max_failover_ms
     with harness.lab.probe() as client:
         client.wait_served(10, by=[successor])
         third, again = other_node(harness, holder, successor), time.monotonic_ns()
@@ -52,7 +50,7 @@ def test_failover_and_switchover_work_with_secure_zookeeper(harness: Harness) ->
         moved = harness._replace(client=client)
         assert moved.wait_moved_from(successor) == third
         assert_took_over(moved, third, successor, again, RELEASED)
-        assert moved.finish().outage().ms < MAX_JITTER_MS
+        assert moved.finish().outage().ms < harness.max_jitter_ms
     assert harness.shared() == 0
 
 

@@ -6,7 +6,6 @@ import pytest
 
 from tests.integration.lab.harness import (
     EVICTED,
-    MAX_FAILOVER_MS,
     assert_took_over,
     running_lab,
     settled_harness,
@@ -31,7 +30,7 @@ def test_two_nodes_with_witness_fail_over_at_full_speed() -> None:
         target = harness.wait_moved_from(holder)
         assert {holder, target} == {"n1", "n2"}
         assert_took_over(harness, target, holder, at, EVICTED)
-        assert harness.finish().outage(at).ms < MAX_FAILOVER_MS
+        assert harness.finish().outage(at).ms < harness.max_failover_ms
         assert harness.tenures("n3") == [] and harness.shared() == 0
 
 
