@@ -80,7 +80,7 @@ def test_crash_of_one_holder_does_not_affect_other_group(
         first.lab.heal()
         assert_uninterrupted(second._replace(client=client, watcher=watcher), "n2", since)
     assert first.shared() == 0
-    assert first.finish().outage(since).ms < harness.max_failover_ms
+    assert first.finish().outage(since).ms < first.max_failover_ms
 
 
 def test_crash_of_common_holder_moves_each_group_to_its_successor(
@@ -97,5 +97,5 @@ def test_crash_of_common_holder_moves_each_group_to_its_successor(
     assert [harness.wait_moved_from(holder) for harness in harnesses] == successors
     for harness, successor in zip(harnesses, successors, strict=True):
         assert_took_over(harness, successor, holder, since, EVICTED)
-        assert harness.finish().outage(since).ms < harness.max_failover_ms
+        assert harness.finish().outage(since).ms < first.max_failover_ms
     assert first.shared() == 0
