@@ -100,13 +100,17 @@ class CheckManager:
             if not use.service:
                 self._report(use, entry.history)
 
-    async def wait_ready(self, uses: Iterable[Use], timeout_s: float) -> str:
-        """Wait until each check has succeeded `rise` times in a row. Return "", or the error."""
+    async def wait_ready(self, uses: Iterable[Use], deadline: Callable[[], float]) -> str:
+        """Wait until each check has succeeded `rise` times in a row. Return "", or the error.
+
+        `deadline` returns the `time.monotonic` at which the wait ends. It may advance meanwhile.
+        """
         entries = {use: self._entries[use] for use in uses if use in self._entries}
         tasks = {use: asyncio.create_task(self._await(use, entries[use])) for use in entries}
         try:
-            if tasks:
-                await asyncio.wait(tasks.values(), timeout=max(timeout_s, 0))
+            pending = set(tasks.values())
+            while pending and (remaining_s := deadline() - time.monotonic()) > 0:
+                _, pending = await asyncio.wait(pending, timeout=remaining_s)
             return "; ".join(
                 f"check {use.check} did not pass: {entries[use].history.last_error or 'no result'}"
                 for use, task in tasks.items()

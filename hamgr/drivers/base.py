@@ -11,7 +11,6 @@ child process with `DriverContext.runner`, and import such libraries only in tha
 
 import asyncio
 import logging
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -45,7 +44,7 @@ from hamgr.drivers.settings import (
     SettingsT,
 )
 from hamgr.model.effects import NotifyReplicas, RunService
-from hamgr.model.events import ServiceAnswered, ServiceScored
+from hamgr.model.events import ServiceAnswered, ServiceProgressed, ServiceScored
 from hamgr.model.jobs import JobStatus
 from hamgr.model.topology import ClusterTopology
 from hamgr.model.types import SECOND, Duration, GroupName, NodeName, ObservedState, ServiceAction
@@ -362,8 +361,6 @@ class Driver(ABC, Generic[SettingsT]):
         self.services: dict[ServiceKey, ServiceConfig[SettingsT]] = {}
         self._scores: dict[ServiceKey, ServiceScored] = {}
         self.details: dict[ServiceKey, ServiceDetails] = {}
-        self.progressed_at: dict[ServiceKey, float] = {}
-        """The `time.monotonic` of each service's last `report_progress`."""
 
     def configure(self, services: Sequence[ServiceConfig[SettingsT]]) -> None:
         """Replace the driver's services. The change applies from the next action."""
@@ -467,9 +464,11 @@ class Driver(ABC, Generic[SettingsT]):
     def report_progress(self, service: ServiceKey) -> None:
         """Report that a start or promotion has advanced, so that its timeout begins again.
 
-        Report only finite work, such as the replay of a log. Other actions are never prolonged.
+        Report only finite work, such as the replay of a log. Other actions are never prolonged, and
+        neither is a cancelled action or a single command of `DriverContext.run_command`.
         """
-        self.progressed_at[service] = time.monotonic()
+        group, name = service
+        self.context.post(ServiceProgressed(group=group, service=name))
 
     def report_score(
         self,
@@ -566,6 +565,7 @@ class AsyncDriver(Driver[SettingsT]):
     def _abort(self, run: int, reason: str) -> None:
         if run in self._tasks:
             self._abort_reasons[run] = reason
+            self._timeouts.pop(run, None)  # Progress must not prolong an action that ignores this.
             self._tasks[run].cancel()
 
     def _on_done(self, effect: RunService, task: "asyncio.Task[ActionResult]") -> None:

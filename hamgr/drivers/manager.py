@@ -36,7 +36,13 @@ from hamgr.drivers.settings import ACTIONS, DriversConfig, ServiceConfig, Servic
 from hamgr.drivers.steps import ActionSteps, check_uses
 from hamgr.drivers.untried import UntriedChanges
 from hamgr.model.effects import NotifyReplicas, RunService
-from hamgr.model.events import AttributeChanged, Event, ServiceAnswered, ServiceChanged
+from hamgr.model.events import (
+    AttributeChanged,
+    Event,
+    ServiceAnswered,
+    ServiceChanged,
+    ServiceProgressed,
+)
 from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import CLIENTS, GroupName, NodeName, ObservedState
 from hamgr.ports import CheckStatus, Post, ServiceDetails
@@ -44,6 +50,10 @@ from hamgr.replication.model import State
 from hamgr.replication.summary import OPERATION, MemberSummary, Summary
 
 log = logging.getLogger(__name__)
+
+PROGRESS_INTERVAL_S = 0.5
+"""The engine learns of a service's progress at most this often, because each event costs an
+evaluation and an entry in the flight recorder. It must be far less than `deadlines.GRACE`."""
 
 
 class DriverError(OSError):
@@ -100,6 +110,8 @@ class DriverManager:
         """The name of the driver of each action in progress, by `RunService.run`."""
         self._started_at: dict[int, float] = {}
         """The monotonic start time in seconds of each state-changing action in progress."""
+        self._next_progress: dict[ServiceKey, float] = {}
+        """The monotonic time in seconds from which a service's progress is posted again."""
         self._secrets = ServiceSecrets()
         self._untried = UntriedChanges(node, attributes)
         self.checks = CheckManager(config.cluster, node, post)
@@ -110,9 +122,7 @@ class DriverManager:
             lambda service: self._drivers.get(self._driver_of.get(service, "")),
             post,
         )
-        self._steps = ActionSteps(
-            self.checks, self._draining, self._run_driver, self._on_event, self._progressed_at
-        )
+        self._steps = ActionSteps(self.checks, self._draining, self._run_driver, self._on_event)
         self._monitors = MaintenanceMonitors(node, self._current_topology, self.run, self.cancel)
         self._unusable = self._configure_drivers(config)
         """The error of each driver that cannot run actions, by name."""
@@ -350,10 +360,6 @@ class DriverManager:
         await asyncio.gather(*map(close_driver, self._drivers))
         await self._attributes.close()
 
-    def _progressed_at(self, service: ServiceKey) -> float:
-        driver = self._drivers.get(self._driver_of.get(service, ""))
-        return driver.progressed_at.get(service, 0.0) if driver is not None else 0.0
-
     def _configure_drivers(self, config: DriversConfig) -> dict[str, OSError]:
         """Create and configure the drivers. Return the errors of those in use, by name."""
         self._config = config
@@ -453,6 +459,12 @@ class DriverManager:
     def _on_event(self, event: Event) -> None:
         if isinstance(event, ServiceChanged):
             self._steps.notice_change(event)
+        elif isinstance(event, ServiceProgressed):
+            self._steps.notice_progress(event)
+            service, now = (event.group, event.service), time.monotonic()
+            if now < self._next_progress.get(service, now):
+                return
+            self._next_progress[service] = now + PROGRESS_INTERVAL_S
         elif isinstance(event, ServiceAnswered):
             if self._steps.take_answer(event):
                 return

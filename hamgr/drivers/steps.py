@@ -17,7 +17,7 @@ from hamgr.drivers.base import CANCELLED, ActionResult, answer, internal_error
 from hamgr.drivers.draining import Draining
 from hamgr.drivers.settings import ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
-from hamgr.model.events import ServiceAnswered, ServiceChanged
+from hamgr.model.events import ServiceAnswered, ServiceChanged, ServiceProgressed
 from hamgr.model.types import SECOND, ObservedState
 
 
@@ -30,19 +30,15 @@ class ActionSteps:
         draining: Draining,
         run_driver: Callable[[RunService], None],
         finish: Callable[[ServiceAnswered], None],
-        progressed_at: Callable[[ServiceKey], float],
     ) -> None:
-        """`run_driver` begins the driver's part of an action, and `finish` reports the whole.
-
-        `progressed_at` returns a service's entry in `Driver.progressed_at`, or 0.
-        """
-        self._progressed_at = progressed_at
+        """`run_driver` begins the driver's part of an action, and `finish` reports the whole."""
         self._checks, self._run_driver, self._finish = checks, run_driver, finish
         self._draining = draining
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._answers: dict[int, asyncio.Future[ServiceAnswered]] = {}
         self._cancelled: dict[int, asyncio.Event] = {}
         self._exits: dict[ServiceKey, asyncio.Future[str]] = {}
+        self._progressed_at: dict[ServiceKey, float] = {}
 
     def begin(self, service: ServiceConfig[Any], effect: RunService) -> bool:
         """Begin an action and return True, or return False if it has no additional steps."""
@@ -67,6 +63,10 @@ class ActionSteps:
         is_down = event.found in (ObservedState.STOPPED, ObservedState.FAILED)
         if is_down and (exited := self._exits.pop((event.group, event.service), None)):
             exited.set_result(event.reason)
+
+    def notice_progress(self, event: ServiceProgressed) -> None:
+        """Begin the time again in which a starting service must pass its checks."""
+        self._progressed_at[event.group, event.service] = time.monotonic()
 
     def cancel(self, run: int) -> None:
         """Skip the remaining waits of an action. The caller cancels the driver's part."""
@@ -99,8 +99,11 @@ class ActionSteps:
         uses = _awaited_checks(service, effect)
         if not result.ok:
             return result
-        deadline = max(deadline, self._progressed_at(service.key) + effect.timeout / SECOND)
-        ready = asyncio.create_task(self._checks.wait_ready(uses, deadline - time.monotonic()))
+
+        def ready_by() -> float:
+            return max(deadline, self._progressed_at.get(service.key, 0) + effect.timeout / SECOND)
+
+        ready = asyncio.create_task(self._checks.wait_ready(uses, ready_by))
         cancellation = asyncio.create_task(cancelled.wait())
         exited = self._exits[service.key] = asyncio.get_running_loop().create_future()
         try:

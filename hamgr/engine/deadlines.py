@@ -7,6 +7,7 @@ running, so nothing may rely on its having ended.
 
 from typing import NamedTuple
 
+from hamgr.engine.service import UP_ACTIONS
 from hamgr.model import effects as fx
 from hamgr.model import events as ev
 from hamgr.model.reasons import Code
@@ -38,6 +39,7 @@ Failure = ev.ServiceAnswered | ev.DeviceAnswered | ev.AddressesAdded | ev.Addres
 class _Pending(NamedTuple):
     action: Action
     deadline: Instant
+    is_cancelled: bool
 
 
 class Overdue(NamedTuple):
@@ -81,11 +83,14 @@ class ActionDeadlines:
         elif isinstance(effect, fx.CancelService) and effect.run in self._held:
             self._add(effect.run, self._held[effect.run], now + MILLISECOND)
             return False
+        elif isinstance(effect, fx.CancelService) and effect.run in self._pending:
+            cancelled = self._pending[effect.run]
+            self._pending[effect.run] = _Pending(cancelled.action, cancelled.deadline, True)
         elif isinstance(effect, fx.RunDevice):
             # A device runs one action at a time, so the timeout counts from the end of its queue.
             queue = [
                 deadline
-                for action, deadline in self._pending.values()
+                for action, deadline, _ in self._pending.values()
                 if isinstance(action, fx.RunDevice) and action.device == effect.device
             ]
             begins = max([now + effect.delay + effect.delay_max, *queue])
@@ -95,7 +100,7 @@ class ActionDeadlines:
         return True
 
     def _add(self, key: int | GroupName, action: Action, deadline: Instant) -> None:
-        self._pending[key] = _Pending(action, deadline)
+        self._pending[key] = _Pending(action, deadline, is_cancelled=False)
         self.wake = min(self.wake, deadline)
 
     def note_result(self, event: ev.ChangeEvent) -> None:
@@ -114,22 +119,36 @@ class ActionDeadlines:
         if not self._pending:
             self.wake = NEVER
 
+    def note_progress(self, event: ev.ServiceProgressed, now: Instant) -> None:
+        """Begin the deadline of the service's start or promotion again (rule 27.1).
+
+        A stop waits for a cancelled or held action, so their deadlines must stay as they are.
+        """
+        for key, (action, _, is_cancelled) in tuple(self._pending.items()):
+            if (
+                isinstance(action, fx.RunService)
+                and (action.group, action.service) == (event.group, event.service)
+                and action.action in UP_ACTIONS
+                and not (is_cancelled or action.run in self._held)
+            ):
+                self._add(key, action, now + action.timeout + GRACE)
+
     def extend(self, delay: Duration) -> None:
         """Postpone all deadlines after a delay of the event loop, whose queue may hold results."""
         self._pending = {
-            key: _Pending(action, deadline + delay)
-            for key, (action, deadline) in self._pending.items()
+            key: _Pending(action, deadline + delay, is_cancelled)
+            for key, (action, deadline, is_cancelled) in self._pending.items()
         }
 
     def take_overdue(self, now: Instant, effects: list[fx.Effect]) -> list[Overdue]:
         """Return the overdue actions, and append their cancellation to `effects`."""
         overdue = []
-        for key, (action, deadline) in tuple(self._pending.items()):
+        for key, (action, deadline, _) in tuple(self._pending.items()):
             if now < deadline:
                 continue
             del self._pending[key]
             overdue.append(Overdue(action, self._fail(action, effects)))
-        self.wake = min((deadline for _, deadline in self._pending.values()), default=NEVER)
+        self.wake = min((each.deadline for each in self._pending.values()), default=NEVER)
         return overdue
 
     def _fail(self, action: Action, effects: list[fx.Effect]) -> Failure:

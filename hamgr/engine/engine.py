@@ -281,6 +281,8 @@ class Engine:
                 self._machine_changed(event)
             case ev.DeviceAnswered():
                 self.controller.fencing.answered(event)
+            case ev.ServiceProgressed():
+                self._deadlines.note_progress(event, now)
             case ev.DeadlineSet(serial=serial):
                 self.lease_manager.deadline_set(serial)
             case ev.AttributeChanged() | ev.AttributeDampened() | ev.CheckChanged():

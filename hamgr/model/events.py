@@ -140,6 +140,13 @@ class ServiceChanged(Struct, frozen=True, kw_only=True):
     reason: str = ""
 
 
+class ServiceProgressed(Struct, frozen=True, kw_only=True):
+    """The work of a service's start or promotion has advanced (rule 27.1)."""
+
+    group: GroupName
+    service: ServiceName
+
+
 class ServiceScored(Struct, frozen=True, kw_only=True):
     """A service reported this node's promotion score."""
 
@@ -245,6 +252,7 @@ ChangeEvent = (
     | ConditionChanged
     | ServiceAnswered
     | ServiceChanged
+    | ServiceProgressed
     | ServiceScored
     | AttributeChanged
     | AttributeDampened

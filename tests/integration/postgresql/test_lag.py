@@ -14,12 +14,16 @@ import psycopg
 import pytest
 
 from hamgr.drivers.units.processes import members, send_signal
+from hamgr.engine.deadlines import GRACE
 from hamgr.lab.spec import address
+from hamgr.model.types import SECOND
 from tests.integration.postgresql.cluster import SMALL, Cluster, example, running_cluster
 
 log = logging.getLogger(__name__)
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 PROMOTE_TIMEOUT_S = 6
+WATCH_S = 4 * (PROMOTE_TIMEOUT_S + GRACE / SECOND)
+"""Several times the engine's limit for an action without progress (rule 27.1)."""
 KEYS = f'{SMALL}promote_timeout = "{PROMOTE_TIMEOUT_S}s"\n'
 
 
@@ -78,16 +82,16 @@ def fail_over(cluster: Cluster) -> str:
     return cluster.primary(other_than=old)
 
 
-def watch_replay(cluster: Cluster, node: str) -> None:
-    """Assert that a promotion outlasts its timeout without a restart or advice to lose data."""
+def watch_replay(cluster: Cluster, node: str, postmaster: int) -> None:
+    """Assert that a promotion lasts for WATCH_S without a restart or advice to lose data."""
     cluster.wait(lambda: cluster.member(node).get("state") == "promoting", "the promotion")
     left = cluster.wait(lambda: cluster.member(node)["backlog"], "the WAL left")
-    postmaster, until = cluster.postmaster(node), time.monotonic() + 1.5 * PROMOTE_TIMEOUT_S
+    until = time.monotonic() + WATCH_S
     while time.monotonic() < until:
         assert not cluster.summary(node)["obstacle"], cluster.dump()
+        assert cluster.postmaster(node) == postmaster, cluster.dump()
         time.sleep(0.2)
     assert 0 < cluster.member(node)["backlog"] < left, cluster.dump()
-    assert cluster.postmaster(node) == postmaster, cluster.dump()
 
 
 class TestThreeMembers:
@@ -171,9 +175,12 @@ def test_promotion_of_the_only_replica_lasts_as_long_as_its_replay() -> None:
     with running_cluster("pgm", example(KEYS, nodes=("n1", "n2")), witnesses=1) as cluster:
         writer, old, [replica] = cluster.write(), cluster.primary(), cluster.replicas()
         cluster.wait_writing(writer)
+        postmaster = cluster.postmaster(replica)
         with slow_replay(cluster, replica):
-            load(cluster, 2_000_000)
+            load(cluster, 3_000_000)
             cluster.lab.crash(old)
-            watch_replay(cluster, replica)
+            watch_replay(cluster, replica, postmaster)
         cluster.wait_writing(writer)
+        assert cluster.primary(other_than=old) == replica
+        assert cluster.postmaster(replica) == postmaster, cluster.dump()
         cluster.assert_nothing_lost()

@@ -1,6 +1,7 @@
 """The states of checks and the events that they cause, with scripted samples."""
 
 import asyncio
+import time
 
 import pytest
 
@@ -95,7 +96,8 @@ def test_only_real_failures_restart_a_service(monkeypatch, script, failures, sta
 def test_readiness_needs_consecutive_successes(monkeypatch, script, is_ready):
     async def main():
         checks, _, events = started(monkeypatch, script, ready=[SERVICE])
-        error = await checks.wait_ready([SERVICE], 60 if is_ready else 0.3)
+        deadline = time.monotonic() + (60 if is_ready else 0.3)
+        error = await checks.wait_ready([SERVICE], lambda: deadline)
         assert (not error, events) == (is_ready, [])
 
     asyncio.run(main())

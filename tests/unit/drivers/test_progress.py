@@ -8,7 +8,7 @@ from msgspec import Struct
 from hamgr.drivers.base import ActionResult, AsyncDriver
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.model.effects import RunService
-from hamgr.model.events import Event, ServiceAnswered
+from hamgr.model.events import Event, ServiceAnswered, ServiceProgressed
 from hamgr.model.types import SECOND, ServiceAction
 from tests.support.drivers import driver_context
 
@@ -57,7 +57,9 @@ def test_progress_prolongs_only_starts_and_promotions(
                 timeout=30 * SECOND,
             )
         )
-        return await events.get()
+        while isinstance(event := await events.get(), ServiceProgressed):
+            pass
+        return event
 
     answer = asyncio.run(scenario())
     assert isinstance(answer, ServiceAnswered)

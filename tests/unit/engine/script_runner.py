@@ -12,6 +12,7 @@ from hamgr.model.events import (
     CheckChanged,
     NodeAddressFound,
     ServiceChanged,
+    ServiceProgressed,
     ServiceScored,
 )
 from hamgr.model.records import LEADER, PLAN, MemberRecord, Plan, Record, Request
@@ -283,6 +284,12 @@ class ScriptRunner:
                 group=group, service=service, found=ObservedState(state), reason=" ".join(reason)
             ),
         )
+
+    def do_progress(self, node: str, group: str, service: str, time: str) -> None:
+        """Advance the time, while a driver reports progress after each second."""
+        for _ in range(duration(time) // SECOND):
+            self._cluster.advance(SECOND)
+            self._cluster.deliver(node, ServiceProgressed(group=group, service=service))
 
     def do_score(self, node: str, group: str, service: str, score: str) -> None:
         """Let a service report a promotion score."""

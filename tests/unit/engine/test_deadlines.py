@@ -11,6 +11,7 @@ pytestmark = pytest.mark.quick
 
 
 LIMIT = SECOND + GRACE
+PROGRESS = ev.ServiceProgressed(group="g", service="s")
 
 
 def service(run: int, action: ServiceAction) -> fx.RunService:
@@ -86,3 +87,36 @@ def test_delay_of_the_event_loop_does_not_count() -> None:
     deadlines.track([service(1, ServiceAction.STOP)], 0)
     deadlines.extend(LIMIT)
     assert deadlines.take_overdue(LIMIT, []) == []
+
+
+@pytest.mark.parametrize("action", ServiceAction)
+def test_progress_prolongs_only_starts_and_promotions(action: ServiceAction) -> None:
+    deadlines = ActionDeadlines()
+    deadlines.track([service(1, action)], 0)
+    deadlines.note_progress(PROGRESS, SECOND)
+    due = LIMIT + SECOND * (action in (ServiceAction.START, ServiceAction.PROMOTE))
+    assert deadlines.take_overdue(due - 1, []) == []
+    assert deadlines.wake == due and deadlines.take_overdue(due, [])
+
+
+@pytest.mark.parametrize(("group", "name"), [("g", "other"), ("other", "s")])
+def test_progress_of_another_service_does_not_count(group: str, name: str) -> None:
+    deadlines = ActionDeadlines()
+    deadlines.track([service(1, ServiceAction.START)], 0)
+    deadlines.note_progress(ev.ServiceProgressed(group=group, service=name), SECOND)
+    assert deadlines.take_overdue(LIMIT, [])
+
+
+def test_progress_does_not_prolong_a_cancelled_action() -> None:
+    deadlines, cancel = ActionDeadlines(), fx.CancelService(run=1)
+    assert cancel in deadlines.track([service(1, ServiceAction.PROMOTE), cancel], 0)
+    deadlines.extend(MILLISECOND)
+    deadlines.note_progress(PROGRESS, SECOND)
+    assert deadlines.take_overdue(LIMIT + MILLISECOND, [])
+
+
+def test_progress_of_an_overdue_action_does_not_prolong_a_held_one() -> None:
+    deadlines = with_overdue(ServiceAction.START)
+    deadlines.track([service(2, ServiceAction.PROMOTE)], LIMIT)
+    deadlines.note_progress(PROGRESS, LIMIT + SECOND)
+    assert deadlines.take_overdue(2 * LIMIT, [])
