@@ -136,7 +136,8 @@ def test_restore_returns_deleted_records_and_no_later_ones(crm: ExampleCrm) -> N
     crm.wait_written(client)
     client.stop()
     everything = api.call("sale.opportunity", "search", [], 0, None, None)
-    api.call("sale.opportunity", "delete", everything)
+    for action in ("cancel", "delete"):  # Tryton deletes only a cancelled opportunity.
+        api.call("sale.opportunity", action, everything)
     api.create_opportunity("after the mistake")
     assert api.references() == {"after the mistake"}
 
