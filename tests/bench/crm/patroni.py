@@ -1,5 +1,6 @@
-"""Patroni in synchronous mode, at the shortest timings that it accepts.
+"""Patroni in quorum mode, at the shortest timings that it accepts.
 
+In that mode either replica can confirm a commit and take over, as with hamgr.
 The setup favours Patroni. Its ZooKeeper servers run on three further nodes, which no fault hits.
 A client stays connected to each database node, and writes as soon as that node is the primary.
 """
@@ -46,7 +47,7 @@ class Patroni(System):
         return self._find("leader")
 
     def successor(self) -> str:
-        return self._find("sync_standby")
+        return self._find("quorum_standby")
 
     def switch_over(self) -> None:
         primary = self.primary()
@@ -57,7 +58,7 @@ class Patroni(System):
         self.lab.heal()
         for node in off:
             self.start(node)
-        wanted = [("leader", "running"), ("replica", "streaming"), ("sync_standby", "streaming")]
+        wanted = [("leader", "running"), *2 * [("quorum_standby", "streaming")]]
         self.cluster.wait(
             lambda: (
                 sorted((each["role"], each.get("state", "")) for each in self._members()) == wanted
@@ -90,7 +91,11 @@ class Patroni(System):
             },
             "watchdog": {"mode": "off"},
             "bootstrap": {
-                "dcs": {**TIMINGS, "synchronous_mode": True, "postgresql": {"use_pg_rewind": True}},
+                "dcs": {
+                    **TIMINGS,
+                    "synchronous_mode": "quorum",
+                    "postgresql": {"use_pg_rewind": True},
+                },
                 "initdb": [{"encoding": "UTF8"}, {"locale": "C.UTF-8"}],
             },
             "postgresql": {

@@ -187,9 +187,7 @@ ROWS = {
         (Patroni.name, "primary-cut"),
     ),
     "switchover": Row("Switchover", switchover, 5, 1 / 4, (Patroni.name, "switchover"), 5),
-    "successor-cut": Row(
-        "Power cut of the successor", successor_cut, 3, 1 / 50, (Patroni.name, "successor-cut"), 3
-    ),
+    "successor-cut": Row("Power cut of the successor", successor_cut, 3, 0.4, patroni_runs=3),
     **{
         f"interruption-{seconds}s": Row(
             f"First commit after {seconds} s without a network, worst",

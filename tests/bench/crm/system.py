@@ -32,7 +32,7 @@ class System(ABC):
 
     @abstractmethod
     def successor(self) -> str:
-        """Return the node that would take over."""
+        """Return a node that could take over."""
 
     @abstractmethod
     def switch_over(self) -> None:
