@@ -4,6 +4,7 @@ import os
 import pty
 import subprocess
 import sys
+from collections.abc import Callable
 
 from hamgr.lab.lab import Lab
 
@@ -23,7 +24,7 @@ class ConfirmationPrompt:
         )
         os.close(slave)
 
-    def __enter__(self):
+    def __enter__(self) -> tuple[subprocess.Popen[bytes], Callable[[bytes], int]]:
         output = b""
         assert self._process.stdout is not None
         while b"Continue?" not in output:

@@ -40,7 +40,7 @@ class Machine:
         self.base, self.programs, self.data = base, programs, base / "main"
         with socket.create_server(("127.0.0.1", 0)) as probe:
             self.port = probe.getsockname()[1]
-        self.parameters: dict[str, str | int | bool] = {
+        self.parameters: dict[str, str | int | float | bool] = {
             "listen_addresses": "",
             "shared_buffers": "8MB",
         }

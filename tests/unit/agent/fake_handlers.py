@@ -18,6 +18,7 @@ from hamgr.control import (
 from hamgr.engine.inspect import Explanation
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.spec import ClusterSpec, NodeSpec
+from hamgr.model.types import RequestState
 from hamgr.ports import ReloadCode, ReloadNote
 
 STATUS = AgentStatus(
@@ -38,7 +39,7 @@ async def fake_request(
 ) -> Request | None:
     progress("submitted")
     await asyncio.sleep(0)
-    return Request(id=request.id, kind=request.kind, state="done", reason="n2 took over")
+    return Request(id=request.id, kind=request.kind, state=RequestState.DONE, reason="n2 took over")
 
 
 async def fake_apply(config: ConfigRecord, progress: Callable[[str], None]) -> ConfigRecord:

@@ -9,4 +9,5 @@ DOCUMENT = parse(
     .replace('10.0.0.12", "10.1.0.12', '10.0.0.2", "10.1.0.2')
     .replace('10.0.0.13", "10.1.0.13', '10.0.0.3", "10.9.0.3')
 ).config
+assert DOCUMENT is not None
 HERE = LocalNode(node="n1", config=DOCUMENT, digest="")

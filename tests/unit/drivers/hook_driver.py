@@ -9,7 +9,7 @@ from hamgr.drivers.hook import HookDriver, HookService, HookSettings
 from hamgr.drivers.settings import Monitor, ServiceConfig
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered, ServiceScored
-from hamgr.model.types import SECOND
+from hamgr.model.types import SECOND, ServiceAction
 from hamgr.options.values import Command
 from tests.support.drivers import driver_context
 from tests.support.processes import running
@@ -46,7 +46,7 @@ class Driver:
                 run=self._runs,
                 group="g",
                 service=service,
-                action=action,
+                action=ServiceAction(action),
                 epoch=42,
                 timeout=timeout,
                 origin="n2",

@@ -14,7 +14,9 @@ def misplaced(cluster: Cluster) -> Iterator[str]:
     leader = next(
         (engine for engine in cluster.engines.values() if engine.leadership.is_leader), None
     )
-    for spec in cluster.spec.groups if leader is not None else ():
+    if leader is None:
+        return
+    for spec in cluster.spec.groups:
         decision = explain_group(leader, spec.name, "", cluster.now).decision
         assert decision is not None
         if decision.clone and decision.candidates[0].ban is not None:
