@@ -34,10 +34,11 @@ DATABASE ?= postgresql
 crm-soak: DATABASE = $(if $(filter synchronous,$(MODE)),crm,postgresql)
 MODE ?= synchronous
 SOAK ?=
+OSV_URL ?= https://api.osv.dev/v1/query
 # The Debian release of the package and the installed nodes. The default is this machine's.
 export RELEASE ?=
 
-.PHONY: help environment demo demo-vip demo-lab demo-vip-lab demo-simulated check check-models format docs deb \
+.PHONY: help environment demo demo-vip demo-lab demo-vip-lab demo-simulated check check-models format docs deb audit \
 	test test-simulator test-unit test-integration test-bench test-vagrant test-nightly sim mutants soak fuzz \
 	fence-soak crm-soak bench bench-plots crm-bench users-bench database-bench web-bench balancer-bench clean
 
@@ -111,6 +112,10 @@ docs: $(VENV) ## regenerate the reference pages and build the manual in build/si
 deb: $(VENV) ## build the Debian package in build/; RELEASE=trixie for another release (needs root)
 	@$(if $(RELEASE),.ci/setup --chroot)
 	@$(BIN)/python -m tests.integration.install build
+
+audit: ## look up known vulnerabilities of the pinned libraries at OSV_URL
+	@.ci/setup --audit
+	@build/audit/bin/python packaging/audit.py $(OSV_URL)
 
 test: $(VENV) ## run the unit tests and a simulator sample
 	@$(UNIT_TESTS) --place=quick

@@ -97,6 +97,7 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "etc": ("install", "monitoring", "crm", *_DATABASES),
     "etc/monitoring": ("monitoring",),
     "packaging": ("install",),
+    "packaging/audit.py": ("workflows",),
     "pyproject.toml": _ALL,
     "systemd": ("systemd", "install", "security"),
     "tests/soak": _DATABASES,
