@@ -16,7 +16,7 @@ import hamgr
 from hamgr.adapters.net.icmp import Echo
 from hamgr.adapters.net.neighbours import known_macs
 from hamgr.adapters.net.probe import probe_address
-from hamgr.adapters.process.worker_server import Handler, run_blocking
+from hamgr.adapters.process.worker_server import Handler, abandonable, run_blocking
 from hamgr.adapters.zookeeper_commands import FORBIDDEN, membership, parsed, query
 from hamgr.checks.probe_batch import run_batch
 from hamgr.checks.settings import (
@@ -75,7 +75,7 @@ class ProbeHandler(Handler):
         probe, started, error = _PROBES[request.kind], time.monotonic(), ""
         try:
             async with asyncio.timeout(request.timeout_s):
-                await run_blocking(lambda: probe(request, connections.append))
+                await abandonable(run_blocking(lambda: probe(request, connections.append)))
         except TimeoutError:
             error = f"no answer in {request.timeout_s:g} s"
         except OSError as failure:

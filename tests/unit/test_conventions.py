@@ -2,6 +2,7 @@
 
 import ast
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
@@ -29,6 +30,27 @@ STARTED_BY_NAME = frozenset(
     }
 )
 """Modules that are run as programs and never imported."""
+
+THREADS = frozenset({"to_thread", "run_in_executor", "wrap_future", "Thread", "ThreadPoolExecutor"})
+THREAD_USERS = {
+    "hamgr/drivers/hook.py:to_thread": "reads a file's mode in the agent",
+    "hamgr/drivers/replicated/server_thread.py:Thread": "waits with wait_for_thread",
+    "hamgr/drivers/replicated/unit_worker.py:to_thread": "looks up a user in the agent",
+    "hamgr/drivers/secrets.py:Thread": "reads files in the agent, and belongs to no task",
+    "hamgr/drivers/shared_mount.py:to_thread": "reads /proc in the agent",
+    "hamgr/drivers/units/processes.py:to_thread": "reads /proc in the agent",
+    "hamgr/checks/probes.py:abandonable": "each probe has its own socket",
+    "hamgr/drivers/balancer/worker.py:abandonable": "a probe has its own socket",
+    "hamgr/drivers/balancer/worker.py:abandonable:2": "a drain takes the reconciler's lock",
+    "hamgr/drivers/pgbouncer/server.py:abandonable": "psycopg locks its connection",
+    "hamgr/drivers/postgresql/server.py:interrupt": "repairs wait for the interrupted tasks",
+    "hamgr/drivers/replicated/worker.py:abandonable": "the check of a copy only reads",
+    "hamgr/drivers/self_electing/worker.py:abandonable": "the check of the space only reads",
+}
+"""Each place in the drivers and checks that can leave a thread running, and why that is safe.
+
+All other code uses `run_blocking`, whose thread ends before its task does.
+"""
 
 TEXT_SUFFIXES = frozenset({".py", ".md", ".toml", ".sh", ".service", ".conf", ".txt", ".yml", ""})
 UNWANTED = re.compile(r"\b(?:TO[D]O|FIX[M]E|X[X]X|HA[C]K)\b|(?<![\w.}])/(?:root|home)/\w")
@@ -89,6 +111,36 @@ def imported(tree: ast.Module) -> Iterator[str]:
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):
             yield node.value.partition(":")[0]
+
+
+def names_in(tree: ast.AST) -> Iterator[str]:
+    """Yield the names and attributes that the code uses, and the imports that it renames."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Name(id=name) | ast.Attribute(attr=name) | ast.alias(name=name, asname=str()):
+                yield name
+
+
+def thread_uses(tree: ast.Module) -> list[str]:
+    """Return the uses of anything with which a thread can outlive its caller, numbering repeats."""
+    counts = Counter(n for n in names_in(tree) if n in {*THREADS, "abandonable", "interrupt"})
+    return [
+        f"{name}:{number}" if number > 1 else name
+        for name, count in counts.items()
+        for number in range(1, count + 1)
+    ]
+
+
+def ineffective_timeouts(tree: ast.Module) -> list[int]:
+    """Return the lines of timeouts that would wait for a hung `run_blocking` directly in them."""
+    lines = []
+    for node in ast.walk(tree):
+        if isinstance(node, ast.AsyncWith | ast.Call):
+            heads = node.items if isinstance(node, ast.AsyncWith) else [node.func]
+            if {"timeout", "timeout_at", "wait_for"} & {n for h in heads for n in names_in(h)}:
+                names = Counter(names_in(node))
+                lines += [node.lineno] if names["run_blocking"] > names["abandonable"] else []
+    return lines
 
 
 class SetIteration(ast.NodeVisitor):
@@ -269,6 +321,18 @@ def test_no_test_module_is_imported() -> None:
     assert {name: imports for name, imports in found.items() if imports} == {}
 
 
+def test_no_thread_of_a_worker_outlives_its_task_without_a_reason() -> None:
+    trees = {
+        short(path): parse(path)
+        for path in modules()
+        if {"drivers", "checks"} & set(path.relative_to(PACKAGE).parts)
+        or "process.worker_server import" in path.read_text()
+    }
+    uses = {f"{name}:{use}" for name, tree in trees.items() for use in thread_uses(tree)}
+    assert uses == THREAD_USERS.keys()
+    assert [name for name, tree in trees.items() if ineffective_timeouts(tree)] == []
+
+
 def test_pure_layers_never_iterate_over_a_set() -> None:
     trees = {short(path): parse(path) for path in pure_modules()}
     attributes = set_attributes(trees.values())
@@ -312,6 +376,11 @@ def test_the_protocol_has_exactly_these_rules() -> None:
         (clock_uses, "import datetime\nnow = datetime.datetime.now()"),
         (clock_uses, "async def f():\n    await asyncio.sleep(1)"),
         (clock_uses, "import random\nx = random.randint(1, 6)"),
+        (thread_uses, "async def f():\n    await asyncio.to_thread(g)"),
+        (thread_uses, "from threading import Thread as Other"),
+        (thread_uses, "async def f():\n    await loop.run_in_executor(None, g)"),
+        (ineffective_timeouts, "async def f():\n    await wait_for(run_blocking(g), 1)"),
+        (ineffective_timeouts, "async def f():\n  async with timeout(1): await run_blocking(g)"),
         (set_loops, "for node in {1, 2}:\n    pass"),
         (set_loops, "def f(nodes: frozenset[str]):\n    return [node for node in nodes]"),
         (set_loops, "def f(a, b):\n    both = set(a)\n    for node in both:\n        pass"),

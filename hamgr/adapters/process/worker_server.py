@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from importlib import import_module
 from typing import Any, ClassVar, TypeVar
@@ -24,7 +24,12 @@ from hamgr.adapters.process import worker_protocol as protocol
 THREADS_MAX = 256
 """Number of threads at which the worker exits, because blocking calls are evidently hung."""
 
+_CANCEL_AGAIN_S = 1.0
+
 ResultT = TypeVar("ResultT")
+
+_waiting: set[asyncio.Task[Any] | None] = set()
+"""The tasks that are in `wait_for_thread`."""
 
 
 class Handler(ABC):
@@ -53,8 +58,10 @@ class Handler(ABC):
 async def run_blocking(function: Callable[[], ResultT]) -> ResultT:
     """Call a blocking function in a new thread, and return its result.
 
-    Cancellation does not stop the thread, so the function should have a timeout of its own. Unlike
-    with `asyncio.to_thread`, a hung call never delays another one.
+    A thread cannot be stopped, so a cancellation or timeout takes effect only when the function has
+    returned. Until then the task keeps its locks, and nothing that follows the task can use the
+    same connection or files. A caller that must not wait uses `abandonable` or `interrupt`.
+    Unlike with `asyncio.to_thread`, a hung call never delays an unrelated one.
     """
     if threading.active_count() >= THREADS_MAX:
         os.write(2, f"{THREADS_MAX} blocking calls have not returned\n".encode())
@@ -69,7 +76,60 @@ async def run_blocking(function: Callable[[], ResultT]) -> ResultT:
             outcome.set_exception(error)
 
     threading.Thread(target=run, daemon=True).start()
-    return await asyncio.wrap_future(outcome)
+    return await wait_for_thread(outcome)
+
+
+async def wait_for_thread(
+    outcome: Future[ResultT], on_cancel: Callable[[], object] = lambda: None
+) -> ResultT:
+    """Return the result of another thread. Raise a cancellation only when the thread has one.
+
+    `on_cancel` is called at the first cancellation.
+    """
+    result, task = asyncio.wrap_future(outcome), asyncio.current_task()
+    cancellation: asyncio.CancelledError | None = None
+    _waiting.add(task)
+    try:
+        while not result.done():
+            try:
+                await asyncio.wait([result])
+            except asyncio.CancelledError as error:
+                if cancellation is None:
+                    on_cancel()
+                cancellation = error
+    finally:
+        _waiting.discard(task)
+    if cancellation is not None:
+        _ignore_outcome(result)
+        raise cancellation
+    return result.result()
+
+
+async def abandonable(work: Coroutine[Any, Any, ResultT]) -> ResultT:
+    """Return the result of `work`. On a cancellation, cancel it without waiting for its end.
+
+    `work` may then still be in a blocking call. It must therefore take its locks by itself, or
+    use nothing that the caller's next steps use.
+    """
+    task = asyncio.create_task(work)
+    task.add_done_callback(_ignore_outcome)
+    try:
+        await asyncio.wait([task])
+        return task.result()
+    finally:
+        task.cancel()
+
+
+async def interrupt(task: asyncio.Task[Any]) -> None:
+    """Cancel a task, and wait until it has ended or only waits for the end of a blocking call."""
+    while task.cancel() and task not in _waiting:  # A library may ignore one cancellation.
+        await asyncio.wait([task], timeout=_CANCEL_AGAIN_S)
+
+
+def _ignore_outcome(future: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging an exception that nobody waits for."""
+    if not future.cancelled():
+        future.exception()
 
 
 class _Server(logging.Handler):

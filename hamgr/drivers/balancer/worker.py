@@ -6,12 +6,12 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from http.client import HTTPConnection, HTTPException
 
 from msgspec import Struct
 
-from hamgr.adapters.process.worker_server import Handler, run_blocking
+from hamgr.adapters.process.worker_server import Handler, abandonable, run_blocking
 from hamgr.checks.settings import BODY_BYTES_MAX
 from hamgr.drivers.balancer.messages import Act, Drain, Report, Update
 from hamgr.drivers.balancer.pool import Backend
@@ -32,6 +32,8 @@ class BalancerHandler(Handler):
         super().__init__(push)
         self._reconciler: Reconciler | None = None
         self._loading = asyncio.Lock()
+        self._acting = asyncio.Lock()
+        """Keeps the thread of a cancelled start from running after the stop that follows it."""
         self._changed = asyncio.Event()
         self._update: Update | None = None
         self._pushed: Report | None = None
@@ -56,11 +58,12 @@ class BalancerHandler(Handler):
         if isinstance(request, Drain):
             cancelled = threading.Event()
             try:
-                return await run_blocking(lambda: reconciler.drain(request, cancelled))
+                return await abandonable(run_blocking(lambda: reconciler.drain(request, cancelled)))
             finally:
                 cancelled.set()
         try:
-            return await run_blocking(lambda: reconciler.act(request.action, request.timeout_s))
+            async with nullcontext() if request.action in ("monitor", "probe") else self._acting:
+                return await run_blocking(lambda: reconciler.act(request.action, request.timeout_s))
         finally:
             if request.action != "monitor":
                 self._push_report(reconciler)
@@ -103,7 +106,7 @@ async def _measure(check: HealthCheck, backend: Backend) -> float | None:
     """Return a backend's response time in seconds, or None if it fails the check."""
     try:
         async with asyncio.timeout(check.timeout / SECOND):
-            return await run_blocking(lambda: _probe(check, backend))
+            return await abandonable(run_blocking(lambda: _probe(check, backend)))
     except (OSError, HTTPException):
         return None
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from psycopg.rows import dict_row
 
 from hamgr.adapters.net.port_owner import tcp_listeners
-from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.adapters.process.worker_server import abandonable, run_blocking
 from hamgr.drivers.pgbouncer.configuration import (
     Configuration,
     find_program,
@@ -186,7 +186,7 @@ class Server:
 async def _limited(function: Callable[[], T]) -> T:
     try:
         async with asyncio.timeout(ANSWER_S):
-            return await run_blocking(function)
+            return await abandonable(run_blocking(function))
     except TimeoutError:
         raise TimeoutError(f"no answer in {ANSWER_S} s") from None
     except psycopg.Error as error:

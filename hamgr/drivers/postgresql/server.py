@@ -9,7 +9,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.adapters.process.worker_server import interrupt, run_blocking
 from hamgr.drivers.postgresql import (
     adoption,
     listeners,
@@ -118,6 +118,8 @@ class PostgresServer:
         self.backups = PostgresBackups(files, self._archive_state, self._monitor, self._repairs)
         self._archive_task: asyncio.Task[None] | None = None
         self._periodic_task: asyncio.Task[None] | None = None
+        self._interrupted: set[asyncio.Task[None]] = set()
+        """Former periodic tasks that are still in a blocking call. No stop waits for them."""
         self._exit_task: asyncio.Task[None] | None = None
         self._control: tuple[str, ControlData] | None = None
         """The system identifier, and the control data as of the last start or stop."""
@@ -482,8 +484,10 @@ class PostgresServer:
 
     async def _stop_periodic(self) -> None:
         task, self._periodic_task = self._periodic_task, None
-        while task is not None and task.cancel():  # A library may ignore one cancellation.
-            await asyncio.wait([task], timeout=PERIODIC_INTERVAL_S)
+        if task is not None:
+            self._interrupted.add(task)
+            task.add_done_callback(self._interrupted.discard)
+            await interrupt(task)
 
     async def _restart_periodic(self) -> None:
         await self._stop_periodic()
@@ -524,8 +528,9 @@ class PostgresServer:
                     await self._periodic.check_files()
                     await self._periodic.fit_retention()
                     await self._periodic.read_certificate()
-                    await run_blocking(partial(scratch.discard_leftover, self._files))
-                    await run_blocking(partial(rebuild.save_links, self._layout))
+                    if not self._interrupted:
+                        await run_blocking(partial(scratch.discard_leftover, self._files))
+                        await run_blocking(partial(rebuild.save_links, self._layout))
                     if self._seen.streaming or self._seen.primary:
                         await self._repairs.discard_unfinished_copy()
                 self._periodic_error = ""
@@ -572,6 +577,8 @@ class PostgresServer:
             case model.SetSyncReplicas():
                 await self._set_sync_replicas(action.sync_replicas)
             case _:
+                if self._interrupted:  # Their threads may still write to the data directory.
+                    await asyncio.wait(self._interrupted)
                 self._control = None
                 if isinstance(action, model.Install | model.Rewind):
                     await run_blocking(

@@ -10,6 +10,8 @@ from collections.abc import Coroutine
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
+from hamgr.adapters.process.worker_server import wait_for_thread
+
 T = TypeVar("T")
 
 
@@ -37,11 +39,5 @@ class ServerThread:
             tasks[0].cancel()
 
         self._loop.call_soon_threadsafe(begin)
-        end = asyncio.wrap_future(ended)
-        try:
-            await asyncio.shield(end)
-        except asyncio.CancelledError:
-            self._loop.call_soon_threadsafe(cancel)
-            await asyncio.shield(end)
-            raise
+        await wait_for_thread(ended, on_cancel=lambda: self._loop.call_soon_threadsafe(cancel))
         return tasks[0].result()

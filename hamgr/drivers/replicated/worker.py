@@ -9,7 +9,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.adapters.process.worker_server import abandonable, run_blocking
 from hamgr.drivers.replicated.backup_tasks import Backups, BackupTasks
 from hamgr.drivers.replicated.disk_check import DiskCheck
 from hamgr.drivers.replicated.messages import Configure, Operation, Status
@@ -213,7 +213,7 @@ class Runtime(BaseRuntime[Report, Server]):
         if primary is not None and primary.serves_copies:
             try:
                 async with asyncio.timeout(COPY_CHECK_S):
-                    await self._thread.run(server.check_copy(primary.node))
+                    await abandonable(self._thread.run(server.check_copy(primary.node)))
             except TimeoutError:
                 pass  # The copy repeats the check.
             except (ServerError, OSError) as error:

@@ -14,12 +14,12 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.adapters.process.worker_server import abandonable, run_blocking
 from hamgr.drivers.replicated.adoption import examine
 from hamgr.drivers.replicated.disk_check import DiskCheck
 from hamgr.drivers.replicated.inspection import Assessment
 from hamgr.drivers.replicated.messages import Configure, Operation, Status
-from hamgr.drivers.replicated.runtime import BaseRuntime, RuntimeHandler
+from hamgr.drivers.replicated.runtime import BaseRuntime, RuntimeHandler, exit_if_failed
 from hamgr.drivers.replicated.store import SlotFile
 from hamgr.drivers.replicated.system import ServerError, change_user
 from hamgr.drivers.self_electing.evidence import Evidence
@@ -108,6 +108,9 @@ class Runtime(BaseRuntime[Report, Server]):
         """Keeps an earlier observation from replacing a later one."""
         self._is_observed = False
         self._action: asyncio.Task[str] | None = None
+        """The step in progress, unless it has been interrupted."""
+        self._acting = asyncio.Lock()
+        """Held by a step until its last blocking call has returned, even after an interruption."""
         self._measured: dict[str, str] = {}
         """The latest result of `Server.measure`, and the error of the background work."""
         self._evidence = Evidence()
@@ -361,9 +364,18 @@ class Runtime(BaseRuntime[Report, Server]):
 
     async def _run_step(self, server: Server, step: Step) -> None:
         began = time.monotonic()
-        task = self._action = asyncio.create_task(_perform(server, step))
-        await asyncio.wait([task])
-        self._action, error = None, "interrupted" if task.cancelled() else task.result()
+
+        async def perform() -> str:
+            # The stop must not wait, because it ends the statement of an interrupted join or copy.
+            async with contextlib.nullcontext() if step.action is Action.STOP else self._acting:
+                return await _perform(server, step)
+
+        task = self._action = asyncio.create_task(perform())
+        task.add_done_callback(exit_if_failed)
+        task.add_done_callback(lambda _: self._wake_waiters())
+        await self._until(lambda: task.done() or self._action is None or None)
+        has_result = task.done() and not task.cancelled()
+        self._action, error = None, task.result() if has_result else "interrupted"
         took = f"{self._config.name}: {step.action} took {time.monotonic() - began:.3f} s"
         log.info("%s", f"{took} and failed: {error}" if error else took)
         await self._observe(server, error)
@@ -387,8 +399,9 @@ class Runtime(BaseRuntime[Report, Server]):
         member, now = self._member, time.monotonic_ns()
         if (step := member.decide(now)) and self._server is not None:
             self._spawn(self._run_step(self._server, step))
-        if member.must_interrupt and self._action is not None and not self._action.cancelling():
+        if member.must_interrupt and self._action is not None:
             self._action.cancel()
+            self._action = None
         # The transactions of a working member change constantly, and can wait for the next report.
         without_offsets = replace(
             member.report,
@@ -496,7 +509,7 @@ def _observe(server: Server) -> Observation:
 
 async def _lack_of_space(server: Server) -> str:
     try:
-        await asyncio.wait_for(run_blocking(server.check_space_for_copy), QUERY_S)
+        await asyncio.wait_for(abandonable(run_blocking(server.check_space_for_copy)), QUERY_S)
     except (ServerError, OSError) as error:
         return str(error) or f"the disk of {server.data} does not answer; check the storage"
     return ""
