@@ -168,6 +168,14 @@ def driver_table(name: str, struct: type[Struct], described: dict[str, str]) -> 
         yield f"\nIt also has these keys of [{other}](#driver-{other}): {keys}."
 
 
+def nested_tables(settings: type[Struct]) -> Iterator[tuple[str, type[Struct]]]:
+    """Yield the key and the struct of each optional table among a driver's keys."""
+    for key, annotation in get_type_hints(settings).items():
+        for table in get_args(annotation):
+            if isinstance(table, type) and issubclass(table, Struct):
+                yield key, table
+
+
 def render() -> str:
     """Return the text of the page."""
     lines = [INTRODUCTION]
@@ -181,10 +189,8 @@ def render() -> str:
         summary = f'Additional keys of a service with [`driver = "{name}"`](drivers/{page}.md).'
         keys = driver_table(name, settings, described)
         lines += [f"## Driver {name}", "", summary, "", *keys, ""]
-        for key in ("tls", "backup"):
-            for table in get_args(get_type_hints(settings).get(key)):
-                if isinstance(table, type) and issubclass(table, Struct):
-                    lines += [f"The keys of the `{key}` table are:", "", *key_table(table), ""]
+        for key, table in nested_tables(settings):
+            lines += [f"The keys of the `{key}` table are:", "", *key_table(table), ""]
     return "\n".join(lines)
 
 

@@ -8,6 +8,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
+from types import NoneType
 from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
 
 from hamgr.options.values import TimeSpan
@@ -125,7 +126,9 @@ AT_NEXT_ACTION = TakesEffect("from the service's next action")
 
 
 def declared(annotation: Any, kind: type[T]) -> list[T]:
-    """Return the declarations of one kind in a field's type."""
+    """Return the declarations of one kind in a field's type, which may also admit None."""
+    if NoneType in get_args(annotation):
+        return [each for member in get_args(annotation) for each in declared(member, kind)]
     extras = get_args(annotation)[1:] if get_origin(annotation) is Annotated else ()
     return [each for each in extras if isinstance(each, kind)]
 

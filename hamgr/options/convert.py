@@ -50,7 +50,7 @@ def natural_sort_key(name: str) -> list[tuple[int, str]]:
 
 
 def _convert(kind: Any, raw: object, path: KeyPath, issues: Issues) -> Any:
-    kind, _ = _bare(kind)
+    kind = _bare(kind)
     if kind in _LEAVES:
         return _leaf(_LEAVES[kind], raw, path, issues)
     if hasattr(kind, "SHORTHAND") and not isinstance(raw, dict):
@@ -136,7 +136,7 @@ def _fields(kind: Any, raw: dict[str, Any], path: KeyPath, issues: Issues) -> di
 
 def _field(info: FieldInfo, kind: Any, raw: dict[str, Any], path: KeyPath, issues: Issues) -> Any:
     """Return the value of a field, or a substitute if the value is missing or invalid."""
-    bare, example = _bare(kind)
+    bare = _bare(kind)
     here = (*path, info.encode_name)
     if info.encode_name in raw:
         value = _convert(kind, raw[info.encode_name], here, issues)
@@ -145,6 +145,7 @@ def _field(info: FieldInfo, kind: Any, raw: dict[str, Any], path: KeyPath, issue
                 if not constraint.admits(value):
                     issues.reject(here, constraint.error(value))
     elif info.required and not _is_struct(bare):
+        example = next((meta.examples[0] for meta in declared(kind, Meta) if meta.examples), "...")
         issues.reject(here, f"is missing; write {info.encode_name} = {example}")
         value = REJECTED
     elif info.required:
@@ -176,17 +177,13 @@ def _known_keys(
     return valid
 
 
-def _bare(kind: Any) -> tuple[Any, str]:
-    """Strip Annotated and None from a type. Return the type and its example value."""
-    example = "..."
-    if get_origin(kind) is Annotated and kind not in _LEAVES:
-        example = next(
-            (meta.examples[0] for meta in declared(kind, Meta) if meta.examples), example
-        )
-        kind = get_args(kind)[0]
-    if kind not in _LEAVES and NoneType in get_args(kind):
-        kind = next(element for element in get_args(kind) if element is not NoneType)
-    return kind, example
+def _bare(kind: Any) -> Any:
+    """Strip Annotated and None from a type, however they are nested."""
+    if kind in _LEAVES:
+        return kind
+    if get_origin(kind) is Annotated or NoneType in get_args(kind):
+        return _bare(next(element for element in get_args(kind) if element is not NoneType))
+    return kind
 
 
 def _as_list(path: KeyPath, raw: object) -> str:

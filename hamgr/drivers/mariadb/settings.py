@@ -32,8 +32,8 @@ class MariadbSettings(Struct, frozen=True, kw_only=True):
     ) = None
     """The silence after which Galera evicts a member. Commits wait this long when any member
     fails. The default is 1.2 seconds, or 5 seconds with an arbitrator, where a shorter time does
-    not tolerate packet loss. It applies when a server starts. Must be a duration from `"500ms"`
-    to `"10s"`."""
+    not tolerate packet loss. It does not follow `[heartbeat]`, so raise it on slow machines. All
+    members need the same value, so run `hamgr database restart` after a change."""
     flush_timeout: Annotated[TimeSpan, Range(TimeSpan(6 * SECOND))] = TimeSpan(8 * SECOND)
     """How long a member's disk may hang or fail before hamgr kills its server."""
     commit_timeout: Annotated[TimeSpan, Range(TimeSpan(10 * SECOND))] = TimeSpan(60 * SECOND)

@@ -8,8 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from hamgr.config.load import parse
-from hamgr.drivers.mariadb import options
+from hamgr.drivers.mariadb import options, settings
 from hamgr.drivers.mariadb.directory import DataDirectory
+from hamgr.drivers.mariadb.driver import MariadbDriver
 from hamgr.drivers.mariadb.settings import MariadbSettings, arbitrator_node
 from hamgr.drivers.mariadb.unreplicated import UnreplicatedTables
 from hamgr.replication.membership import Observation, Phase, Report, choose
@@ -18,26 +19,37 @@ pytestmark = pytest.mark.quick
 
 
 EXAMPLE = (Path(__file__).parents[3] / "etc/examples/mariadb.toml").read_text()
+CACHE_SIZE = 'provider_options."gcache.size" = "1G"'
 
 
 @pytest.mark.parametrize(
-    "line",
+    ("safe", "unsafe"),
     [
-        "parameters.innodb-flush-log-at-trx-commit = 2",
-        "parameters.wsrep_new_cluster = true",
-        'provider_options."pc.ignore_sb" = true',
-        'provider_options."gcache.size" = "1G;pc.bootstrap=1"',
-        'provider_options."gcache.sise" = "1G"',
-        "parameters.event_scheduler = true",
-        "group_port = 3305",
-        'suspect_timeout = "10ms"',
-        'socket = "mysqld.sock"',
-        'user = "root"',
+        ("parameters.innodb-io-capacity = 200", "parameters.innodb-flush-log-at-trx-commit = 2"),
+        ("parameters.skip_name_resolve = true", "parameters.wsrep_new_cluster = true"),
+        ('provider_options."gcs.fc_limit" = 64', 'provider_options."pc.ignore_sb" = true'),
+        (CACHE_SIZE, 'provider_options."gcache.size" = "1G;pc.bootstrap=1"'),
+        (CACHE_SIZE, 'provider_options."gcache.sise" = "1G"'),
+        ("parameters.skip_name_resolve = true", "parameters.event_scheduler = true"),
+        ("group_port = 3307", "group_port = 3305"),
+        ('suspect_timeout = "500ms"', 'suspect_timeout = "499ms"'),
+        ('suspect_timeout = "10s"', 'suspect_timeout = "10001ms"'),
+        ('socket = "/run/mysqld.sock"', 'socket = "mysqld.sock"'),
+        ('user = "mariadb"', 'user = "root"'),
     ],
 )
-def test_rejects_what_is_unsafe(line):
-    [error] = parse(f"{EXAMPLE}{line}\n").errors
-    assert re.split(r"\W", line)[0] in error.key
+def test_rejects_what_is_unsafe(safe, unsafe):
+    assert parse(f"{EXAMPLE}{safe}\n").errors == ()
+    [error] = parse(f"{EXAMPLE}{unsafe}\n").errors
+    assert error.key.endswith(unsafe.split()[0])
+
+
+def test_configured_timeout_reaches_galera():
+    [service] = parse(f'{EXAMPLE}suspect_timeout = "4s"\n').config.group["crm"].service
+    received = settings.parse(MariadbDriver.worker_settings(service.settings))
+    config = Mock(policy=Mock(members="abc", voters="abc"))
+    chosen = options.communication(received, config, Path(), Path())
+    assert chosen["evs.suspect_timeout"] == "PT4.000S"
 
 
 def test_only_an_even_number_of_members_gets_an_arbitrator():
