@@ -5,6 +5,7 @@ import shlex
 import socket
 import tomllib
 from collections.abc import Iterable
+from functools import cache
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
@@ -278,9 +279,9 @@ def _parsed(text: str, files: bool, agent: bool, placeholders: bool) -> ParseRes
                 text="not valid TOML: a number has too many digits; put strings in quotes",
             )
         )
-    lines, replaced = key_lines(text), dict[str, str]()
+    lines, replaced = cache(lambda: key_lines(text)), dict[str, str]()
     while True:  # One broken driver can hide another, so repeat until no new one is found.
-        issues = Issues(lines, agent=agent, placeholders=replaced)
+        issues = Issues(tree, lines, agent=agent, placeholders=replaced)
         config = convert(Config, tree, issues)
         if config is not None:
             check(config, issues)

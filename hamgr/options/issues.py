@@ -1,8 +1,8 @@
 """Errors and warnings about a configuration file, each with its location and remedy."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from msgspec import Struct
 
@@ -51,12 +51,16 @@ class Issues:
 
     def __init__(
         self,
-        lines: Mapping[KeyPath, int],
+        tree: Mapping[str, Any],
+        lines: Callable[[], Mapping[KeyPath, int]] = dict,
         *,
         agent: bool = True,
         placeholders: Mapping[str, str] | None = None,
     ) -> None:
-        """Create an empty collection. `lines` maps each key path to its line number.
+        """Create an empty collection for the parsed TOML `tree`.
+
+        `lines` returns the line number of each key path. It is called for every issue, and only
+        then.
 
         If `agent` is false, the caller is not the agent and cannot see systemd credentials, so a
         missing credential is only a warning.
@@ -65,7 +69,7 @@ class Issues:
         """The drivers to replace with a placeholder: the error message of each, by name."""
         self.broken_drivers: dict[str, str] = {}
         """The drivers that `reject_driver` reported: the error message of each, by name."""
-        self._lines = lines
+        self._tree, self._lines = tree, lines
         self._agent = agent
         self._rejected: set[KeyPath] = set()
         self._indexes: dict[KeyPath, tuple[int, ...]] = {}
@@ -119,7 +123,16 @@ class Issues:
 
     def is_set(self, path: KeyPath) -> bool:
         """Return whether the file sets the key at `path`, even if only to its default."""
-        return path in self._lines
+        value: Any = self._tree
+        for step in path:
+            if isinstance(value, list):
+                is_present = isinstance(step, int) and step < len(value)
+            else:
+                is_present = isinstance(value, dict) and step in value
+            if not is_present:
+                return False
+            value = value[step]
+        return True
 
     def rejected(self, path: KeyPath) -> bool:
         """Return whether the value at `path`, or a table that contains it, was rejected."""
@@ -149,7 +162,8 @@ class Issues:
         return _sorted(self._refusals)
 
     def _issue(self, path: KeyPath, text: str) -> ConfigIssue:
-        known = (self._lines.get(path[:length]) for length in range(len(path), 0, -1))
+        lines = self._lines()
+        known = (lines.get(path[:length]) for length in range(len(path), 0, -1))
         line = next((number for number in known if number is not None), None)
         return ConfigIssue(line=line, key=dotted(path), text=text)
 

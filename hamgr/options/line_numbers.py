@@ -1,18 +1,28 @@
 """Line numbers for the keys and syntax errors of a TOML file.
 
 tomllib does not report the line of a key. This module splits the file into statements (a table
-header, or a key with its value) by adding lines until tomllib accepts them. Parsing each statement
-separately then gives its key path.
+header, or a key with its value) in one pass. Parsing each statement separately then gives its key
+path.
 """
 
 import re
 import tomllib
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from hamgr.options.issues import ConfigIssue, KeyPath
 
 _WHERE = re.compile(r"(?P<what>.*) \(at (?:line (?P<line>\d+), column \d+|end of document)\)")
+_TOKEN = re.compile(
+    r'"""(?:\\.|[^\\])*?(?:"{3,5}|\\?\Z)'
+    r"|'''.*?(?:'{3,5}|\Z)"
+    r'|"(?:\\.|[^"\\])*"?'
+    r"|'[^']*'?"
+    r"|#[^\n]*|\n|\w+|\S",
+    re.DOTALL,
+)
+"""The four kinds of strings, a comment, a line end, or other text. A string without its closing
+quote extends to the end of the text."""
 _REMEDIES = {
     "Invalid value": "put strings in quotes; write numbers, true and false without quotes",
     "Cannot overwrite a value": "this key is set twice; remove one occurrence",
@@ -26,18 +36,26 @@ _REMEDIES = {
 }
 
 
+class _Statement(NamedTuple):
+    line: int
+    text: str
+    element_lines: list[int]
+    """If the value is a list, the line on which each element begins."""
+
+
 def key_lines(text: str) -> dict[KeyPath, int]:
     """Map the path of every key and table in valid TOML text to its line number, from 1."""
     lines: dict[KeyPath, int] = {}
     lengths: dict[KeyPath, int] = {}
     table: KeyPath = ()
-    for number, statement, tree in _statements(text):
-        if statement.lstrip().startswith("["):
+    for statement in _statements(text):
+        number, tree = statement.line, tomllib.loads(statement.text)
+        if statement.text.startswith("["):
             table = _header(tree, lengths)
             for length in range(1, len(table) + 1):
                 lines.setdefault(table[:length], number)
         else:
-            elements = dict(_elements(statement, number, table))
+            elements = _elements(tree, table, statement.element_lines)
             for path, line in _paths(tree, table, number, elements):
                 lines.setdefault(path, line)
     return lines
@@ -54,16 +72,26 @@ def syntax_issue(text: str, error: tomllib.TOMLDecodeError) -> ConfigIssue:
     )
 
 
-def _statements(text: str) -> Iterator[tuple[int, str, dict[str, Any]]]:
-    first, pending = 1, ""
-    for number, line in enumerate(text.split("\n"), 1):
-        pending += line + "\n"
-        try:
-            tree = tomllib.loads(pending)
-        except tomllib.TOMLDecodeError:
-            continue  # The value continues on the next line.
-        yield first, pending, tree
-        first, pending = number + 1, ""
+def _statements(text: str) -> Iterator[_Statement]:
+    """Yield the statements of a text that is valid TOML, except that the last may be incomplete."""
+    line, first, start, depth, previous = 1, 0, 0, 0, ""
+    element_lines: list[int] = []
+    for match in _TOKEN.finditer(text):
+        token = match[0]
+        if token == "\n":
+            if first and not depth:
+                yield _Statement(first, text[start : match.end()], element_lines)
+                first, element_lines = 0, []
+        elif not token.startswith("#"):
+            if not first:
+                first, start = line, match.start()
+            if depth == 1 and previous in ("[", ",") and token != "]":
+                element_lines.append(line)
+            depth += (token in ("[", "{")) - (token in ("]", "}"))
+            previous = token
+        line += token.count("\n")
+    if first:
+        yield _Statement(first, text[start:], element_lines)
 
 
 def _header(tree: dict[str, Any], lengths: dict[KeyPath, int]) -> KeyPath:
@@ -98,31 +126,15 @@ def _paths(
         yield from _paths(child, here, at, elements)
 
 
-def _elements(statement: str, first: int, table: KeyPath) -> Iterator[tuple[KeyPath, int]]:
-    """Yield (key path, line number) for each element of a list that spans several lines.
-
-    The list is parsed after each line with a closing bracket appended. Elements that were not
-    present after the previous line belong to this line.
-    """
-    seen = 0
-    parts = statement.rstrip("\n").split("\n")
-    for at in range(len(parts) - 1):
-        try:
-            value: Any = tomllib.loads("\n".join([*parts[: at + 1], "]"]))
-        except tomllib.TOMLDecodeError:
-            continue
-        path = table
-        while isinstance(value, dict):
-            key, value = next(iter(value.items()))
-            path += (key,)
-        for index in range(seen, len(value)):
-            yield (*path, index), first + at
-        seen = len(value)
+def _elements(value: Any, path: KeyPath, lines: list[int]) -> dict[KeyPath, int]:
+    """Map the path of each element of a statement's list to its line number."""
+    while isinstance(value, dict) and len(value) == 1:
+        [(key, value)] = value.items()
+        path += (key,)
+    is_list = isinstance(value, list)
+    return {(*path, index): line for index, line in enumerate(lines)} if is_list else {}
 
 
 def _unfinished(text: str) -> int:
     """Return the first line of the statement that is incomplete at the end of the text."""
-    first = 1
-    for number, statement, _ in _statements(text):
-        first = number + statement.count("\n")
-    return first
+    return max((statement.line for statement in _statements(text)), default=1)
