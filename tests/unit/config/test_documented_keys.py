@@ -18,6 +18,8 @@ from hamgr.config.load import parse, to_tables
 from hamgr.drivers import registry
 from hamgr.options.constraints import declared
 
+pytestmark = pytest.mark.quick
+
 GENERATOR = runpy.run_path(str(Path(__file__).parents[3] / "docs/generate_configuration.py"))
 
 BASE = """

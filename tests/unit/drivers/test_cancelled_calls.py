@@ -18,6 +18,8 @@ from hamgr.drivers.self_electing import worker as self_electing
 from hamgr.replication import model
 from hamgr.replication.membership import Action, Observation, Phase, Step
 
+pytestmark = pytest.mark.quick
+
 LIMIT_S = 60
 
 
