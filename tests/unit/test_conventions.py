@@ -34,9 +34,11 @@ STARTED_BY_NAME = frozenset(
 THREADS = frozenset({"to_thread", "run_in_executor", "wrap_future", "Thread", "ThreadPoolExecutor"})
 THREAD_USERS = {
     "hamgr/drivers/hook.py:to_thread": "reads a file's mode in the agent",
+    "hamgr/drivers/mongodb/server.py:Thread": "closes a discarded client, which is thread-safe",
     "hamgr/drivers/replicated/server_thread.py:Thread": "waits with wait_for_thread",
     "hamgr/drivers/replicated/unit_worker.py:to_thread": "looks up a user in the agent",
     "hamgr/drivers/secrets.py:Thread": "reads files in the agent, and belongs to no task",
+    "hamgr/drivers/secrets.py:Thread:2": "is the type of that thread",
     "hamgr/drivers/shared_mount.py:to_thread": "reads /proc in the agent",
     "hamgr/drivers/units/processes.py:to_thread": "reads /proc in the agent",
     "hamgr/checks/probes.py:abandonable": "each probe has its own socket",
