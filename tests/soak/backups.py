@@ -45,7 +45,6 @@ def wrong_commits(rows: Iterable[str], commits: Iterable[Commit], target: float)
 class WithBackups(OperatedCluster):
     """A cluster with an encrypted repository."""
 
-    packages: ClassVar[tuple[str, ...]] = ("postgresql", "pgbackrest", "zstd")
     repository: ClassVar[dict[str, str]]
     """The keys of the `backup` table that describe the repository."""
 

@@ -24,9 +24,17 @@ class Postgresql(Database):
     driver, data_volume = "postgresql", "/var/lib/postgresql"
     server_pattern = r"^\S*/bin/postgres "
     errors = (psycopg.Error, OSError)
-    packages: ClassVar[tuple[str, ...]] = ("postgresql",)
+    packages: ClassVar[tuple[str, ...]] = (
+        "postgresql",
+        "pgbouncer",
+        "haproxy",
+        "pgbackrest",
+        "zstd",
+    )
+    """Those of the example CRM with backups, so that most clusters share one root image."""
 
     def prepare(self, node: Node) -> None:
+        node.run("systemctl disable --now pgbouncer")
         # Separately installed machines do not share the system identifier of the image's cluster.
         node.run(
             "version=$(ls /etc/postgresql); pg_dropcluster --stop $version main; "

@@ -68,7 +68,8 @@ SERVICE = '[[group.web.service]]\nname = "new"\n{}\n[check.login]'
 
 
 class WithProxy(OperatedCluster):
-    packages = ("postgresql", "haproxy", "python3-venv", "curl")  # The image of the tutorial.
+    # The image of the tutorial.
+    packages = ("postgresql", "pgbouncer", "haproxy", "python3-venv", "curl")
 
     def prepare(self, node: Node) -> None:
         super().prepare(node)

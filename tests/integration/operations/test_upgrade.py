@@ -45,7 +45,8 @@ listen = "0.0.0.0:7411"
 class Varied(OperatedCluster):
     """n3 is installed with pip. Only n2 has its own certificate."""
 
-    packages = ("postgresql", "haproxy", "python3-venv", "curl")  # The image of the tutorial.
+    # The image of the tutorial.
+    packages = ("postgresql", "pgbouncer", "haproxy", "python3-venv", "curl")
 
     def prepare(self, node: Node) -> None:
         super().prepare(node)
