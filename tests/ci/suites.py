@@ -29,7 +29,7 @@ SECONDS = {
     "ocf": 20,
     "operations": 100,
     "pacemaker": 30,
-    "postgresql": 280,
+    "postgresql": 240,
     "security": 200,
     "systemd": 80,
     "vagrant": 15,

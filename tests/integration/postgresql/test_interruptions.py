@@ -1,132 +1,124 @@
 """Tests that a primary survives an interruption of the network, and serves nobody meanwhile."""
 
-import logging
 import os
 import signal
 import socket
 import time
-from collections.abc import Iterator
 from contextlib import closing
+from itertools import permutations
 from select import select
-from typing import Any
 
 import psycopg
 import pytest
 
-from hamgr.lab import network
 from hamgr.lab.netns import entered
-from hamgr.lab.spec import CLIENT, VIP, Faults, address, namespace
-from hamgr.model.types import SECOND
-from tests.integration.postgresql.cluster import Cluster, running_cluster
-from tests.integration.postgresql.writer import DATABASE, PASSWORD, USER
+from tests.integration.install.cluster import VIP
+from tests.integration.install.nodes import CLIENT, Node, wait_for
+from tests.integration.postgresql.pooled import Pooled
+from tests.integration.postgresql.writer import DATABASE
+from tests.soak.run import Run
 
-pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
-log = logging.getLogger(__name__)
-
-
-@pytest.fixture(scope="module")
-def shared() -> Iterator[Cluster]:
-    with running_cluster("pgi", interval_ms=100) as cluster:
-        cluster.write()
-        yield cluster
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1500)]
 
 
 @pytest.fixture
-def cluster(shared: Cluster) -> Iterator[Cluster]:
-    with shared.checked():
-        yield shared
+def database(run):
+    return run.database
 
 
-def connect(cluster: Cluster, host: str, server: str) -> "closing[psycopg.Connection[Any]]":
-    conninfo = f"host={server} user={USER} password={PASSWORD} dbname={DATABASE} connect_timeout=20"
-    with entered(namespace(cluster.lab.spec.name, host)):
-        return closing(psycopg.connect(conninfo, autocommit=True))
-
-
-def accepts_connections(cluster: Cluster, node: str) -> bool:
+def accepts_connections(node: Node) -> bool:
     try:
-        with entered(namespace(cluster.lab.spec.name, node)):
+        with entered(node.namespace):
             socket.create_connection(("127.0.0.1", 5432), 0.3).close()
     except OSError:
         return False
     return True
 
 
-def isolate_primary(cluster: Cluster) -> str:
+def isolate(database: Pooled, *nodes: Node) -> None:
+    """Drop all frames from and to these nodes."""
+    names = {node.name for node in nodes}
+    pairs = permutations([CLIENT, *(node.name for node in database.nodes)], 2)
+    database.site.block(pair for pair in pairs if names.intersection(pair))
+
+
+def isolate_primary(database: Pooled) -> Node:
     """Isolate the primary, wait until it is suspended, and return its node."""
-    old = cluster.primary()
-    cluster.lab.isolate(old)
-    cluster.wait(lambda: cluster.member(old).get("problem"), "the suspension")
-    assert not accepts_connections(cluster, old)
+    old = database.holder()
+    isolate(database, old)
+    wait_for(lambda: database.member(old).get("problem"), "the suspension")
+    assert not accepts_connections(old)
     return old
 
 
+def server_and_timeline(run: Run, database: Pooled, node: Node) -> tuple[list[str], int]:
+    started = database.sql(node, "SELECT pg_postmaster_start_time()")
+    return started, max(c.timeline for c in run.commits())
+
+
 @pytest.mark.parametrize(
-    "seconds", [pytest.param(0.5, marks=pytest.mark.affected("driver:postgresql")), 3]
+    "suspended_s", [pytest.param(0.5, marks=pytest.mark.affected("driver:postgresql")), 3]
 )
-def test_sessions_survive_an_interruption_of_the_network(cluster: Cluster, seconds: float) -> None:
-    primary, spec, writer = cluster.primary(), cluster.lab.spec, cluster.writers[0]
-    before = cluster.postmaster(primary), writer.commits()[-1].timeline
-    with (
-        connect(cluster, CLIENT, VIP) as by_vip,
-        connect(cluster, CLIENT, address(primary, 1)) as direct,
-    ):
-        network.apply(spec, Faults(outbound_dropped=spec.hosts))
-        time.sleep(seconds)
-        network.apply(spec, Faults())
-        returned = time.monotonic_ns()
-        cluster.wait_writing(writer)
-        first = next(commit for commit in writer.commits() if commit.sent > returned)
-        log.info("writes resumed after %.3f s", (first.acknowledged - returned) / SECOND)
-        cluster.wait_replicating()
+def test_sessions_survive_an_interruption_of_the_network(run, database, suspended_s):
+    primary = database.holder()
+    before = server_and_timeline(run, database, primary)
+    with database.session(VIP) as by_vip, database.session(primary.address) as direct:
+        isolate(database, *database.nodes)
+        wait_for(lambda: not primary.has_address(VIP), "the end of the lease")
+        time.sleep(suspended_s)
+        database.site.partition()
+        run.recover()
         for session in (by_vip, direct):
             session.execute("INSERT INTO ledger VALUES ('idle', pg_backend_pid())")
-    assert (cluster.postmaster(primary), writer.commits()[-1].timeline) == before
+    assert server_and_timeline(run, database, primary) == before
 
 
-def test_isolated_primary_serves_no_stale_read_and_rejoins(cluster: Cluster) -> None:
-    old = cluster.primary()
-    with connect(cluster, old, address(old, 1)) as session:
-        isolate_primary(cluster)
-        cluster.wait_writing(cluster.writers[0])
+def test_isolated_primary_serves_no_stale_read_and_rejoins(run, database):
+    old = database.holder()
+    with database.session(old.address, on=old) as session:
+        isolate_primary(database)
+        database.wait_written(writer := database.write())
+        writer.stop()
         session.pgconn.send_query(b"SELECT count(*) FROM ledger")
         # The hold ends when the server has stopped, and the client then gets an error.
-        cluster.wait(lambda: select([session], [], [], 0)[0], "the end of the session")
+        wait_for(lambda: select([session], [], [], 0)[0], "the end of the session")
         result = session.pgconn.get_result()
         assert result is not None and result.status == psycopg.pq.ExecStatus.FATAL_ERROR
-    cluster.heal()
-    cluster.wait_replicating()
-    with connect(cluster, CLIENT, address(old, 1)) as session:
+    database.site.partition()
+    run.recover()
+    with database.session(old.address) as session:
         assert session.execute("SELECT pg_is_in_recovery()").fetchone() == (True,)
 
 
-def test_agent_stops_a_suspended_primary_whose_worker_hangs(cluster: Cluster) -> None:
-    postmaster = cluster.postmaster(cluster.primary())
-    old = isolate_primary(cluster)
-    os.kill(cluster.worker(old), signal.SIGSTOP)
-    cluster.wait(lambda: accepts_connections(cluster, old), "the end of the hold")
-    assert cluster.postmaster(old) != postmaster
+def test_agent_stops_a_suspended_primary_whose_worker_hangs(database):
+    # A new backend briefly has its server's command line, so there can be several matches.
+    before = set(database.holder().processes(database.server_pattern))
+    old = isolate_primary(database)
+    workers = old.processes("PostgresqlHandler")
+    assert workers
+    old.signal(workers, signal.SIGSTOP)
+    wait_for(lambda: accepts_connections(old), "the end of the hold")
+    assert before and before.isdisjoint(old.processes(database.server_pattern))
 
 
-def test_primary_with_a_client_on_the_unix_socket_is_stopped(cluster: Cluster) -> None:
-    old = cluster.primary()
-    cluster.sql(old, "CREATE ROLE root LOGIN")
-    sockets = os.open(cluster.path(old, "/run/postgresql"), os.O_PATH)
+def test_primary_with_a_client_on_the_unix_socket_is_stopped(database):
+    old = database.holder()
+    database.sql(old, "CREATE ROLE root LOGIN")
+    sockets = os.open(old.run_directory / "postgresql", os.O_PATH)
     conninfo = f"host=/proc/self/fd/{sockets} user=root dbname={DATABASE}"
     with closing(psycopg.connect(conninfo, autocommit=True)) as session:
         os.close(sockets)
-        cluster.lab.isolate(old)
+        isolate(database, old)
         with pytest.raises(psycopg.OperationalError):
-            session.execute("SELECT pg_sleep(8)")
+            session.execute("SELECT pg_sleep(9)")  # A suspension would last longer.
 
 
-def test_kernel_ends_the_hold_of_a_frozen_agent(cluster: Cluster) -> None:
-    old = isolate_primary(cluster)
-    cluster.lab.freeze(old)
+def test_kernel_ends_the_hold_of_a_frozen_agent(database):
+    old = isolate_primary(database)
+    old.freeze()
 
     def is_held() -> bool:
-        command = ["nft", "list", "set", "inet", "hamgr_hold_5432", "held"]
-        return "expires" in cluster.lab.output(old, command)
+        return "expires" in old.run("nft list set inet hamgr_hold_5432 held")
 
     assert is_held()
-    cluster.wait(lambda: not is_held(), "the end of the hold")
+    wait_for(lambda: not is_held(), "the end of the hold")

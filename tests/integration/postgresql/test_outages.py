@@ -29,15 +29,6 @@ def problem_codes(cluster: Cluster, node: str) -> set[str]:
     return {problem["code"] for problem in cluster.status(node)["problems"]}
 
 
-def test_writes_resume_after_interruptions_of_the_whole_network(cluster: Cluster) -> None:
-    for _ in range(3):
-        for node in cluster.nodes[1:]:
-            cluster.lab.isolate(node)
-        time.sleep(1.5)
-        cluster.heal()
-        cluster.wait_writing(cluster.writers[0])
-
-
 def test_two_members_suffice_after_all_lost_power(cluster: Cluster) -> None:
     old = cluster.primary()
     first, second = cluster.replicas()

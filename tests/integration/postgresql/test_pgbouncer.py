@@ -201,7 +201,6 @@ def test_pause_awaits_transactions_and_hides_a_restart(pooler, keys, pg_ctl):
         waiting.result(30)
 
 
-@pytest.mark.affected("driver:pgbouncer")
 def test_clients_stay_connected_through_a_crash(pooler, keys, pg_ctl):
     pooler.start(keys('pause_timeout = "1m"'))
     wait_working(pooler)

@@ -118,12 +118,11 @@ def front(cluster):
     return cluster.wait(lambda: active_nodes(cluster.lab, "front"), "the VIP is up")[0]
 
 
-@pytest.mark.parametrize("group", [GROUP, "front"])
-def test_switchover_fails_no_request(cluster, group):
+def test_switchover_of_the_vip_fails_no_request(cluster):
     with clients(cluster, NODES):
         for _ in range(2):
             cluster.wait_replicating()
-            cluster.hamgr("n1", "switchover", group, "--yes")
+            cluster.hamgr("n1", "switchover", "front", "--yes")
 
 
 def test_restart_of_the_primary_fails_no_request(cluster):
@@ -176,12 +175,3 @@ def test_hung_pooler_is_noticed_in_maintenance(cluster):
         wait_role(lab, "n1", "pool", "clone")
     finally:
         assert lab.hamgr("n1", "maintenance", "off", "--group", "pool", "--yes").returncode == 0
-
-
-def test_idle_client_reaches_the_new_primary_after_a_power_cut(cluster):
-    former = cluster.primary()
-    with connect(cluster, cluster.replicas()[0]) as idle:
-        idle.execute("INSERT INTO ledger VALUES ('idle', 1)")
-        cluster.lab.crash(former)
-        cluster.primary(other_than=former)
-        idle.execute("INSERT INTO ledger VALUES ('idle', 2)")

@@ -19,7 +19,6 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.affected("PostgreSQL", "driver:postgresql")
 def test_replica_takes_over_and_commits_alone(cluster: Cluster) -> None:
     with cluster.checked():
         old = cluster.primary()
