@@ -49,11 +49,6 @@ $(VENV): pyproject.toml constraints.txt
 	@.ci/setup
 	@touch $@
 
-# Each file records that the demos' environment has hamgr, or the extra of that name.
-$(addprefix build/demo/.,ready postgresql web): build/demo/.%: pyproject.toml constraints.txt
-	@.ci/setup --demo $(filter-out ready,$*)
-	@touch $@
-
 $(COMPILED): $(VENV) tests/simulator/compiled.py $(shell find hamgr -name '*.py')
 	@$(BIN)/python -m tests.simulator.compiled
 
@@ -70,13 +65,13 @@ demo demo-vip:
 	fi
 
 demo-lab:
-	@.ci/setup --suites demo $(if $(KEEPS),web-client)
-	@$(MAKE) --no-print-directory --silent build/demo/.postgresql $(if $(KEEPS),build/demo/.web)
-	@build/demo/bin/python -m tests.integration.postgresql.demo $(if $(KEEPS),--keep) $(DEMO)
+	@.ci/setup --crm-demo $(if $(KEEPS),web)
+	@exec build/demo/bin/python -m tests.integration.postgresql.demo $(if $(KEEPS),--keep) $(DEMO) \
+		> >(.ci/progress)
 
 demo-vip-lab:
 	@.ci/setup --lab
-	@$(MAKE) --no-print-directory --silent build/demo/.ready
+	@.ci/setup --demo
 	@build/demo/bin/hamgr lab demo --json build/demo.json
 
 demo-simulated:

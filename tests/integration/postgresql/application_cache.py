@@ -1,4 +1,4 @@
-"""Installs a Python application and initializes its database once, because that takes minutes."""
+"""Installs a Python application and initializes its database once, because that is slow."""
 
 import fcntl
 import hashlib
@@ -19,6 +19,15 @@ from tests.integration.postgresql.writer import DATABASE, USER
 
 READABLE = ("sh", "-c", 'umask 022; exec "$@"', "sh")
 """Prefix for a command whose files the server's user must be able to read."""
+_EXPECT_FOREIGN_KEYS = f"""
+CREATE TABLE sample (id integer PRIMARY KEY {" REFERENCES sample" * 100});
+ANALYZE pg_constraint;
+DROP TABLE sample;
+"""
+"""The statistics of a new database say that it has no foreign keys, and they cannot be updated
+while Tryton creates all tables in one transaction. Each of its queries for the foreign keys of a
+table would then take seconds, and together about half of the initialization.
+"""
 
 
 class Installation(NamedTuple):
@@ -52,17 +61,19 @@ def complete(cached: Installation, steps: Iterable[Step], progress: Progress) ->
                 progress(f"{description} ...")
                 began = time.monotonic()
                 build()
-                progress(f"done in {time.monotonic() - began:.0f} s; cached in {result}")
+                progress(f"{description}: done in {time.monotonic() - began:.0f} s; see {result}")
 
 
 def install(cached: Installation, requirements: Path, prefix: Path) -> None:
     """Create the wheels and the environment."""
     unfinished = cached.environment.with_suffix(".unfinished")
-    shutil.rmtree(unfinished, ignore_errors=True)
-    run(*READABLE, sys.executable, "-m", "venv", str(unfinished))
-    pip = (*READABLE, str(unfinished / "bin/pip"), "-qq", "--disable-pip-version-check")
+    for directory in (unfinished, cached.wheels):
+        shutil.rmtree(directory, ignore_errors=True)
+    run(*READABLE, sys.executable, "-m", "venv", "--without-pip", str(unfinished))
+    options = (f"--python={unfinished}/bin/python", "-qq", "--disable-pip-version-check")
+    pip = (*READABLE, sys.executable, "-m", "pip", *options)
     run(*pip, "wheel", f"--wheel-dir={cached.wheels}", "-r", str(requirements))
-    run(*pip, "install", "--no-index", f"--find-links={cached.wheels}", "-r", str(requirements))
+    run(*pip, "install", "--no-index", "--no-deps", *map(str, cached.wheels.glob("*.whl")))
     for script in unfinished.glob("bin/*"):
         if script.is_file() and not script.is_symlink():
             script.write_bytes(script.read_bytes().replace(bytes(unfinished), bytes(prefix)))
@@ -82,6 +93,7 @@ def dumped_database(cached: Installation) -> Iterator[Path]:
         server = (f"--host={sockets}", "--username=postgres")
         run(str(binaries / "createuser"), *server, USER)
         run(str(binaries / "createdb"), *server, f"--owner={USER}", DATABASE)
+        run(str(binaries / "psql"), *server, "-X", f"--command={_EXPECT_FOREIGN_KEYS}", DATABASE)
         yield sockets
         run(str(binaries / "pg_dump"), *server, "-Fc", f"--file={unfinished}", DATABASE)
     unfinished.rename(cached.dump)
@@ -98,7 +110,8 @@ def _temporary_server() -> Iterator[Path]:
             run(*AS_POSTGRES, "env", "-C", name, path, "-D", f"{name}/data", *arguments)
 
         postgres("initdb", "--no-sync", "--auth=trust", "--encoding=UTF8", "--locale=C.UTF-8")
-        options = f"-c listen_addresses= -c fsync=off -k {name}"
+        # Autovacuum would undo _EXPECT_FOREIGN_KEYS.
+        options = f"-c listen_addresses= -c fsync=off -c autovacuum=off -c jit=off -k {name}"
         postgres("pg_ctl", "start", f"--log={name}/log", "-o", options)
         try:
             yield Path(name)

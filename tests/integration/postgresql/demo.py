@@ -56,7 +56,7 @@ def main(interval_ms: int, keep: bool) -> None:
 def switch_over(crm: Crm, progress: Callable[[str], None]) -> tuple[bool, str]:
     """Move the primary. Return whether all requests succeeded, and a summary."""
     cluster, former = crm.cluster, crm.cluster.primary()
-    progress(f"{users.COUNT} users read and write in Tryton, and repeat no request")
+    progress(f"{users.COUNT} users read and write in Tryton, and repeat no request ...")
     with (
         users.working_users(namespace(crm.lab.spec.name, CLIENT), WEB_VIP) as working,
         working.observed() as requests,
@@ -76,12 +76,12 @@ def cut_power(crm: Crm, progress: Callable[[str], None]) -> tuple[bool, str]:
     former = cluster.primary()
     if crm.web_node() != former:
         cluster.hamgr(former, "switchover", WEB_GROUP, "--to", former, "--yes")
-    progress(f"a client creates sales opportunities through HAProxy and Tryton at {WEB_VIP}")
+    progress(f"a client creates sales opportunities through HAProxy and Tryton at {WEB_VIP} ...")
     client, sql_client = crm.write(), cluster.write()
     _let_work(crm, client, sql_client)
     _show(crm, former, "status", "--wait", "20")
 
-    progress(f"{len(client.commits())} opportunities so far; cutting the power of {former}")
+    progress(f"{len(client.commits())} opportunities so far; cutting the power of {former} ...")
     cut = crm.lab.crash(former)
     _let_work(crm, client, sql_client)
     # The power was cut shortly before `crash` returned.
@@ -130,7 +130,7 @@ def serve(crm: Crm) -> None:
             f"  {command} exec {name} n3 -- hamgr status\n"
             f"  {command} fault crash {name} {crm.cluster.primary()}\n"
             f"  {command} heal {name}\n\n"
-            "Press Ctrl-C to remove the cluster."
+            "Press Ctrl-C to remove the cluster."  # .ci/progress adds nothing after this line.
         )
         while True:
             time.sleep(1)

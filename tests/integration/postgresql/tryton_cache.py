@@ -1,4 +1,7 @@
-"""Tryton's programs, web client and initialized database."""
+"""Tryton's programs, web client and initialized database.
+
+Run as a program, this module fills the cache.
+"""
 
 import shutil
 from functools import partial
@@ -30,7 +33,7 @@ def installation(
     initialize, web = partial(_initialize, cached), cached.environment / "web"
     steps: list[cache.Step] = [
         (cached.environment, "installing Tryton", install),
-        (cached.dump, "initializing Tryton's database (2 to 3 minutes, only once)", initialize),
+        (cached.dump, "initializing Tryton's database (only once)", initialize),
     ]
     if web_client:
         steps.append((web, "installing Tryton's web client", partial(_install_web_client, web)))
@@ -56,3 +59,7 @@ def _initialize(cached: Installation) -> None:
             *("-u", "sale_opportunity", "--activate-dependencies", "--password"),
             "--email=admin@example.com",
         )
+
+
+if __name__ == "__main__":
+    installation(lambda text: print(f"setup: {text}", flush=True))
