@@ -26,7 +26,7 @@ DROP TABLE sample;
 """
 """The statistics of a new database say that it has no foreign keys, and they cannot be updated
 while Tryton creates all tables in one transaction. Each of its queries for the foreign keys of a
-table would then take seconds, and together about half of the initialization.
+table would then take about a second, because the planner chooses nested loops.
 """
 
 

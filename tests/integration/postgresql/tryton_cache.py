@@ -7,6 +7,8 @@ import shutil
 from functools import partial
 from pathlib import Path
 
+import click
+
 from hamgr.lab.lab import Progress
 from hamgr.lab.netns import run
 from tests.integration.install.images import ROOT
@@ -62,4 +64,4 @@ def _initialize(cached: Installation) -> None:
 
 
 if __name__ == "__main__":
-    installation(lambda text: print(f"setup: {text}", flush=True))
+    installation(lambda text: click.echo(f"setup: {text}"))
