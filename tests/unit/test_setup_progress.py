@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[2]
 INTERVAL_S = 0.05
 SILENT = "until [ -e finish ]; do sleep 0.02; done"
 """Shell code that prints nothing until the test creates the file."""
-pytestmark = pytest.mark.timeout(60)
+pytestmark = [pytest.mark.quick, pytest.mark.timeout(60)]
 
 
 @pytest.fixture

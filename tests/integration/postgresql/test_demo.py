@@ -10,11 +10,12 @@ import pytest
 from tests.integration.install.images import ROOT
 
 MAX_SILENCE_S = 15.0
+pytestmark = pytest.mark.nightly
 
 
 @pytest.mark.timeout(1200)
 def test_demo_loses_no_opportunity_and_reports_its_progress() -> None:
-    command = ["make", "demo", "DEMO=--interval-ms=400", "KEEP=0"]
+    command = ["make", "demo", "DEMO=--interval-ms=500", "KEEP=0"]
     output, times = "", [time.monotonic()]
     with subprocess.Popen(
         command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
