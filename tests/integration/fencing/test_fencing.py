@@ -80,7 +80,7 @@ def move_groups(cluster: FencedCluster, node: str, *names: str) -> None:
             run_operation(cluster.harness, node, "switchover", name, "--to", node)
 
 
-@pytest.mark.ci
+@pytest.mark.affected
 def test_two_successors_share_one_fence_of_a_crashed_holder(cluster: FencedCluster) -> None:
     move_groups(cluster, "n1", "app", "db")
     wait(
@@ -122,7 +122,7 @@ def test_running_holder_is_fenced_before_the_group_starts_elsewhere(
     assert_exclusive(cluster, since)
 
 
-@pytest.mark.ci
+@pytest.mark.affected
 def test_node_that_fails_to_stop_a_group_is_fenced_and_rejoins(cluster: FencedCluster) -> None:
     holder, since = cluster.holder("app"), time.monotonic_ns()
     cluster.lab.hook(holder, "stop", FAIL, "apps")
@@ -202,7 +202,7 @@ def test_manual_confirmation_releases_a_group_if_no_device_responds(cluster: Fen
     assert_exclusive(cluster, since, holder)
 
 
-@pytest.mark.parametrize("how", [pytest.param(IGNORES, marks=pytest.mark.ci), LATE, "away"])
+@pytest.mark.parametrize("how", [pytest.param(IGNORES, marks=pytest.mark.affected), LATE, "away"])
 def test_group_does_not_start_until_the_power_off_is_verified(
     cluster: FencedCluster, how: str
 ) -> None:

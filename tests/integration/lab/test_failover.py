@@ -247,7 +247,7 @@ def test_successor_takes_over_while_zookeeper_is_down(harness: Harness) -> None:
     assert record.outage(crashed).ms < harness.max_failover_ms
 
 
-@pytest.mark.ci
+@pytest.mark.affected
 def test_failover_when_holder_is_zookeeper_leader(harness: Harness) -> None:
     leader = harness.lab.zookeeper_leader()
     if harness.client.served_by != leader:
@@ -359,7 +359,7 @@ def lifetimes(harness: Harness, node: str) -> list[int]:
     ]
 
 
-@pytest.mark.ci
+@pytest.mark.affected
 @pytest.mark.parametrize("end", [Lab.stop_agent, Lab.kill_agent], ids=lambda end: end.__name__)
 def test_agent_restart_in_maintenance_causes_no_outage(
     harness: Harness, end: Callable[[Lab, str], int]
