@@ -4,8 +4,12 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 
+# Container images often set this. Every process would then compile hamgr and the tests again.
+unexport PYTHONDONTWRITEBYTECODE
+
 BIN := .venv/bin
 VENV := .venv/.ready
+TEST_VENV := .venv/.test-ready
 COMPILED := build/compiled/.ready
 PYTEST := $(BIN)/pytest --durations=5 -rs
 SIMULATE := $(BIN)/python -m tests.simulator
@@ -47,6 +51,10 @@ help: ## list the targets
 
 $(VENV): pyproject.toml constraints.txt
 	@.ci/setup
+	@touch $@ $(TEST_VENV)
+
+$(TEST_VENV): pyproject.toml constraints.txt
+	@.ci/setup --test
 	@touch $@
 
 $(COMPILED): $(VENV) tests/simulator/compiled.py $(shell find hamgr -name '*.py')
@@ -112,11 +120,11 @@ audit: ## look up known vulnerabilities of the pinned libraries at OSV_URL
 	@.ci/setup --audit
 	@build/audit/bin/python packaging/audit.py $(OSV_URL)
 
-test: $(VENV) ## run the unit tests and a simulator sample
+test: $(TEST_VENV) ## run the unit tests and a simulator sample
 	@$(UNIT_TESTS) --place=quick
 	@$(SIMULATE) --seeds 10 --jobs $(JOBS)
 
-test-simulator: $(VENV) ## simulate replication, engine faults, incidents, quick mutants and 50 new seeds
+test-simulator: $(TEST_VENV) ## simulate replication, engine faults, incidents, quick mutants and 50 new seeds
 	@$(UNIT_TESTS) --place=ci
 	@$(SIMULATE) --fresh --seeds 50 --jobs $(JOBS)
 

@@ -27,7 +27,7 @@ These libraries link to system libraries that need Debian's security updates, or
 All others are bundled in the versions that constraints.txt pins and the tests use. They include
 cryptography with its own OpenSSL, because Debian 12's version is too old; the manual says so.
 """
-_DEVELOPMENT_EXTRAS = ("dev",)
+_DEVELOPMENT_EXTRAS = ("dev", "test")
 _LICENCE_NAMES = ("LICEN", "COPYING", "NOTICE")
 _API_MODELS = {
     "boto3/data": (),
