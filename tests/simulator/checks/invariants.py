@@ -335,9 +335,9 @@ class InvariantChecker(HostObserver):
         ZooKeeper, - if it has expired. Each # is a fifth of the lease remaining. The digits are the
         reachable peers, and the last field lists the active groups (a is the first).
         """
-        names = list(self.world.hosts)
+        names, peers = list(self.world.hosts), self._reachable_peers(host)
         reachable = "".join(
-            str(number) if name in self._reachable_peers(host) else "-"
+            str(number) if name in peers else "-"
             for number, name in enumerate(names, 1)
             if name != host.name
         )
