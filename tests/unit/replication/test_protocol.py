@@ -999,12 +999,21 @@ def test_scenario_is_safe_only_without_its_mutant(name: str) -> None:
         SCENARIOS[name]()
 
 
+FIRST_SEEDS = {
+    "position-read-before-detach": 99,
+    "sync-set-used-before-commit": 2,
+    "ambiguous-timeline-rewound": 3,
+}
+"""A seed that has detected the mutant. The search begins there, which only saves time."""
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", [name for name in MUTANTS if name not in SCENARIOS])
 def test_adversary_detects_mutant(name: str) -> None:
+    first = FIRST_SEEDS.get(name, 0)
     with ExitStack() as stack:
         MUTANTS[name](stack)
-        assert any(Adversary(seed).run()[0] in UNSAFE for seed in range(100))
+        assert any(Adversary(seed).run()[0] in UNSAFE for seed in range(first, first + 100))
 
 
 @pytest.mark.parametrize("seed", [*range(10), 65, 174])
