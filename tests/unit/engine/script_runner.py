@@ -436,6 +436,7 @@ def _spec(
     servers: str = "",
     rings: str = "1",
     action_timeout: str = "30s",
+    interval: str = "100ms",
     **per_group: str,
 ) -> ClusterSpec:
     """Build a cluster specification from the settings of a `cluster` or `configure` command.
@@ -448,6 +449,8 @@ def _spec(
       `omit=web:db` removes the service db from the group web.
     - `devices=ipmi:n1,pdu:n1.n2:2`: name, nodes and level of each fence device. With
       `fencing=required`, the default is one device per node.
+    - `interval=500ms`: the heartbeat interval. A script that covers many minutes runs much faster
+      with it and with a longer `monitor`.
     - `power_on=no`: fenced nodes are not powered on again.
     - The keys of `GROUP_SETTINGS` take `group:value` pairs, such as `order=app:n2.n1`,
       `colocate_with=app:db` or `node_attributes=app:disk.ssd`.
@@ -459,9 +462,10 @@ def _spec(
     running = group_nodes.split(",") if group_nodes else [name for name in names if name != witness]
     if not devices and fencing == "required":
         devices = ",".join(f"ipmi-{name}:{name}" for name in names)
+    timing = timing_for_interval(duration(interval))
     return ClusterSpec(
         name="t",
-        timing=timing_for_interval(100 * MILLISECOND),
+        timing=replace(timing, lease_ttl=20 * timing.interval),
         priority_delay=duration(priority_delay),
         fences_per_hour=int(fences_per_hour),
         servers=tuple(filter(None, servers.split("."))),
