@@ -3,6 +3,7 @@ in-memory ZooKeeper.
 """
 
 import heapq
+import pickle
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TypeVar
@@ -63,6 +64,7 @@ REPLY_LATENCY = 1 * MILLISECOND
 ADDRESS_LATENCY = 300 * MICROSECOND
 ACTION_LATENCY = 5 * MILLISECOND
 C = TypeVar("C", bound="Cluster")
+T = TypeVar("T")
 
 WIRE = HeartbeatCodec("t", [b"k" * 32])
 QUIET = (Code.PEER_REACHABLE, Code.PEER_SUSPECTS, Code.ZOOKEEPER_UP, Code.CONFIGURED)
@@ -245,7 +247,9 @@ class Cluster:
         if engine is None:
             return
         if node in self.stalled:
-            self.after(self.stalled[node] - self.now, lambda: self._deliver_to(engine, node, event))
+            self.after(
+                self.stalled[node] - self.now, partial(self._deliver_to, engine, node, event)
+            )
             return
         for effect in engine.handle(event, self.now):
             self._carry_out(node, engine, effect)
@@ -259,7 +263,7 @@ class Cluster:
         due = engine.deadline()
         assert due > self.now, f"{node} requested a tick in the past"
         if due < NEVER:
-            self.after(due - self.now, lambda: self._tick(node, engine, due), node)
+            self.after(due - self.now, partial(self._tick, node, engine, due), node)
 
     def _tick(self, node: str, engine: Engine, due: Instant) -> None:
         if self.engines.get(node) is engine and engine.deadline() <= due:
@@ -268,7 +272,7 @@ class Cluster:
     def stall(self, node: str, duration: Duration) -> None:
         """Pause a node's event loop. Events that arrive in the meantime are queued."""
         self.stalled[node] = max(self.stalled.get(node, 0), self.now + duration)
-        self.after(duration, lambda: self._wake(node, duration))
+        self.after(duration, partial(self._wake, node, duration))
 
     def _wake(self, node: str, duration: Duration) -> None:
         if self.now >= self.stalled.get(node, NEVER):  # otherwise a longer stall is in effect
@@ -279,14 +283,14 @@ class Cluster:
 
     def _carry_out(self, node: str, engine: Engine, effect: fx.Effect) -> None:
         def later(delay: Duration, event: Event) -> None:
-            self.after(delay, lambda: self._deliver_to(engine, node, event), node)
+            self.after(delay, partial(self._deliver_to, engine, node, event), node)
 
         match effect:
             case fx.SendHeartbeat():
                 self._send(node, effect)
             case fx.Write():
                 assert all(op.version >= 0 for op in effect.ops if op.kind != OpKind.CREATE), effect
-                self.after(self.write_latency, lambda: self._write(node, engine, effect), node)
+                self.after(self.write_latency, partial(self._write, node, engine, effect), node)
             case fx.Read(paths=paths):
                 for path in paths or self._paths():
                     later(REPLY_LATENCY, self._read(path))
@@ -427,7 +431,7 @@ class Cluster:
         versions: tuple[int, ...] = (),
     ) -> None:
         event = WriteAnswered(write=effect.write, outcome=outcome, versions=versions)
-        self.after(REPLY_LATENCY, lambda: self._deliver_to(engine, node, event), node)
+        self.after(REPLY_LATENCY, partial(self._deliver_to, engine, node, event), node)
 
     def _holds(self, op: fx.Op) -> bool:
         stored = self.tree.get(op.path)
@@ -491,6 +495,15 @@ def settled(cluster: C) -> C:
         cluster.boot(node.name)
     cluster.advance(3 * SECOND)
     return cluster
+
+
+def copied(value: T) -> T:
+    """Return an independent copy of a cluster or an engine, in a few milliseconds.
+
+    The copy runs about a quarter slower, so it saves time only after a comparatively long setup.
+    """
+    copy: T = pickle.loads(pickle.dumps(value))
+    return copy
 
 
 def active(cluster: Cluster) -> list[str]:

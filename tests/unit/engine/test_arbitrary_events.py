@@ -4,7 +4,6 @@ The events contain unknown nodes and groups, versions out of order, huge numbers
 requests that were never made.
 """
 
-from copy import deepcopy
 from functools import cache
 
 import pytest
@@ -72,7 +71,7 @@ from hamgr.model.types import (
     Outcome,
     Power,
 )
-from tests.unit.engine.cluster import Cluster
+from tests.unit.engine.cluster import Cluster, copied
 
 pytestmark = pytest.mark.quick
 
@@ -305,7 +304,7 @@ class CheckedEngine:
     """A copy of an engine whose effects are checked but not performed."""
 
     def __init__(self, engine: Engine, armed: set[str], now: Instant) -> None:
-        self.engine, self.armed, self.now = deepcopy(engine), set(armed), now
+        self.engine, self.armed, self.now = copied(engine), set(armed), now
 
     def deliver(self, event: Event) -> None:
         for effect in self.engine.handle(event, self.now):

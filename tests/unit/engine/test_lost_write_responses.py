@@ -6,7 +6,7 @@ converges (rules 5 to 7).
 
 from collections.abc import Callable
 from enum import Enum
-from functools import partial
+from functools import cache, partial
 
 import pytest
 from hypothesis import given, settings
@@ -19,7 +19,7 @@ from hamgr.model.events import WriteAnswered
 from hamgr.model.records import PLAN, MemberRecord, Plan, member_path
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, SECOND, Outcome
-from tests.unit.engine.cluster import NODES, SPEC, Cluster
+from tests.unit.engine.cluster import NODES, SPEC, Cluster, copied
 
 pytestmark = pytest.mark.ci
 
@@ -129,6 +129,13 @@ def holder_restarted(faults: list[WriteFault]) -> UnreliableCluster:
 
 def generation_bumped(faults: list[WriteFault]) -> UnreliableCluster:
     """A voter suspects the holder after a brief outage, so the leader bumps its generation."""
+    cluster = copied(suspected())
+    cluster.faults = faults
+    return cluster
+
+
+@cache
+def suspected() -> UnreliableCluster:
     cluster = settled()
     cluster.stop("n1")
     cluster.advance(2 * SECOND)
@@ -137,7 +144,6 @@ def generation_bumped(faults: list[WriteFault]) -> UnreliableCluster:
     cluster.cuts.add(("n2", "n1"))
     cluster.advance(400 * MILLISECOND)
     cluster.cuts.clear()
-    cluster.faults = faults
     return cluster
 
 

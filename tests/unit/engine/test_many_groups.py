@@ -1,5 +1,6 @@
 """With many groups and long names, heartbeats are fragmented and no report is lost."""
 
+from functools import cache
 from itertools import permutations
 
 import pytest
@@ -22,7 +23,7 @@ from hamgr.model.heartbeat import (
 from hamgr.model.records import Request
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.types import MILLISECOND, SECOND
-from tests.unit.engine.cluster import Cluster, active
+from tests.unit.engine.cluster import Cluster, active, copied
 
 pytestmark = pytest.mark.quick
 
@@ -51,6 +52,11 @@ class RecordingCluster(Cluster):
 def _cluster(
     nodes: int, groups: int, holders: int = 1, voters: int = len(NODES)
 ) -> RecordingCluster:
+    return copied(_settled(nodes, groups, holders, voters))
+
+
+@cache
+def _settled(nodes: int, groups: int, holders: int, voters: int) -> RecordingCluster:
     names = NODES[:nodes]
     cluster = RecordingCluster(
         ClusterSpec(

@@ -1,6 +1,7 @@
 """Under packet loss, nodes send more heartbeats and no group moves (rule 1.8)."""
 
 import random
+from functools import cache
 
 import pytest
 
@@ -11,7 +12,7 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.types import MILLISECOND, SECOND, LeaseId
 from tests.support.heartbeats import heartbeat
 from tests.support.limitations import expect, known_limitation
-from tests.unit.engine.cluster import NODES, SPEC, Cluster
+from tests.unit.engine.cluster import NODES, SPEC, Cluster, copied
 
 pytestmark = pytest.mark.quick
 
@@ -110,25 +111,31 @@ def test_leases_survive_one_lost_heartbeat_without_a_spare_voter(
     phase: int, link: tuple[str, str]
 ) -> None:
     """Two of three voters remain and ZooKeeper is down, so each depends on the other's acks."""
-    cluster = SingleLossCluster(link, phase)
-    cluster.crash("n2")
-    cluster.advance(5 * SECOND)
-    for node in ("n1", "n3"):
-        cluster.disconnect(node)
-    cluster.advance(2 * SECOND)
+    cluster = copied(without_spare_voter(phase))
     before = lease_ids(cluster)
-    cluster.loses = True
+    cluster.loses = link
     cluster.advance(2 * SECOND)
     assert not cluster.loses
     assert lease_ids(cluster) == before and all(before.values())
 
 
-class SingleLossCluster(Cluster):
-    """Loses one regular heartbeat on `link` when `loses` is set. n3 starts `phase` ms late."""
+@cache
+def without_spare_voter(phase: int) -> "SingleLossCluster":
+    cluster = SingleLossCluster(phase)
+    cluster.crash("n2")
+    cluster.advance(5 * SECOND)
+    for node in ("n1", "n3"):
+        cluster.disconnect(node)
+    cluster.advance(2 * SECOND)
+    return cluster
 
-    def __init__(self, link: tuple[str, str], phase: int) -> None:
+
+class SingleLossCluster(Cluster):
+    """Loses one regular heartbeat on the link in `loses`. n3 starts `phase` ms late."""
+
+    def __init__(self, phase: int) -> None:
         super().__init__(SPEC)
-        self.link, self.loses = link, False
+        self.loses: tuple[str, str] | None = None
         self.boot("n1")
         self.boot("n2")
         self.advance(phase * MILLISECOND)
@@ -137,11 +144,11 @@ class SingleLossCluster(Cluster):
 
     def _carry_out(self, node: str, engine: Engine, effect: fx.Effect) -> None:
         if (
-            self.loses
-            and isinstance(effect, fx.SendHeartbeat)
-            and ((node, effect.to) == self.link and not effect.heartbeat.is_reply)
+            isinstance(effect, fx.SendHeartbeat)
+            and (node, effect.to) == self.loses
+            and not effect.heartbeat.is_reply
         ):
-            self.loses = False
+            self.loses = None
             return
         super()._carry_out(node, engine, effect)
 
