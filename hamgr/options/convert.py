@@ -16,6 +16,7 @@ class method `inline_failed(table, path, issues, error)`.
 import json
 import re
 from collections.abc import Callable
+from functools import cache
 from types import NoneType
 from typing import Annotated, Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
@@ -126,12 +127,18 @@ def _struct_with_inline(kind: Any, raw: dict[str, Any], path: KeyPath, issues: I
 
 def _fields(kind: Any, raw: dict[str, Any], path: KeyPath, issues: Issues) -> dict[str, Any]:
     """Convert all fields of a struct except its INLINE field. Return their values by name."""
-    hints = get_type_hints(kind, include_extras=True)
     return {
-        info.name: _field(info, hints[info.name], raw, path, issues)
-        for info in fields(kind)
+        info.name: _field(info, hint, raw, path, issues)
+        for info, hint in _typed_fields(kind)
         if info.name != getattr(kind, "INLINE", None)
     }
+
+
+@cache
+def _typed_fields(kind: Any) -> list[tuple[FieldInfo, Any]]:
+    """Return the fields of a struct with their annotations, which are slow to evaluate."""
+    hints = get_type_hints(kind, include_extras=True)
+    return [(info, hints[info.name]) for info in fields(kind)]
 
 
 def _field(info: FieldInfo, kind: Any, raw: dict[str, Any], path: KeyPath, issues: Issues) -> Any:
