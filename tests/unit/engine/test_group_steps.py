@@ -27,7 +27,6 @@ from hamgr.model.types import NEVER, SECOND, Cause, ObservedState, Phase, ProbeM
 pytestmark = pytest.mark.quick
 
 
-MOVES = ("start", "stop", "succeed", "fail", "repeat_result", "advance")
 LENGTH = 7
 CAUSE = Cause(None)
 SERVICES = ("db", "app")
@@ -86,6 +85,18 @@ class Harness:
             self.up.append(resource)
 
     # Moves
+
+    def possible_moves(self) -> list[str]:
+        """Return the moves that reach the group now. Any other would only shorten a sequence."""
+        is_possible = {
+            "start": self.group.phase is Phase.INACTIVE,
+            "stop": self.group.is_active,
+            "succeed": bool(self.pending),
+            "fail": bool(self.pending),
+            "repeat_result": bool(self.results),
+            "advance": True,
+        }
+        return [move for move in is_possible if is_possible[move]]
 
     def start(self) -> None:
         if self.group.phase is Phase.INACTIVE:
@@ -161,11 +172,13 @@ def make_harness(services: tuple[str, ...], addresses: bool) -> Harness:
 def test_inactive_group_has_nothing_running_after_any_sequence(
     services: tuple[str, ...], addresses: bool
 ) -> None:
-    for moves in product(MOVES, repeat=LENGTH - 1):
-        harness = make_harness(services, addresses)
-        harness.start()
+    sequences = [("start",)]
+    while sequences:
+        moves, harness = sequences.pop(), make_harness(services, addresses)
         for move in moves:
             getattr(harness, move)()
+        if len(moves) < LENGTH:
+            sequences += [(*moves, move) for move in harness.possible_moves()]
 
 
 @pytest.mark.parametrize("faults", list(product((True, False), repeat=4)))
