@@ -53,11 +53,21 @@ def is_replaced(origin: Ballot | None, record: SyncSet | None) -> bool:
 def has_majority(record: SyncSet, reports: Iterable[Report]) -> bool:
     """Return whether the reports are certain to include the last committed sync set (rule R4).
 
-    A voter without a record may have lost its disk, so it counts only if all voters answer.
+    A voter without a record may have lost that one with its disk, so it does not count.
     """
-    voters = [report for report in reports if report.node in record.voters]
-    informed = sum(report.sync_set is not None for report in voters)
-    return informed >= majority(record.voters) or len(voters) == len(record.voters)
+    informed = sum(each.node in record.voters and each.sync_set is not None for each in reports)
+    return informed >= majority(record.voters)
+
+
+def _majority_obstacle(record: SyncSet, reports: Iterable[Report]) -> str:
+    obstacle = f"fewer than {majority(record.voters)} of {', '.join(record.voters)} answer"
+    empty = sorted(r.node for r in reports if r.node in record.voters and r.sync_set is None)
+    if empty:
+        obstacle += (
+            f" with their state; the state directory of {' and '.join(empty)} was lost, and such "
+            "a voter counts again only after it has reached all other voters"
+        )
+    return obstacle
 
 
 def has_every_commit(record: SyncSet, nodes: Collection[NodeName]) -> bool:
@@ -150,7 +160,7 @@ def evaluate(
     best = max((own, *usable), key=rank)
     source = None if best is own else best
     if not has_majority(record, reports):
-        obstacle = f"fewer than {majority(record.voters)} of {', '.join(record.voters)} answer"
+        obstacle = _majority_obstacle(record, reports)
     elif own.node in lost:
         obstacle = "acknowledged commits may be missing"
     elif own.position is None:

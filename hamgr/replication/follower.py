@@ -84,8 +84,14 @@ class Follower:
             f"mount the right file system, or {_REINIT}"
         )
 
-    def loss_problem(self) -> str:
-        """Return a message if this member or the primary has lost data (rule R10), or ""."""
+    def loss_problem(self, now: Instant) -> str:
+        """Return a message if this member or the primary has lost data (rules R4, R10), or ""."""
+        if awaited := ", ".join(self._local.awaited_voters(now)):
+            return (
+                "this node is new or has lost its state directory, and neither votes nor "
+                f"replicates until the other voters confirm the sync set; start {awaited}, or "
+                "repair the network"
+            )
         if self._local.stored.is_protected:
             return (
                 "this node has commits that the primary lost, as after a restore from a snapshot, "
@@ -124,7 +130,7 @@ class Follower:
 
     def rebuild(self, now: Instant) -> Action | None:
         """Return the next action that replaces or rewinds the data, or None if none is due."""
-        local, primary = self._local, self._local.primary(now)
+        local, primary = self._local, self._local.upstream(now)
         source = self._rebuild_from
         if self._pending is not None and source and source.promised == local.stored.promised:
             if local.seen.running:
@@ -163,7 +169,7 @@ class Follower:
 
     def follow(self, now: Instant) -> Action | None:
         """Return the next action that connects the running server to the primary, if any."""
-        local, primary = self._local, self._local.primary(now)
+        local, primary = self._local, self._local.upstream(now)
         seen = local.seen
         if local.source is not None and local.source[1] == local.stored.promised:
             if primary is not None and primary.node == local.source[0]:

@@ -102,26 +102,37 @@ class LocalState:
         if report.promised > self.stored.promised:
             self.store(promised=report.promised)
         offered, own = report.sync_set, self.stored.sync_set
-        if own is None and report.state is not State.PROMOTING:
-            offered = self._first_record(now)
-        elif own is None and offered is not None and offered.ballot != report.promised:
-            offered = None  # The candidate has not yet read the record from a majority.
-        if offered is not None and self.accepts(offered) and (not own or offered.order > own.order):
+        if own is None:
+            # The record may be older than the promise. Its author cannot count this copy,
+            # because the same report tells it of the higher ballot.
+            if not self.awaited_voters(now):
+                self.store(sync_set=election.newest_sync_set(self.peers(now)))
+        elif offered is not None and self.accepts(offered) and offered.order > own.order:
             self.store(sync_set=offered)
         self._note_author(report.sync_set)
         self.recall(report.reached)
         self.recall({self.node: election.proven_position(self.stored.authored, [report])})
 
-    def _first_record(self, now: Instant) -> SyncSet | None:
-        """Return the record with which a node that has none may begin (rule R4).
+    def awaited_voters(self, now: Instant) -> list[NodeName]:
+        """Return the voters for which this node waits before it stores its first record (R4).
 
-        A voter may have lost a newer record with its disk, which any other voter may also have.
+        The node may have lost a record and a promise with its disk. If it believed a superseded
+        candidate or primary, it would let that one commit. Any one of the other voters can be the
+        only node that knows better. A majority suffices for a node that was no part of one.
         """
+        if self.stored.sync_set is not None:
+            return []
         peers = self.peers(now)
         record = election.newest_sync_set(peers)
-        if record is None or self.node not in record.voters:
-            return record
-        return record if {self.node, *(peer.node for peer in peers)} >= {*record.voters} else None
+        if record is None:
+            return []
+        if self.node in record.voters:
+            # After a setup, the only voter has added the others without asking any of them.
+            voters = record.voters if len(record.voters) > 1 else self.policy.voters
+            return sorted({*voters} - {self.node, *(peer.node for peer in peers)})
+        if election.has_majority(record, peers):
+            return []
+        return sorted({*record.voters} - {peer.node for peer in peers if peer.sync_set})
 
     def accepts(self, record: SyncSet) -> bool:
         """Return whether storing the record is compatible with this node's promise."""
@@ -194,11 +205,18 @@ class LocalState:
         return [report for report, at in self._reports.values() if now - at < REPORT_LIFETIME]
 
     def primary(self, now: Instant) -> Report | None:
-        """Return the report of the primary that this node may follow, if there is one."""
+        """Return the report of the primary of the promised ballot, if there is one."""
         for report in self.peers(now):
             if report.state is State.PRIMARY and report.promised == self.stored.promised:
                 return report
         return None
+
+    def upstream(self, now: Instant) -> Report | None:
+        """Return the report of the primary that this node may follow or copy, if there is one.
+
+        A node without a record may have forgotten that it promised a higher ballot (rule R4).
+        """
+        return self.primary(now) if self.stored.sync_set is not None else None
 
     def system(self, now: Instant) -> str:
         """Return the system identifier of the cluster's database, or "" if there is none yet."""

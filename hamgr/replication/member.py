@@ -266,7 +266,7 @@ class Member:
         """Return the local fault that an operator should know of, or ""."""
         problem = self.disk_error or self.flush.problem or self._follower.data_problem(now)
         problem = problem or self.local.seen.problem or self.error or self._follower.error
-        problem = problem or self._follower.loss_problem()
+        problem = problem or self._follower.loss_problem(now)
         if self._manager is None or self.stored.sync_set is None:
             return problem
         if self.is_suspended:
@@ -305,7 +305,7 @@ class Member:
         if not forced and (quicker := election.quicker_member(local.policy, own, peers)):
             return Score(-1, f"the replay lags, so {quicker} can take over sooner")
         if primary := next((peer for peer in peers if peer.state is State.PRIMARY), None):
-            return self._score_as_successor(own, primary)
+            return self._score_as_successor(own, primary, now)
         evaluation = election.evaluate(
             local.policy, own, peers, final=False, forced=forced, unusable=self._unusable
         )
@@ -314,9 +314,9 @@ class Member:
         value = FULL_SCORE if local.final else max(1, FULL_SCORE - local.replay.penalty)
         return Score(-1, evaluation.obstacle) if evaluation.obstacle else Score(value)
 
-    def _score_as_successor(self, own: Report, primary: Report) -> Score:
+    def _score_as_successor(self, own: Report, primary: Report, now: Instant) -> Score:
         policy, lag = self.local.policy, max(0, primary.offset - own.offset)
-        if problem := self._follower.loss_problem():
+        if problem := self._follower.loss_problem(now):
             return Score(-1, problem)
         if own.position is None or primary.sync_set is None:
             return Score(-1, f"the database is {own.state}")

@@ -128,13 +128,12 @@ class Promotion:
         policy, alone = self._local.policy, (own.node,)
         previous = election.newest_sync_set((own, *promised))
         origin = previous.origin if previous else NO_BALLOT
-        record = SyncSet(self.ballot, 0, own.node, own.system, alone, policy.voters, origin)
-        if self._loss is Loss.ACCEPTED:
-            present = (own.node, *(peer.node for peer in promised))
+        record = SyncSet(self.ballot, 0, own.node, own.system, alone, alone, origin)
+        if previous is None or self._loss is Loss.ACCEPTED:
+            # A voter without a record could not commit this one (rule R4). It joins by rule R7.
+            present = (own.node, *(peer.node for peer in promised if peer.sync_set is not None))
             voters = tuple(node for node in policy.voters if node in present)
             return replace(record, voters=voters or alone)
-        if previous is None:
-            return record
         # With no other member left, waiting for `replica_timeout` would only prolong the outage.
         # The last report of a primary that has just failed is still current.
         alive = [peer for peer in peers if peer in promised or peer.node != previous.primary]

@@ -134,9 +134,12 @@ class SyncSetManager:
         if wanted != self.sync_replicas:
             self.sync_replicas = self._barrier = None
             return SetSyncReplicas(wanted)
+        # The voters come first. After a setup, only this node would store the change (rule R4).
+        if changed := _change_voters(policy, record, reports):
+            return changed
         if target == current:
             self._barrier = None
-            return _change_voters(policy, record, reports)
+            return None
         if with_barrier and not self._has_passed_barrier(wanted, seen):
             return None
         return replace(record, version=record.version + 1, members=tuple(sorted(target)))

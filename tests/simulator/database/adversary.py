@@ -5,7 +5,7 @@ between reports and replication independently. No commit may be lost all the sam
 behaves like the real engine, and the database must recover without an operator. It then restores
 one member's data or whole machine from a snapshot, and does the same again. Finally it lets
 leases expire, and gives suspended primaries new grants even if they have been replaced.
-Last, it restores the database from a backup amid faults.
+Last, it restores the database from a backup, and lets one node lose its state, both amid faults.
 """
 
 import itertools
@@ -15,7 +15,8 @@ from dataclasses import replace as replace_fields
 from msgspec.structs import replace
 
 from hamgr.model.types import NEVER, SECOND, NodeName
-from hamgr.replication import restore
+from hamgr.replication import election, restore
+from hamgr.replication.model import Data as DataState
 from hamgr.replication.model import Mode, Policy
 from hamgr.replication.stages import Goal
 from tests.simulator.database.server import Data, Violation
@@ -68,7 +69,7 @@ class Adversary:
             self._restore(self.rng.choice(snapshots))
             if obstacle := self._attack(FAULT_TICKS // 6):
                 return "no recovery", obstacle
-            if obstacle := self.interrupt() or self.interrupt_restore(backup):
+            if obstacle := self.interrupt() or self.interrupt_restore(backup) or self.lose_state():
                 return "no recovery", obstacle
         except Violation as violation:
             return violation.args[0], violation.args[1]
@@ -76,6 +77,11 @@ class Adversary:
 
     def _attack(self, ticks: int) -> str:
         """Inject faults, and then let the database recover. Return the obstacle, or ""."""
+        self._disturb(ticks)
+        self.heal()
+        return self.recover()
+
+    def _disturb(self, ticks: int) -> None:
         rate = self.rng.choice((0.02, 0.05, 0.1))
         for _ in range(ticks):
             if self.rng.random() < rate:
@@ -83,8 +89,31 @@ class Adversary:
             if self.rng.random() < 0.1:
                 self._promote_if_needed()
             self.tick()
+
+    def lose_state(self) -> str:
+        """Empty one node's state directory amid faults, and recover. Return the obstacle, or ""."""
+        rng, nodes = self.rng, self.site.nodes
+        self._disturb(FAULT_TICKS // 12)
+        name, reachable = rng.sample(list(nodes), 2)
+        # The node first reaches only one other, which may have been superseded.
+        until = self.now + rng.choice((1, 3, 8)) * SECOND
+        for other in nodes.keys() - {name, reachable}:
+            for each in (name, reachable):
+                self._until["reports", each, other] = self._until["reports", other, each] = until
+        self.trace.append(f"{self.now / SECOND:.2f} {name} loses its state beside {reachable}")
+        self.site.lose_state(name)
+        self._disturb(FAULT_TICKS // 6)
         self.heal()
-        return self.recover()
+        obstacle = self.recover()
+        return "" if self._needs_operator(name) else obstacle
+
+    def _needs_operator(self, name: NodeName) -> bool:
+        """Return whether commits may exist only on a member that has lost its state."""
+        disks = {each: node.disk for each, node in self.site.nodes.items()}
+        records = (disk.sync_set for disk in disks.values() if disk.sync_set)
+        record = max(records, key=lambda each: each.order)
+        valid = [each for each, disk in disks.items() if disk.data is DataState.VALID]
+        return name in record.members and not election.has_every_commit(record, valid)
 
     def interrupt(self) -> str:
         """Let leases expire amid other faults, and then recover. Return the obstacle, or ""."""

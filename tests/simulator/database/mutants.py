@@ -20,6 +20,7 @@ from hamgr.replication.model import (
     Observation,
     Position,
     Report,
+    State,
     Stored,
     SyncSet,
 )
@@ -120,6 +121,33 @@ def sync_set_read_from_minority(stack: ExitStack) -> None:
 def sync_set_used_before_commit(stack: ExitStack) -> None:
     """The primary commits alone before a majority has stored that it does."""
     stack.enter_context(patch.object(sync_set, "is_committed", lambda *_: True))
+
+
+def first_record_from_candidate(stack: ExitStack) -> None:
+    """A voter without a record believes any candidate that has written one."""
+    awaited_voters = LocalState.awaited_voters
+
+    def mutated(self: LocalState, now: int) -> list[NodeName]:
+        is_asked = any(peer.state is State.PROMOTING for peer in self.peers(now))
+        return [] if is_asked else awaited_voters(self, now)
+
+    stack.enter_context(patch.object(LocalState, "awaited_voters", mutated))
+
+
+def first_record_from_minority(stack: ExitStack) -> None:
+    """A node without a record believes any record in which it is no voter."""
+    awaited_voters = LocalState.awaited_voters
+
+    def mutated(self: LocalState, now: int) -> list[NodeName]:
+        record = election.newest_sync_set(self.peers(now))
+        return awaited_voters(self, now) if record and self.node in record.voters else []
+
+    stack.enter_context(patch.object(LocalState, "awaited_voters", mutated))
+
+
+def followed_without_record(stack: ExitStack) -> None:
+    """A member that has lost its promise follows a replaced primary."""
+    stack.enter_context(patch.object(LocalState, "upstream", LocalState.primary))
 
 
 def ambiguous_timeline_rewound(stack: ExitStack) -> None:
@@ -278,6 +306,9 @@ MUTANTS: dict[str, Callable[[ExitStack], None]] = {
         too_few_members_detached,
         sync_set_read_from_minority,
         sync_set_used_before_commit,
+        first_record_from_candidate,
+        first_record_from_minority,
+        followed_without_record,
         ambiguous_timeline_rewound,
         interrupted_rewind_trusted,
         copied_without_diagnosis,

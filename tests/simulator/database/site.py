@@ -84,6 +84,11 @@ class Site:
         if name in self.servers:
             self.servers[name].lose_power()
 
+    def lose_state(self, name: NodeName) -> None:
+        """Cut a node's power, and empty its state directory. Its data remains."""
+        self.power_off(name)
+        self.nodes[name].disk, self.nodes[name].reached = Stored(), {}
+
     def snapshot(self, name: NodeName) -> Snapshot:
         node = self.nodes[name]
         data = self.servers[name].data
@@ -174,6 +179,8 @@ class Site:
             expected = {*primaries}
         if record is None or set(record.members) != expected:
             return f"the sync set is {record}"
+        if set(record.voters) != set(self.policy.voters):
+            return f"the voters are {record.voters}"
         if any(self.nodes[name].disk.data is not DataState.VALID for name in members):
             return "a member's data is not verified"
         if any(member and member.local.has_lost_data for member in members.values()):

@@ -29,11 +29,15 @@ def commits_during(run: Adversary, seconds: float) -> int:
     return len(run.site.ledger.acknowledged) - before
 
 
-def isolate(run: Adversary, name: str) -> None:
-    for other in run.site.nodes.keys() - {name}:
+def separate(run: Adversary, name: str, *others: str) -> None:
+    for other in others:
         run.cut("log", name, other)
         run.cut("reports", name, other)
         run.cut("reports", other, name)
+
+
+def isolate(run: Adversary, name: str) -> None:
+    separate(run, name, *(run.site.nodes.keys() - {name}))
 
 
 def lagging(name: str, policy: Policy = THREE) -> Adversary:

@@ -42,10 +42,15 @@ from tests.unit.replication.situations import (
     isolate,
     lagging,
     member,
+    separate,
     started,
 )
 
 pytestmark = pytest.mark.ci
+
+
+def isolate(run: Adversary, name: str) -> None:
+    separate(run, name, *(run.site.nodes.keys() - {name}))
 
 
 def summary(run: Adversary, name: str) -> Summary:
@@ -780,6 +785,7 @@ def test_successor_does_not_wait_for_a_suspended_primary_to_replicate() -> None:
     run.suspend("n1")
     run.cut("log", "n1", "n2")
     run.promote("n2")
+    run.hang_disk("n1")  # If n1 restarted in time, n2 would first try to get its log (rule R5).
     run.wait(1.5)
     assert commits_during(run, 0.5)
 
@@ -959,7 +965,140 @@ def find_replaced_primary_in_maintenance() -> None:
             raise Violation("two primaries", "n1 reports as the primary of n2's ballot")
 
 
+def lose_witness_beside_superseded_candidate() -> Adversary:
+    """n2 has written a record, n1 has since committed alone, and the empty n3 reaches only n2."""
+    run = started(WITNESSED)
+    separate(run, "n1", "n2")
+    run.promote("n2")
+    while member(run, "n3").stored.promised != member(run, "n2").stored.promised:
+        run.tick()
+    run.cut("reports", "n2", "n3")
+    run.wait(1)
+    record = member(run, "n2").stored.sync_set
+    assert record is not None and record.primary == "n2" and not member(run, "n2").is_primary
+    isolate(run, "n2")
+    run.promote("n1")
+    assert commits_during(run, 8)
+    run.site.lose_state("n3")
+    run.heal()
+    isolate(run, "n1")
+    run.wait(5)
+    return run
+
+
+def lose_member_beside_replaced_primary() -> Adversary:
+    """n3 has replaced n1, which still runs. n2 forgets that, and reaches only n1."""
+    run = started()
+    isolate(run, "n1")
+    run.promote("n3")
+    assert commits_during(run, 5)
+    run.site.lose_state("n2")
+    run.heal()
+    isolate(run, "n3")
+    run.wait(10)
+    return run
+
+
+def configure(run: Adversary, policy: Policy) -> None:
+    run.site.policy = policy
+    for node in run.site.nodes.values():
+        if node.member is not None:
+            node.member.local.policy = policy
+
+
+def lose_witness_beside_record_without_it() -> None:
+    """n4 was stopped before n3 became a voter. The empty n3 reaches it and the outdated n2."""
+    run = started(replace(WITNESSED, voters=("n1", "n2", "n3", "n4")))
+    configure(run, replace(WITNESSED, voters=("n1", "n2", "n4")))
+    run.wait(2)
+    isolate(run, "n4")
+    configure(run, WITNESSED)
+    run.wait(2)
+    isolate(run, "n2")
+    assert commits_during(run, 10)
+    run.site.lose_state("n3")
+    run.heal()
+    isolate(run, "n1")
+    isolate(run, "n2")
+    run.wait(1)
+    run.heal()
+    isolate(run, "n1")
+    run.promote("n2")
+    run.wait(5)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_candidate_waits_for_a_voter_that_the_empty_witness_cannot_reach(returns: bool) -> None:
+    run = lose_witness_beside_superseded_candidate()
+    assert "n3" in summary(run, "n2").obstacle.partition(";")[2]
+    assert (summary(run, "n2").newest, summary(run, "n2").all_compared) == ("n2", False)
+    if not returns:
+        run.switch_off("n1")
+        assert member(run, "n2").accept_loss(run.now) == ""
+        run.site.ledger.acknowledged.clear()
+        run.promote("n2")
+        assert commits_during(run, 5)
+        record = member(run, "n3").stored.sync_set
+        assert record is not None and set(record.voters) == {"n2", "n3"}
+    run.heal()
+    assert run.recover() == ""
+
+
+def test_empty_member_names_the_voter_for_which_it_waits() -> None:
+    run = lose_member_beside_replaced_primary()
+    assert "n3" in summary(run, "n1").members[1].problem
+    run.heal()
+    assert run.recover() == ""
+    assert not member(run, "n2").problem(run.now)
+
+
+@pytest.mark.parametrize("absent", ["node", "link"])
+def test_setup_does_not_need_the_witness(absent: str) -> None:
+    run = Adversary(1, WITNESSED)
+    separate(run, "n3", *(("n1", "n2") if absent == "node" else ("n2",)))
+    run.wait(3)
+    run.promote("n1")
+    assert commits_during(run, 10)
+    run.heal()
+    assert run.recover() == ""
+    run.switch_off("n1")
+    run.promote("n2")
+    assert commits_during(run, 2)
+
+
+def test_failover_succeeds_when_the_empty_voters_reach_all_others() -> None:
+    """They learn the candidate's ballot before they have a record."""
+    run = started(WITNESSED)
+    run.site.lose_state("n3")
+    run.site.lose_state("n1")
+    run.promote("n2")
+    assert commits_during(run, 3)
+    assert run.recover() == ""
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_member_is_added_while_a_voter_is_down(is_removed: bool) -> None:
+    nodes = ("n1", "n2", "n3", "n4")
+    run = started(Policy(members=nodes, voters=nodes))
+    configure(run, THREE)
+    run.switch_off("n4")
+    run.wait(8)
+    run.site.lose_state("n4")
+    run.heal()
+    run.site.servers["n4"].data = None
+    run.switch_off("n2")
+    nodes = ("n1", "n3", "n4") if is_removed else nodes
+    configure(run, Policy(members=nodes, voters=nodes))
+    run.wait(10)
+    record = member(run, "n4").stored.sync_set
+    assert record is not None
+    assert (set(record.members), set(record.voters)) == ({"n1", "n3", "n4"}, set(nodes))
+
+
 SCENARIOS: dict[str, Callable[[], object]] = {
+    "first-record-from-candidate": lose_witness_beside_superseded_candidate,
+    "first-record-from-minority": lose_witness_beside_record_without_it,
+    "followed-without-record": lose_member_beside_replaced_primary,
     "superseded-primary-found": find_replaced_primary_in_maintenance,
     "replaced-data-counted": absent_member_is_forced_after_a_restore,
     "positions-kept-after-restore": absent_member_is_forced_after_a_restore,

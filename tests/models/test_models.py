@@ -1,0 +1,83 @@
+"""Checks the Promela models with spin. See docs/explanation/models.md.
+
+A configuration is a model's name followed by its preprocessor definitions.
+"""
+
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+MODELS = Path(__file__).parent
+MEMORY_MB = 2500
+
+SMALL = [
+    "promotion FORGETFUL=4",
+    "promotion VOTERS_MIN=1 BALLOTS=2",
+    "promotion RESTORES=1",
+]
+LARGE = [
+    "promotion FORGETFUL=7",
+    "promotion MEMBERS=3 BALLOTS=2 FORGETFUL=7",
+    "promotion MEMBERS=3 BALLOTS=2 VOTERS=2 FORGETFUL=4",
+    "promotion SETUP=true VOTERS_MIN=2 FORGETFUL=7 BALLOTS=2 VERSIONS=3",
+    "promotion RESTORES=1 BALLOTS=4 VERSIONS=0",
+]
+BUGS = {
+    "old_primary_followed": "promotion MEMBERS=3 BALLOTS=2",
+    "read_from_minority": "promotion",
+    "too_few_positions": "promotion MEMBERS=3 BALLOTS=2",
+    "promoted_before_commit": "promotion",
+    "barrier_skipped": "promotion",
+    "setting_before_commit": "promotion",
+    "empty_voter_counted": "promotion FORGETFUL=4",
+    "first_record_from_candidate": "promotion FORGETFUL=4",
+    "first_record_from_minority": "promotion MEMBERS=3 BALLOTS=2 VOTERS=2 FORGETFUL=4",
+    "followed_without_record": "promotion MEMBERS=3 BALLOTS=2 FORGETFUL=7",
+    "members_before_voters": "promotion SETUP=true VOTERS_MIN=2 FORGETFUL=7 BALLOTS=2",
+    "two_voters_changed": "promotion VOTERS_MIN=1 BALLOTS=2",
+    "replaced_data_counted": "promotion RESTORES=1 BALLOTS=4 VERSIONS=0",
+    "installed_without_mark": "promotion RESTORES=1",
+}
+
+
+def search(configuration: str, directory: Path, optimization: str = "-O0") -> str:
+    """Search the states of a configuration until the first error, and return the report."""
+    name, *definitions = configuration.split()
+    shutil.copy(MODELS / f"{name}.pml", directory)
+    commands = (
+        ["spin", *(f"-D{each}" for each in definitions), "-a", f"{name}.pml"],
+        ["cc", optimization, "-DSAFETY", "-DNOREDUCE", f"-DMEMLIM={MEMORY_MB}", "-opan", "pan.c"],
+        ["./pan", "-E", "-n", "-m200000", "-w22"],
+    )
+    for command in commands:
+        result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
+        assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "configuration", [*SMALL, *(pytest.param(each, marks=pytest.mark.nightly) for each in LARGE)]
+)
+def test_rules_are_safe(configuration: str, tmp_path: Path) -> None:
+    report = search(configuration, tmp_path, "-O1" if configuration in LARGE else "-O0")
+    assert "errors: 0" in report, report
+    # The verifier also reports no errors if it has reached its limit of depth or memory.
+    assert not re.search("too small|not completed|MEMLIM|out of memory", report), report
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("bug", BUGS)
+def test_bug_is_found(bug: str, tmp_path: Path) -> None:
+    report = search(f"{BUGS[bug]} BUG={bug}", tmp_path)
+    assert "assertion violated" in report, report
+    assert "invalid array index" not in report, report
+
+
+def test_every_bug_is_checked() -> None:
+    text = "".join(model.read_text() for model in MODELS.glob("*.pml"))
+    lists = re.findall(r"mtype = \{\s*none,(.*?)\}", text, re.DOTALL)
+    assert set(re.findall(r"\w+", " ".join(lists))) == set(BUGS)
