@@ -104,5 +104,6 @@ nav:
       - explanation/security.md
       - explanation/architecture.md
       - explanation/simulator.md
+      - explanation/models.md
       - explanation/performance.md
       - explanation/comparison.md

@@ -10,36 +10,60 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.ci
+
 MODELS = Path(__file__).parent
 MEMORY_MB = 2500
 
 SMALL = [
-    "promotion FORGETFUL=4",
+    "lease",
+    "grants BUMPS=1 CHANGES=1 FALLBACKS=1",
+    "promotion FORGETFUL=4 VERSIONS=1",
     "promotion VOTERS_MIN=1 BALLOTS=2",
-    "promotion RESTORES=1",
+    "promotion RESTORES=1 VERSIONS=0",
 ]
 LARGE = [
+    "grants BUMPS=2 CHANGES=2 FALLBACKS=2",
     "promotion FORGETFUL=7",
     "promotion MEMBERS=3 BALLOTS=2 FORGETFUL=7",
     "promotion MEMBERS=3 BALLOTS=2 VOTERS=2 FORGETFUL=4",
     "promotion SETUP=true VOTERS_MIN=2 FORGETFUL=7 BALLOTS=2 VERSIONS=3",
-    "promotion RESTORES=1 BALLOTS=4 VERSIONS=0",
+    "promotion VOTERS_MIN=1 VERSIONS=1",
+    "promotion RESTORES=1 BALLOTS=4 VERSIONS=0 FORGETFUL=4",
+    "promotion RESTORES=1 MEMBERS=3 VERSIONS=0",
 ]
 BUGS = {
-    "old_primary_followed": "promotion MEMBERS=3 BALLOTS=2",
-    "read_from_minority": "promotion",
-    "too_few_positions": "promotion MEMBERS=3 BALLOTS=2",
+    "lease_too_long": "lease",
+    "ack_after_suspicion": "lease",
+    "ack_after_restart": "lease",
+    "old_suspicion_believed": "lease",
+    "online_before_drop": "grants BUMPS=1",
+    "late_renewal_counted": "grants BUMPS=1",
+    "zk_lease_ignored": "grants BUMPS=1",
+    "old_generation_evicts": "grants BUMPS=1",
+    "bump_beside_successor": "grants BUMPS=1",
+    "plan_version_unchecked": "grants BUMPS=1",
+    "successor_beside_zk_lease": "grants BUMPS=1",
+    "revoked_grant_ignored": "grants BUMPS=1",
+    "change_beside_successor": "grants CHANGES=1",
+    "outgoing_voters_ignored": "grants CHANGES=1",
+    "change_finished_unread": "grants CHANGES=1",
+    "fallback_unconfirmed": "grants FALLBACKS=1",
+    "fallback_ended_unchecked": "grants FALLBACKS=1",
+    "old_primary_followed": "promotion MEMBERS=3 BALLOTS=2 VERSIONS=0",
+    "read_from_minority": "promotion BALLOTS=2",
+    "too_few_positions": "promotion MEMBERS=3 BALLOTS=2 VERSIONS=0 VOTERS=2",
     "promoted_before_commit": "promotion",
-    "barrier_skipped": "promotion",
-    "setting_before_commit": "promotion",
-    "empty_voter_counted": "promotion FORGETFUL=4",
-    "first_record_from_candidate": "promotion FORGETFUL=4",
-    "first_record_from_minority": "promotion MEMBERS=3 BALLOTS=2 VOTERS=2 FORGETFUL=4",
-    "followed_without_record": "promotion MEMBERS=3 BALLOTS=2 FORGETFUL=7",
-    "members_before_voters": "promotion SETUP=true VOTERS_MIN=2 FORGETFUL=7 BALLOTS=2",
+    "barrier_skipped": "promotion BALLOTS=2",
+    "setting_before_commit": "promotion BALLOTS=2",
+    "empty_voter_counted": "promotion BALLOTS=2 FORGETFUL=4",
+    "first_record_from_candidate": "promotion VERSIONS=0 FORGETFUL=4",
+    "first_record_from_minority": "promotion MEMBERS=3 BALLOTS=2 VERSIONS=0 VOTERS=2 FORGETFUL=4",
+    "followed_without_record": "promotion MEMBERS=3 BALLOTS=2 VERSIONS=0 FORGETFUL=4",
+    "members_before_voters": "promotion SETUP=true VOTERS_MIN=2 BALLOTS=2 FORGETFUL=1",
     "two_voters_changed": "promotion VOTERS_MIN=1 BALLOTS=2",
     "replaced_data_counted": "promotion RESTORES=1 BALLOTS=4 VERSIONS=0",
-    "installed_without_mark": "promotion RESTORES=1",
+    "installed_without_mark": "promotion RESTORES=1 VERSIONS=0",
 }
 
 
@@ -50,7 +74,7 @@ def search(configuration: str, directory: Path, optimization: str = "-O0") -> st
     commands = (
         ["spin", *(f"-D{each}" for each in definitions), "-a", f"{name}.pml"],
         ["cc", optimization, "-DSAFETY", "-DNOREDUCE", f"-DMEMLIM={MEMORY_MB}", "-opan", "pan.c"],
-        ["./pan", "-E", "-n", "-m200000", "-w22"],
+        ["./pan", "-E", "-n", "-m200000", "-w20"],
     )
     for command in commands:
         result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
