@@ -80,11 +80,11 @@ demo-lab:
 demo-vip-lab:
 	@.ci/setup --lab
 	@.ci/setup --demo
-	@build/demo/bin/hamgr lab demo --json build/demo.json
+	@build/demo/bin/python -m tests.lab demo --json build/demo.json
 
 demo-simulated:
 	@.ci/setup --simulator
-	@build/simulator/bin/python -m hamgr lab demo --simulated
+	@build/simulator/bin/python -m tests.lab demo --simulated
 
 environment: $(VENV) ## create .venv with all development tools
 

@@ -77,7 +77,6 @@ COMMANDS: Mapping[str, Subcommand] = {
     "key": Subcommand("hamgr.cli.key:key", "Rotate the cluster key."),
     "certificate": Subcommand("hamgr.cli.provision:certificate", "Renew this node's certificate."),
     "bundle": Subcommand("hamgr.cli.provision:bundle", "Write a bundle for `hamgr join`."),
-    "lab": Subcommand("hamgr.cli.lab:lab", "Run a test cluster in network namespaces."),
 }
 SECTIONS: Mapping[str, tuple[str, ...]] = {
     "Inspect": ("status", "explain", "why-not", "history", "report", "doctor"),
@@ -95,7 +94,7 @@ SECTIONS: Mapping[str, tuple[str, ...]] = {
     "Configure": ("config", "node", "attribute", "key", "certificate"),
     "Set up": ("init", "join", "bundle", "import"),
     "Repair": ("clear", "fence", "recover", "rebuild"),
-    "Test": ("simulate", "drill", "lab"),
+    "Test": ("simulate", "drill"),
     "Run by systemd": ("agent", "web"),
 }
 """The commands by task, for `hamgr --help`."""
@@ -143,12 +142,12 @@ class LazyGroup(click.Group):
         **extra: Any,
     ) -> click.Context:
         """Parse the global options. A usage error exits with EX_USAGE."""
-        with _sysexits():
+        with sysexits():
             return super().make_context(info_name, args, parent, **extra)
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the subcommand. Usage errors exit with EX_USAGE, and bugs with EX_SOFTWARE."""
-        with _sysexits():
+        with sysexits():
             return super().invoke(ctx)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -161,7 +160,7 @@ class LazyGroup(click.Group):
 
 
 @contextmanager
-def _sysexits() -> Iterator[None]:
+def sysexits() -> Iterator[None]:
     """Convert usage errors to EX_USAGE and unexpected exceptions to EX_SOFTWARE."""
     try:
         yield

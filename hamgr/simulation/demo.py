@@ -1,4 +1,4 @@
-"""The three failovers of `hamgr lab demo`, run in the simulator without privileges."""
+"""The three failovers of `python -m tests.lab demo`, run in the simulator without privileges."""
 
 from collections.abc import Callable
 
@@ -86,7 +86,7 @@ def _print_steps(prediction: Prediction, echo: Callable[[str], None]) -> None:
 
 
 def _healthy_cluster(holder: NodeName, successor: NodeName) -> InitialState:
-    """Return a healthy cluster like the one `hamgr lab` creates, with ZooKeeper on each node."""
+    """Return a healthy cluster like that of the lab, with ZooKeeper on each node."""
     group = GroupPlan(
         holder=Grant(node=holder, incarnation=1, generation=1, epoch=1),
         successor=Grant(node=successor, incarnation=1, generation=1, epoch=2),

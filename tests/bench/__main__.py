@@ -11,7 +11,6 @@ from pathlib import Path
 
 import click
 
-from hamgr.lab.spec import LabError
 from tests.bench import keepalived, pacemaker, report
 from tests.bench.batches import SCENARIO_NAMES, benchmark_lock, plan_batches, run_batch
 from tests.bench.catalog import MEASUREMENTS
@@ -19,6 +18,7 @@ from tests.bench.limits import check_limits
 from tests.bench.measurement import Options, run_measurement
 from tests.bench.metrics import Results
 from tests.bench.settings import Setting, select_settings
+from tests.lab.spec import LabError
 
 NAMES = (*SCENARIO_NAMES, *MEASUREMENTS)
 _OTHERS_END_WITHIN_S = 3600.0

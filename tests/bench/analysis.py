@@ -3,9 +3,6 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from hamgr.lab.spec import VIP
-from hamgr.lab.timeline import Failover, analyze_failover, arrival, format_timeline
-from hamgr.lab.vip_history import Tenure
 from hamgr.model.outage import Gap, ProbeResult
 from hamgr.model.types import MILLISECOND, Instant
 from tests.bench.metrics import (
@@ -20,6 +17,9 @@ from tests.bench.metrics import (
 )
 from tests.bench.settings import Setting
 from tests.bench.stalls import Stall
+from tests.lab.spec import VIP
+from tests.lab.timeline import Failover, analyze_failover, arrival, format_timeline
+from tests.lab.vip_history import Tenure
 
 Recorders = dict[str, list[dict[str, Any]]]
 """Recent flight recorder entries by node, read when the client received replies again."""

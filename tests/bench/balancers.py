@@ -12,8 +12,6 @@ from statistics import mean, median
 
 import click
 
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import VIP, address
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.integration.balancers import client, cluster
 from tests.integration.balancers.support import (
@@ -24,6 +22,8 @@ from tests.integration.balancers.support import (
     running_balancer,
 )
 from tests.integration.field.support import active_nodes, field_lab, wait_until
+from tests.lab.lab import Lab
+from tests.lab.spec import VIP, address
 from tests.support.server_units import attached_systemd
 
 PROXIES = ("haproxy", "nginx")

@@ -10,8 +10,6 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND
 from tests.bench import frames, idle
 from tests.bench.keepalived import Keepalived
@@ -22,6 +20,8 @@ from tests.bench.runner import execute_run
 from tests.bench.scenarios import SCENARIOS, Scenario
 from tests.bench.settings import HAMGR, SETTINGS, SHORTEST, Setting, Topology
 from tests.bench.system import Hamgr, SystemUnderTest
+from tests.lab.lab import Lab
+from tests.lab.spec import LabError
 
 LOCK = Path("/run/hamgr-bench.lock")
 SCENARIO_NAMES = (idle.NAME, *(scenario.name for scenario in SCENARIOS))

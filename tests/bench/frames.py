@@ -8,10 +8,10 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from hamgr.lab import netns, network
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import CLIENT, SWITCH, LabError, namespace
 from hamgr.model.types import SECOND, Instant
+from tests.lab import netns, network
+from tests.lab.lab import Lab
+from tests.lab.spec import CLIENT, SWITCH, LabError, namespace
 
 HeartbeatFilter = Callable[[bytes], bool]
 """Returns whether a packet, starting at its IPv4 header, is a periodic heartbeat."""

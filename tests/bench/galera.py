@@ -15,14 +15,14 @@ from pathlib import Path
 
 import click
 
-from hamgr.lab.netns import run
-from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND
 from tests.bench.batches import benchmark_lock
 from tests.bench.following import MEMORY_MAX_MIB, RUNS, resumed_at
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mariadb.cluster import Galera
 from tests.integration.postgresql.writer import Writer
+from tests.lab.netns import run
+from tests.lab.spec import LabError
 from tests.soak.database import Options, running
 from tests.soak.mariadb import Mariadb
 

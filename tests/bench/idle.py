@@ -6,10 +6,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.lab import zookeeper
-from hamgr.lab.cgroup import Cgroup
-from hamgr.lab.node import ZOOKEEPER
-from hamgr.lab.spec import VIP, LabError
 from hamgr.model.types import MILLISECOND, SECOND, Instant
 from tests.bench import frames
 from tests.bench.cpu_load import CpuTimes
@@ -17,6 +13,10 @@ from tests.bench.frames import Counted
 from tests.bench.metrics import IdleUsage
 from tests.bench.settings import DEFAULT, HAMGR, Setting
 from tests.bench.system import SystemUnderTest
+from tests.lab import zookeeper
+from tests.lab.cgroup import Cgroup
+from tests.lab.node import ZOOKEEPER
+from tests.lab.spec import VIP, LabError
 
 NAME = "idle"
 """The name that selects this measurement in `--scenarios`."""

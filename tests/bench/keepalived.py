@@ -16,13 +16,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from hamgr.lab import netns, network
-from hamgr.lab.cgroup import Cgroup
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import Node
-from hamgr.lab.spec import VIP, VIP6, LabError, address
 from hamgr.model.types import SECOND, Instant
 from tests.bench.settings import Setting
+from tests.lab import netns, network
+from tests.lab.cgroup import Cgroup
+from tests.lab.lab import Lab
+from tests.lab.node import Node
+from tests.lab.spec import VIP, VIP6, LabError, address
 
 PART = "keepalived"
 _PARENT, _CHILD, _LEAVE = "parent.pid", "vrrp.pid", "leave"

@@ -12,16 +12,16 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from statistics import median
 from typing import NamedTuple
 
-from hamgr.lab import network
-from hamgr.lab.cgroup import Cgroup
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import CLIENT, DISK_ROOT, GROUP, LabError, namespace
 from hamgr.model.types import MILLISECOND
 from tests.bench import frames, keepalived
 from tests.bench.keepalived import Keepalived
 from tests.bench.measurement import Value
 from tests.bench.memory_group import MemoryGroup
 from tests.bench.settings import HAMGR, KEEPALIVED
+from tests.lab import network
+from tests.lab.cgroup import Cgroup
+from tests.lab.lab import Lab
+from tests.lab.spec import CLIENT, DISK_ROOT, GROUP, LabError, namespace
 
 MACHINE = "machine"
 """The system of figures that describe the load on both clusters."""

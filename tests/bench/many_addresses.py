@@ -32,9 +32,6 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from hamgr.config.validate import INTERVAL_PER_GROUP
-from hamgr.lab import netns, network
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import CLIENT, LabError, namespace
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.bench.keepalived import GLOBAL_SETTINGS, Keepalived
 from tests.bench.measurement import LimitCheck, Measurement, Options, Value, values
@@ -43,6 +40,9 @@ from tests.bench.pings import Pinger
 from tests.bench.runner import wait_for_offset
 from tests.bench.settings import DEFAULT, HAMGR, KEEPALIVED, Setting, Topology
 from tests.bench.system import Hamgr, SystemUnderTest
+from tests.lab import netns, network
+from tests.lab.lab import Lab
+from tests.lab.spec import CLIENT, LabError, namespace
 
 FIRST, LAST = "first VIP answers (ms)", "last VIP answers (ms)"
 UNSTABLE = "VIPs lost or duplicated after the takeover"

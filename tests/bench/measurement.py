@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterator, Sequence
 from subprocess import CalledProcessError
 from typing import NamedTuple
 
-from hamgr.lab.spec import LabError
 from tests.bench.metrics import Failure, Figure, Results
 from tests.bench.settings import HAMGR
+from tests.lab.spec import LabError
 
 Logger = Callable[[str], None]
 

@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.lab.cgroup import LABS, mount
-from hamgr.lab.spec import LabError
+from tests.lab.cgroup import LABS, mount
+from tests.lab.spec import LabError
 
 _V1_MOUNT = Path("/sys/fs/cgroup/memory")
 

@@ -12,10 +12,10 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from hamgr.lab.vip_history import Tenure, overlap_duration
 from hamgr.model.outage import SHORTEST_GAP, Acknowledged
 from hamgr.model.types import MILLISECOND, Duration, Instant
 from tests.bench.stalls import Stall, stall_time
+from tests.lab.vip_history import Tenure, overlap_duration
 
 
 class Run(Struct, frozen=True, kw_only=True):

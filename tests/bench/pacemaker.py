@@ -18,13 +18,13 @@ from pathlib import Path
 from typing import Any, NoReturn
 from xml.etree import ElementTree
 
-from hamgr.lab import network
-from hamgr.lab.cgroup import Cgroup
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import EXEC, Node
-from hamgr.lab.spec import GROUP, VIP, VIP6, LabError, address
 from hamgr.model.types import Instant
 from tests.bench.settings import PACEMAKER_TUNED, Setting
+from tests.lab import network
+from tests.lab.cgroup import Cgroup
+from tests.lab.lab import Lab
+from tests.lab.node import EXEC, Node
+from tests.lab.spec import GROUP, VIP, VIP6, LabError, address
 
 PART = "pacemaker"
 _PORT = 5405

@@ -13,11 +13,11 @@ from collections import deque
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 
-from hamgr.lab import netns, network
-from hamgr.lab.lab import Lab
-from hamgr.lab.realtime import realtime_section
-from hamgr.lab.spec import CLIENT, LabError, namespace
 from hamgr.model.types import Instant
+from tests.lab import netns, network
+from tests.lab.lab import Lab
+from tests.lab.realtime import realtime_section
+from tests.lab.spec import CLIENT, LabError, namespace
 
 _ECHO_REQUEST = bytes.fromhex("0800f7ff00000000")
 """Type 8 with its checksum. The identifier and the sequence number are 0."""

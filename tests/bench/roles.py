@@ -11,14 +11,14 @@ from pathlib import Path
 
 import click
 
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import CLIENT, address
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND
 from tests.bench.batches import benchmark_lock
 from tests.bench.crm.patroni import API_PORT, running_patroni
 from tests.integration.monitoring.web_lab import PROBE_PORT, WebLab
 from tests.integration.postgresql.cluster import GROUP, example, running_cluster
+from tests.lab.lab import Lab
+from tests.lab.spec import CLIENT, address
 
 CONNECTIONS = 8
 PSS_MAX_MIB = 80

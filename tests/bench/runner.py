@@ -2,7 +2,6 @@
 
 import time
 
-from hamgr.lab.spec import VIP, VIP6, LabError
 from hamgr.model.types import SECOND
 from tests.bench import frames
 from tests.bench.analysis import Observed, Recorders, analyze
@@ -12,6 +11,7 @@ from tests.bench.metrics import Run, RunTimes
 from tests.bench.scenarios import Injection, RunContext, Scenario
 from tests.bench.stalls import StallMonitor
 from tests.bench.system import SystemUnderTest
+from tests.lab.spec import VIP, VIP6, LabError
 
 _SERVED_WITHIN_S = 20.0
 _HEARTBEAT_WITHIN_S = 5.0

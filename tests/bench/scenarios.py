@@ -6,9 +6,6 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from hamgr.lab.probe import Probe
-from hamgr.lab.spec import VIP, LabError
-from hamgr.lab.vip_history import AddressWatch
 from hamgr.model.types import SECOND, Instant
 from tests.bench.settings import (
     DEFAULT,
@@ -28,6 +25,9 @@ from tests.bench.settings import (
     Topology,
 )
 from tests.bench.system import Hamgr, SystemUnderTest
+from tests.lab.probe import Probe
+from tests.lab.spec import VIP, LabError
+from tests.lab.vip_history import AddressWatch
 
 _SERVED_WITHIN_S = 20.0
 _LOSS_PERCENT = 20

@@ -5,8 +5,8 @@ from collections.abc import Collection
 
 from msgspec import Struct
 
-from hamgr.lab.spec import LabSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration
+from tests.lab.spec import LabSpec
 
 HAMGR, KEEPALIVED = "hamgr", "keepalived"
 TUNED, SECOND_RING = "keepalived-tuned", "keepalived-ring2"

@@ -15,7 +15,6 @@ import time
 from collections.abc import Iterator, Sequence
 from statistics import mean
 
-from hamgr.lab.spec import SERVERS, VIP
 from hamgr.model.types import SECOND
 from tests.bench import idle
 from tests.bench.batches import start_system
@@ -25,6 +24,7 @@ from tests.bench.runner import execute_run
 from tests.bench.scenarios import SCENARIOS
 from tests.bench.settings import DEFAULT, HAMGR, Setting, Topology
 from tests.bench.system import SystemUnderTest
+from tests.lab.spec import SERVERS, VIP
 
 NODES = (3, 8, 16, 32)
 OUTAGE, FAILOVERS = "crash outage (ms)", "needless failovers"

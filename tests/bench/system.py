@@ -4,13 +4,13 @@ import time
 from typing import Any, Protocol
 
 from hamgr.config.keys import read_keys
-from hamgr.lab import config_text
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT
-from hamgr.lab.spec import GROUP, LabError, address
 from hamgr.model.codec import DropReason, HeartbeatCodec
 from hamgr.model.types import Instant
 from tests.bench.settings import Setting
+from tests.lab import config_text
+from tests.lab.lab import Lab
+from tests.lab.node import AGENT
+from tests.lab.spec import GROUP, LabError, address
 
 _UDP_HEADER, _PROTOCOL_AT, _UDP = 8, 9, 17
 

@@ -23,10 +23,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import RESPONDER, ZOOKEEPER
-from hamgr.lab.spec import VIP, VIP6
-from hamgr.lab.vip_history import AddressWatch, Tenure
 from hamgr.model.outage import SHORTEST_GAP, Acknowledged
 from hamgr.model.types import MILLISECOND, NEVER, SECOND, Instant
 from tests.bench import keepalived, loads
@@ -45,6 +41,10 @@ from tests.bench.settings import (
     Topology,
 )
 from tests.bench.stalls import Stall, StallMonitor
+from tests.lab.lab import Lab
+from tests.lab.node import RESPONDER, ZOOKEEPER
+from tests.lab.spec import VIP, VIP6
+from tests.lab.vip_history import AddressWatch, Tenure
 
 EVIDENCE = Path("build/load")
 FAILOVERS, OVERLAP, LOST = "needless failovers", "VIP on two nodes (ms)", "daemons that exited"

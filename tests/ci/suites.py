@@ -78,7 +78,7 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "hamgr/engine": _CORE,
     "hamgr/importer": ("import",),
     "hamgr/jobs": ("operations", "backup"),
-    "hamgr/lab": ("lab", "fencing", "monitoring"),
+    "tests/lab": ("lab", "fencing", "monitoring"),
     "hamgr/model": _CORE,
     "hamgr/monitoring": ("monitoring",),
     "hamgr/nodes": ("operations",),

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from hamgr.lab.lab import Lab
+from tests.lab.lab import Lab
 
 if TYPE_CHECKING:
     from tests.integration.lab.harness import Harness

@@ -21,11 +21,11 @@ from collections import Counter, deque
 from contextlib import suppress
 from pathlib import Path
 
-from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_period, format_time
 from hamgr.replication.model import Mode
 from tests.integration.install import images
+from tests.lab.spec import LabError
 from tests.soak.backups import FREQUENT_JOBS, WithRepositoryHost, wrong_commits
 from tests.soak.crm import Crm
 from tests.soak.database import Database, Options, running

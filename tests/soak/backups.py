@@ -7,7 +7,6 @@ from contextlib import ExitStack
 from datetime import datetime
 from typing import ClassVar
 
-from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_time
 from hamgr.replication.backups import BACKUP_ERROR, RECOVERABLE_UNTIL, Period
@@ -15,6 +14,7 @@ from tests.integration.install.images import ROOT
 from tests.integration.install.nodes import Node, Site, wait_for
 from tests.integration.operations.cluster import OperatedCluster
 from tests.integration.postgresql.writer import DATABASE, Commit
+from tests.lab.spec import LabError
 from tests.soak.database import Options
 from tests.support import certificates
 

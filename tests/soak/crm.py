@@ -6,13 +6,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import ClassVar
 
-from hamgr.lab import netns
 from hamgr.model.types import Instant
 from tests.integration.drills import crm_site
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql import tryton
 from tests.integration.postgresql import writer as client
 from tests.integration.postgresql.crm import WEB_GROUP, WEB_PORT
+from tests.lab import netns
 from tests.soak.background import repeating
 from tests.soak.database import GROUP, example
 from tests.soak.postgresql import Postgresql

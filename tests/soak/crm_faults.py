@@ -3,8 +3,8 @@
 import signal
 from collections.abc import Callable
 
-from hamgr.lab.netns import run
 from tests.integration.install.nodes import Node
+from tests.lab.netns import run
 from tests.soak.crm import WEB_VIP
 from tests.soak.database import Database
 

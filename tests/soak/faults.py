@@ -10,10 +10,10 @@ from functools import partial
 from itertools import permutations
 from typing import NamedTuple
 
-from hamgr.lab.spec import LabError
 from tests.integration.install.cluster import VIP
 from tests.integration.install.disks import Disk
 from tests.integration.install.nodes import CLIENT, Node
+from tests.lab.spec import LabError
 from tests.soak.background import repeating
 from tests.soak.crm_faults import APPLICATION, PROXY, signalled, unreachable_vip
 from tests.soak.database import STATE_VOLUME, Database

@@ -10,11 +10,11 @@ from contextlib import closing, suppress
 from typing import NamedTuple
 
 from hamgr.config.web import WebSettings
-from hamgr.lab import netns
-from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND, Instant
 from hamgr.status.model import Health
 from tests.integration.install.nodes import Node
+from tests.lab import netns
+from tests.lab.spec import LabError
 
 OUTAGE = 10 * SECOND
 """After the client has failed for this long, no reachable node may say `healthy`."""

@@ -9,14 +9,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from hamgr.lab import readiness
-from hamgr.lab.spec import LabError
 from hamgr.model.types import SECOND, Instant
 from hamgr.monitoring import store
 from hamgr.replication.model import Mode
 from tests.integration.install.cluster import VIP
 from tests.integration.install.nodes import Node
 from tests.integration.postgresql.writer import Commit, by_former_primaries
+from tests.lab import readiness
+from tests.lab.spec import LabError
 from tests.soak import health, monitoring
 from tests.soak.background import repeating
 from tests.soak.database import GROUP, Database, member_of, running

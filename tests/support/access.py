@@ -11,7 +11,7 @@ from kazoo.security import ACL
 from hamgr.adapters.zookeeper import Access
 from hamgr.config.schema import ZooKeeperSettings
 from hamgr.config.wiring import zookeeper_access
-from hamgr.lab import secure_zookeeper
+from tests.lab import secure_zookeeper
 from tests.support import certificates
 from tests.support.zookeeper import Server
 

@@ -18,9 +18,9 @@ from pathlib import Path
 
 from pyghmi.ipmi.bmc import Bmc
 
-from hamgr.lab.cgroup import Cgroup, mount
-from hamgr.lab.netns import NETNS
-from hamgr.lab.spec import OwnerProcess
+from tests.lab.cgroup import Cgroup, mount
+from tests.lab.netns import NETNS
+from tests.lab.spec import OwnerProcess
 
 MACHINES = "hamgr-tests"
 """The parent cgroup of the machines. It is separate from that of the labs, because a starting lab

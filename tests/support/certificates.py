@@ -6,8 +6,8 @@ from pathlib import Path
 
 from hamgr.adapters import certificates
 from hamgr.adapters.certificates import KeyPair
-from hamgr.lab import secure_zookeeper
 from hamgr.provision.files import PRIVATE, PUBLIC, File, write_file
+from tests.lab import secure_zookeeper
 
 CA = secure_zookeeper.CA
 LIFETIME = timedelta(days=21)

@@ -26,8 +26,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Self
 
-from hamgr.lab.netns import NETNS
-from hamgr.lab.spec import OwnerProcess
+from tests.lab.netns import NETNS
+from tests.lab.spec import OwnerProcess
 
 EVENT_TIMEOUT_S = 60.0
 """Timeout for expected events, long enough for a heavily loaded machine."""

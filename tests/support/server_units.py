@@ -13,9 +13,9 @@ from hamgr.drivers import registry
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.drivers.units.definition import Unit
 from hamgr.drivers.units.driver import UnitDriver
-from hamgr.lab import netns
 from tests.integration.install.disks import Disk
 from tests.integration.systemd.systemd_node import SystemdNode
+from tests.lab import netns
 from tests.support.drivers import driver_context
 
 _SHARED = (Path("/run/systemd"), Path("/run/dbus"), Path("/var/log/journal"))

@@ -24,7 +24,7 @@ STARTED_BY_NAME = frozenset(
     {
         "hamgr.__main__",
         "hamgr.deadman",
-        "hamgr.lab.fence_command",
+        "hamgr.simulation.demo",  # Only the lab imports it.
         "hamgr.provision.initial_members",
         "hamgr.provision.quorum_filter",
     }

@@ -15,12 +15,12 @@ from pathlib import Path
 
 import click
 
-from hamgr.lab.spec import LabError
 from tests.bench.batches import benchmark_lock
 from tests.bench.crm.hamgr_system import Hamgr, running_hamgr
 from tests.bench.crm.patroni import Patroni, running_patroni
 from tests.bench.crm.rows import ROWS
 from tests.bench.crm.system import System
+from tests.lab.spec import LabError
 
 Results = dict[str, dict[str, list[float]]]
 """The measured values by system and row."""

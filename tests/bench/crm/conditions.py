@@ -9,10 +9,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-from hamgr.lab.spec import CLIENT
 from tests.bench.crm.system import System
 from tests.integration.install.disks import Disk
 from tests.integration.postgresql.writer import conninfo
+from tests.lab.spec import CLIENT
 from tests.soak.background import repeating
 
 PGBENCH_CLIENTS = 16

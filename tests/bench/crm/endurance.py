@@ -26,8 +26,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import redirect_stdout
 from pathlib import Path
 
-from hamgr.lab.node import AGENT
-from hamgr.lab.spec import LabError
 from tests.bench.crm import usage
 from tests.bench.crm.usage import WEB, Sample
 from tests.bench.measurement import LimitCheck, Measurement, Options, Value
@@ -38,6 +36,8 @@ from tests.integration.install.nodes import Node
 from tests.integration.postgresql import tryton
 from tests.integration.postgresql.cluster import GROUP
 from tests.integration.postgresql.crm import UNIT, WEB_GROUP
+from tests.lab.node import AGENT
+from tests.lab.spec import LabError
 from tests.soak import database, health
 from tests.soak.__main__ import log, run_fault
 from tests.soak.background import repeating

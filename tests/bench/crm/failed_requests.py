@@ -13,13 +13,13 @@ from typing import NamedTuple
 
 import click
 
-from hamgr.lab.spec import CLIENT, namespace
 from hamgr.model.types import SECOND
 from tests.bench.batches import benchmark_lock
 from tests.bench.crm.patroni import running_patroni
 from tests.bench.crm.patroni_tryton import start_tryton
 from tests.integration.crm.sites import TrytonSite
 from tests.integration.postgresql.users import Request, Users, failures, longest_s, working_users
+from tests.lab.spec import CLIENT, namespace
 from tests.soak.crm import WEB_VIP
 from tests.soak.database import Options, running
 

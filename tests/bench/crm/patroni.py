@@ -15,11 +15,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from hamgr.lab import netns, zookeeper
-from hamgr.lab.node import AGENT, ZOOKEEPER
-from hamgr.lab.spec import CLIENT, address, namespace
 from tests.bench.crm.system import System
 from tests.integration.postgresql.cluster import AS_POSTGRES, DATA_ROOT, prepared_cluster
+from tests.lab import netns, zookeeper
+from tests.lab.node import AGENT, ZOOKEEPER
+from tests.lab.spec import CLIENT, address, namespace
 
 VERSION = "4.1.5"
 ENVIRONMENT = Path(f"/opt/hamgr-test/patroni-{VERSION}")

@@ -3,13 +3,13 @@
 import time
 from contextlib import suppress
 
-from hamgr.lab import netns
-from hamgr.lab.spec import CLIENT, address, namespace
 from tests.bench.crm.patroni import API_PORT, Patroni
 from tests.integration.postgresql import application_cache, tryton, tryton_cache
 from tests.integration.postgresql.crm import load_dump
 from tests.integration.postgresql.tryton_cache import FILES
 from tests.integration.postgresql.writer import PASSWORD
+from tests.lab import netns
+from tests.lab.spec import CLIENT, address, namespace
 
 _CACHE_S = 6
 """Until `clean_timeout` has passed, the other servers refuse the new company's records."""

@@ -10,12 +10,12 @@ import time
 from collections.abc import Iterator, Sequence
 from statistics import fmean, median
 
-from hamgr.lab.node import AGENT
 from hamgr.model.probes import ProbeKind
 from tests.bench.crm.hamgr_system import running_hamgr
 from tests.bench.idle import cpu_time_us, memory_mib
 from tests.bench.measurement import LimitCheck, Measurement, Options, Value, values
 from tests.bench.metrics import Figure
+from tests.lab.node import AGENT
 
 CPU, MEMORY = "CPU (% of a core)", "PSS (MiB)"
 ADDED_MAX = {CPU: 1.0, MEMORY: 25.0}

@@ -14,14 +14,14 @@ from typing import NamedTuple
 import click
 import psycopg
 
-from hamgr.lab import netns
-from hamgr.lab.spec import CLIENT, namespace
 from hamgr.model.types import SECOND
 from tests.bench.crm import conditions
 from tests.bench.crm.hamgr_system import Hamgr
 from tests.bench.crm.patroni import Patroni
 from tests.bench.crm.system import OUTAGE_MAX_S, WRITES_PER_SECOND, System
 from tests.integration.postgresql.writer import conninfo
+from tests.lab import netns
+from tests.lab.spec import CLIENT, namespace
 
 LAG_BYTES = 200_000_000
 SATURATION_S = 600

@@ -14,13 +14,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from statistics import median
 
-from hamgr.lab.spec import LabError
 from tests.bench.crm import command_timer, patroni
 from tests.bench.crm.hamgr_system import Hamgr, running_hamgr
 from tests.bench.crm.patroni import Patroni, running_patroni
 from tests.bench.crm.system import System
 from tests.bench.measurement import LimitCheck, Measurement, Options, Value, values
 from tests.bench.metrics import Figure
+from tests.lab.spec import LabError
 
 WALL_TIME = "wall time (ms)"
 RUNS = 20

@@ -6,11 +6,11 @@ import time
 from abc import ABC, abstractmethod
 from contextlib import suppress
 
-from hamgr.lab.spec import VIP, LabError, address
 from hamgr.model.types import SECOND, Instant
 from tests.integration.postgresql import writer as client
 from tests.integration.postgresql.cluster import AS_POSTGRES, Cluster
 from tests.integration.postgresql.writer import Commit
+from tests.lab.spec import VIP, LabError, address
 
 OUTAGE_MAX_S = 120
 WRITES_PER_SECOND = 50

@@ -9,9 +9,9 @@ from statistics import median
 from typing import NamedTuple
 
 from hamgr.adapters.process.worker import SERVER_MODULE
-from hamgr.lab.node import AGENT
-from hamgr.lab.spec import OwnerProcess
 from tests.integration.install.nodes import Node
+from tests.lab.node import AGENT
+from tests.lab.spec import OwnerProcess
 
 WEB = "web"
 _NAMES = {

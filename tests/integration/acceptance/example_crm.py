@@ -10,11 +10,11 @@ from typing import Any, ClassVar
 
 import psycopg
 
-from hamgr.lab import netns
 from tests.integration.install import guide
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql import writer
 from tests.integration.postgresql.users import Users, working_users
+from tests.lab import netns
 from tests.soak import health
 from tests.soak.backups import WithRepositoryHost
 from tests.soak.crm import WEB_VIP, Crm

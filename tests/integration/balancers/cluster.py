@@ -4,10 +4,10 @@ import json
 from contextlib import AbstractContextManager
 from functools import partial
 
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import CLIENT, VIP
 from tests.integration.balancers import backend, client
 from tests.integration.field.support import wait_until
+from tests.lab.lab import Lab
+from tests.lab.spec import CLIENT, VIP
 
 NODES = ("n1", "n2", "n3")
 APPLICATION = f"""

@@ -5,10 +5,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from hamgr.lab import netns
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT
-from hamgr.lab.spec import VIP
 from tests.integration.balancers.client import request
 from tests.integration.balancers.cluster import (
     APPLICATION,
@@ -20,6 +16,10 @@ from tests.integration.balancers.cluster import (
     wait_pool,
 )
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
+from tests.lab import netns
+from tests.lab.lab import Lab
+from tests.lab.node import AGENT
+from tests.lab.spec import VIP
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(300)]
 

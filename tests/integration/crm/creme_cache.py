@@ -3,10 +3,10 @@
 from functools import partial
 from pathlib import Path
 
-from hamgr.lab.netns import run
 from tests.integration.install.images import ROOT
 from tests.integration.postgresql import application_cache as cache
 from tests.integration.postgresql.application_cache import Installation
+from tests.lab.netns import run
 
 FILES = ROOT / "etc/examples/creme"
 PREFIX = Path("/opt/creme")

@@ -11,12 +11,12 @@ from typing import ClassVar, TypeVar
 
 import pytest
 
-from hamgr.lab import netns
 from tests.integration.crm.browsers import BrowserUser
 from tests.integration.crm.clients import ERRORS, Client
 from tests.integration.crm.sites import CrmSite
 from tests.integration.install.cluster import VIP, status
 from tests.integration.install.nodes import TIMEOUT_S, wait_for
+from tests.lab import netns
 from tests.soak.background import repeating
 from tests.soak.crm import WEB_VIP
 from tests.soak.database import running

@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 from selenium.webdriver import Chrome
 
-from hamgr.lab import netns
 from tests.integration.install.nodes import Node, wait_for
+from tests.lab import netns
 from tests.soak.crm import Crm
 from tests.soak.database import running
 from tests.soak.faults import KINDS, Undo

@@ -12,12 +12,12 @@ import pytest
 
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.drivers.shared_mount import SharedMountDriver, SharedMountSettings
-from hamgr.lab.netns import run
-from hamgr.lab.node_container import SYSTEMCTL_ENVIRONMENT
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.options.values import Command, TimeSpan
 from tests.integration.field.support import wait_until
+from tests.lab.netns import run
+from tests.lab.node_container import SYSTEMCTL_ENVIRONMENT
 from tests.support.drivers import driver_context
 
 pytestmark = pytest.mark.nightly

@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hamgr.lab.lab import Lab
 from tests.integration.lab.services import LONG_WAIT_S, cli_output, service_states, wait
+from tests.lab.lab import Lab
 
 NODES = ("n1", "n2", "n3")
 VIP = "10.77.1.100"

@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.lab.lab import Lab
 from tests.integration.databases.databases import (
     NODES,
     VIP,
@@ -20,6 +19,7 @@ from tests.integration.databases.databases import (
 )
 from tests.integration.lab.harness import running_lab
 from tests.integration.lab.services import LONG_WAIT_S, cli_output, service_states, wait
+from tests.lab.lab import Lab
 
 SCORE, WAITING = "master-app-db", "app-db-waiting-for-first-master"
 USER, PASSWORD = "repl", "secret"

@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 import pytest
 
-from hamgr.lab.lab import Lab
 from hamgr.model.reasons import Code
 from tests.integration.databases.databases import (
     NODES,
@@ -30,6 +29,7 @@ from tests.integration.databases.databases import (
 )
 from tests.integration.lab.harness import running_lab
 from tests.integration.lab.services import cli_output, wait, wait_for_output
+from tests.lab.lab import Lab
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 

@@ -9,12 +9,12 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from hamgr.lab.netns import run
 from tests.integration.install import bmc
 from tests.integration.install.cluster import NODES, Cluster, install_package, status
 from tests.integration.install.nodes import CLIENT_ADDRESS, REPOSITORY, Node, Site, fresh_nodes
 from tests.integration.postgresql import tryton_cache
 from tests.integration.postgresql.crm import POOLER_PASSWORD, SAMPLE
+from tests.lab.netns import run
 
 PACKAGES = ("postgresql", "pgbouncer", "haproxy", "nftables", "fence-agents", "ipmitool")
 KEPT_SITE = os.environ.get("HAMGR_SITE", "")

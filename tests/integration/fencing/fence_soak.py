@@ -21,9 +21,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.lab.hook import FAIL
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import LabError
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, Instant
 from tests.integration.fencing.fencing_lab import (
@@ -39,6 +36,9 @@ from tests.integration.fencing.fencing_lab import (
 )
 from tests.integration.fencing.power import HANGS, IGNORES, LATE, NORMAL, REFUSES
 from tests.integration.lab.services import restart_killed_agent, wait
+from tests.lab.hook import FAIL
+from tests.lab.lab import Lab
+from tests.lab.spec import LabError
 
 CRASH, FREEZE, ISOLATE, STUCK = "crashes", "freezes", "is isolated", "cannot stop"
 AWAY = "away"

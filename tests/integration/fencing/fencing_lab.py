@@ -15,11 +15,6 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.lab import vip_history
-from hamgr.lab.json_lines import JsonLinesProcess
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT
-from hamgr.lab.timeline import AgentLog, agent_logs
 from hamgr.model.reasons import Code
 from hamgr.model.types import Duration, Instant
 from tests.integration.fencing import outlet, power
@@ -34,6 +29,11 @@ from tests.integration.fencing.power import (
 )
 from tests.integration.lab.harness import TIMING, Harness, running_lab, settled_harness
 from tests.integration.lab.services import LIMITS, group_toml, hook_toml, wait
+from tests.lab import vip_history
+from tests.lab.json_lines import JsonLinesProcess
+from tests.lab.lab import Lab
+from tests.lab.node import AGENT
+from tests.lab.timeline import AgentLog, agent_logs
 
 NODES = ("n1", "n2", "n3")
 DEVICE_HOST = "n4"

@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 from pyghmi.ipmi.bmc import Bmc
 
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import LabError
+from tests.lab.lab import Lab
+from tests.lab.spec import LabError
 
 PORT, STRIP_PORT = 623, 7000
 USER, PASSWORD = "hamgr", "c0rrect-h0rse"

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from hamgr.lab.lab import Lab
 from tests.integration.lab.harness import running_lab
+from tests.lab.lab import Lab
 
 pytestmark = pytest.mark.nightly
 

@@ -6,8 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from hamgr.lab.hook import FAIL
-from hamgr.lab.lab import Lab
 from hamgr.model.reasons import Code
 from hamgr.model.types import Instant
 from tests.integration.fencing import fence_soak
@@ -30,6 +28,8 @@ from tests.integration.fencing.power import (
 )
 from tests.integration.lab.harness import run_operation
 from tests.integration.lab.services import cli_output, node_dir, wait, wait_for_output
+from tests.lab.hook import FAIL
+from tests.lab.lab import Lab
 
 pytestmark = pytest.mark.nightly
 

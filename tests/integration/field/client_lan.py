@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
 
-from hamgr.lab.lab import Lab
-from hamgr.lab.netns import NETNS
-from hamgr.lab.spec import CLIENT, SWITCH, namespace
+from tests.lab.lab import Lab
+from tests.lab.netns import NETNS
+from tests.lab.spec import CLIENT, SWITCH, namespace
 
 CLIENT_ADDRESS = "192.0.2.250"
 _CLONE_NEWNET = 0x40000000

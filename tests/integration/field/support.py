@@ -6,9 +6,9 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
-from hamgr.lab.lab import Lab
 from hamgr.model.types import MILLISECOND
 from tests.integration.lab.harness import running_lab
+from tests.lab.lab import Lab
 
 INTERVAL = 400 * MILLISECOND
 """The heartbeat interval. These tests check behaviour, not speed."""

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab.node import AGENT
 from tests.integration.field.support import active_nodes, field_lab, wait_until
+from tests.lab.node import AGENT
 
 pytestmark = pytest.mark.nightly
 

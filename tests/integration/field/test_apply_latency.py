@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab.user_groups import local_dir
 from tests.integration.field.support import field_lab, wait_until
+from tests.lab.user_groups import local_dir
 
 pytestmark = pytest.mark.nightly
 

@@ -9,9 +9,6 @@ from contextlib import contextmanager
 import pytest
 
 from hamgr.agent.agent import EXIT_DUPLICATE
-from hamgr.lab import network
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import address
 from tests.integration.field.support import (
     WAIT_S,
     active_nodes,
@@ -19,6 +16,9 @@ from tests.integration.field.support import (
     field_lab,
     wait_until,
 )
+from tests.lab import network
+from tests.lab.lab import Lab
+from tests.lab.spec import address
 
 pytestmark = pytest.mark.nightly
 

@@ -5,11 +5,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from hamgr.lab import netns, network
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import SWITCH, namespace
 from hamgr.model.types import SECOND
 from tests.integration.field.support import INTERVAL, WAIT_S, active_nodes, field_lab, wait_until
+from tests.lab import netns, network
+from tests.lab.lab import Lab
+from tests.lab.spec import SWITCH, namespace
 
 pytestmark = pytest.mark.nightly
 

@@ -10,10 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab import config_text
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT
-from hamgr.lab.spec import CLIENT, VIP
 from hamgr.model.types import MILLISECOND
 from tests.integration.field.support import (
     INTERVAL,
@@ -22,6 +18,10 @@ from tests.integration.field.support import (
     field_lab,
     wait_until,
 )
+from tests.lab import config_text
+from tests.lab.lab import Lab
+from tests.lab.node import AGENT
+from tests.lab.spec import CLIENT, VIP
 
 pytestmark = pytest.mark.nightly
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import CLIENT, address
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
+from tests.lab.lab import Lab
+from tests.lab.spec import CLIENT, address
 
 pytestmark = pytest.mark.nightly
 

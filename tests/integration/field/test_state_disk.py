@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import Node
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
+from tests.lab.lab import Lab
+from tests.lab.node import Node
 
 pytestmark = pytest.mark.nightly
 

@@ -5,8 +5,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from hamgr.lab.spec import CLIENT
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
+from tests.lab.spec import CLIENT
 
 pytestmark = pytest.mark.nightly
 

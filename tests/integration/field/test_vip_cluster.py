@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from hamgr.lab.spec import CLIENT
 from tests.integration.field.client_lan import ClientLan, apply_groups, client_lan, sysctl
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
+from tests.lab.spec import CLIENT
 
 pytestmark = pytest.mark.nightly
 

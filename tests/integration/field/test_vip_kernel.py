@@ -13,8 +13,8 @@ from scapy.layers.l2 import Ether
 
 from hamgr import deadman
 from hamgr.adapters.hardware import PRODUCT_UUID, read_hardware_id
-from hamgr.lab import netns
 from tests.integration.network.vips import V4, V6, VipHost
+from tests.lab import netns
 from tests.support.limitations import expect, known_limitation
 from tests.support.netns import Segment, eventually
 

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import CLIENT
 from tests.integration.field.support import cluster_status, field_lab, wait_until
+from tests.lab.lab import Lab
+from tests.lab.spec import CLIENT
 
 pytestmark = pytest.mark.nightly
 

@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import click
 
-from hamgr.lab.spec import LabError
 from tests.integration.install import images
 from tests.integration.install.disks import Disk
 from tests.integration.install.nodes import STATE, Node, Site
+from tests.lab.spec import LabError
 
 FAULTS: dict[str, Callable[[Node], None]] = {
     "power-on": Node.power_on,

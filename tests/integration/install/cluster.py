@@ -11,10 +11,10 @@ from itertools import permutations
 from pathlib import Path
 from typing import Any
 
-from hamgr.lab import netns
 from hamgr.model.codec import fingerprint
 from tests.integration.install import application
 from tests.integration.install.nodes import Node, Site, wait_for
+from tests.lab import netns
 
 VIP = application.ADDRESS[0]
 NODES = """

@@ -19,8 +19,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from hamgr.lab.netns import run
-from hamgr.lab.spec import LabError
+from tests.lab.netns import run
+from tests.lab.spec import LabError
 
 STALL_MAX_S = 900.0
 """A hung or slow disk recovers after this time, because it blocks every sync(2) on the machine."""

@@ -16,8 +16,8 @@ import tempfile
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from hamgr.lab.netns import run
-from hamgr.lab.spec import LabError
+from tests.lab.netns import run
+from tests.lab.spec import LabError
 
 ROOT = Path(__file__).resolve().parents[3]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hamgr"

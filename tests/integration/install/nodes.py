@@ -26,12 +26,12 @@ from signal import Signals
 from typing import Self, TypeVar
 from urllib.parse import quote, unquote
 
-from hamgr.lab import netns, systemd
-from hamgr.lab.cgroup import Cgroup, mount
-from hamgr.lab.netns import run
-from hamgr.lab.spec import LabError
 from tests.integration.install import images
 from tests.integration.install.disks import Disk, unmount
+from tests.lab import netns, systemd
+from tests.lab.cgroup import Cgroup, mount
+from tests.lab.netns import run
+from tests.lab.spec import LabError
 
 T = TypeVar("T")
 

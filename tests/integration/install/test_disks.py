@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
-from hamgr.lab.spec import LabError
 from tests.integration.install.disks import Disk, LoopMount
 from tests.integration.install.nodes import fresh_nodes
+from tests.lab.spec import LabError
 
 pytestmark = [pytest.mark.affected, pytest.mark.timeout(900)]
 

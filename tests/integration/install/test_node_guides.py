@@ -10,12 +10,12 @@ import tomli_w
 
 from hamgr.adapters import certificates
 from hamgr.doctor.registry import CHECKS, name_of
-from hamgr.lab import secure_zookeeper
-from hamgr.lab.netns import run
 from hamgr.provision import files, zookeeper
 from tests.integration.install import guide
 from tests.integration.install.cluster import VIP, Cluster, status
 from tests.integration.install.nodes import Node, Site, fresh_nodes, wait_for
+from tests.lab import secure_zookeeper
+from tests.lab.netns import run
 from tests.support.zookeeper import ensemble
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 
-from hamgr.lab.lab import Lab
+from tests.lab.lab import Lab
 
 
 class ConfirmationPrompt:

@@ -7,9 +7,9 @@ from threading import Thread
 from typing import Any
 
 from hamgr.client.operator_requests import new_request_id
-from hamgr.lab import control
-from hamgr.lab.lab import Lab
 from tests.integration.lab.services import DOWN_REASONS, wait
+from tests.lab import control
+from tests.lab.lab import Lab
 
 
 def send_request(lab: Lab, node: str, request: dict[str, Any]) -> dict[str, Any]:

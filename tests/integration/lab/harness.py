@@ -7,17 +7,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from hamgr.lab import vip_history
-from hamgr.lab.lab import Lab
-from hamgr.lab.probe import Probe
-from hamgr.lab.spec import GROUP, LabSpec
-from hamgr.lab.timeline import AgentLog, agent_logs
-from hamgr.lab.vip_history import AddressWatch, Tenure
 from hamgr.model.outage import ProbeResult
 from hamgr.model.reasons import Code
 from hamgr.model.timing import timing_for_interval
 from hamgr.model.types import MILLISECOND, NEVER, Instant
 from tests.integration.lab.leftovers import leftovers
+from tests.lab import vip_history
+from tests.lab.lab import Lab
+from tests.lab.probe import Probe
+from tests.lab.spec import GROUP, LabSpec
+from tests.lab.timeline import AgentLog, agent_logs
+from tests.lab.vip_history import AddressWatch, Tenure
 
 WAIT_S = 30.0
 TIMING = timing_for_interval(500 * MILLISECOND)

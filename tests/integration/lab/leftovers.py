@@ -4,10 +4,10 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from hamgr.lab import systemd
-from hamgr.lab.cgroup import LABS, Cgroup, mount
-from hamgr.lab.netns import NETNS
-from hamgr.lab.spec import DISK_ROOT, OwnerProcess, directory
+from tests.lab import systemd
+from tests.lab.cgroup import LABS, Cgroup, mount
+from tests.lab.netns import NETNS
+from tests.lab.spec import DISK_ROOT, OwnerProcess, directory
 
 
 def leftovers(name: str) -> dict[str, list[str]]:

@@ -14,14 +14,14 @@ from typing import Any, NamedTuple
 import msgspec
 
 from hamgr.control import AgentStatus
-from hamgr.lab.hook_log import HookRun
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT
 from hamgr.model.types import MILLISECOND, NEVER, Instant
 from hamgr.monitoring.roles import Role, local_role
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from tests.integration.lab.harness import Harness
+from tests.lab.hook_log import HookRun
+from tests.lab.lab import Lab
+from tests.lab.node import AGENT
 
 LONG_WAIT_S = 30.0
 INTERVAL = 300 * MILLISECOND

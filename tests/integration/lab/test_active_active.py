@@ -11,8 +11,6 @@ from typing import NamedTuple
 
 import pytest
 
-from hamgr.lab.hook import HANG
-from hamgr.lab.lab import Lab
 from hamgr.model.types import SECOND, Duration, Instant
 from tests.integration.lab.control_requests import (
     request_switchover,
@@ -29,6 +27,8 @@ from tests.integration.lab.services import (
     ran_exclusively,
     wait,
 )
+from tests.lab.hook import HANG
+from tests.lab.lab import Lab
 
 pytestmark = pytest.mark.nightly
 

@@ -14,9 +14,6 @@ from threading import Event, Thread
 
 import pytest
 
-from hamgr.lab.hook import HANG
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT
 from hamgr.model.types import NEVER
 from tests.integration.lab.control_requests import (
     request_switchover,
@@ -51,6 +48,9 @@ from tests.integration.lab.services import (
     unit_overlaps,
     wait,
 )
+from tests.lab.hook import HANG
+from tests.lab.lab import Lab
+from tests.lab.node import AGENT
 
 pytestmark = pytest.mark.nightly
 

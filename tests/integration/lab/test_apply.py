@@ -8,8 +8,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import LabSpec, vips
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND
 from tests.integration.lab.confirmation_prompt import ConfirmationPrompt
@@ -23,6 +21,8 @@ from tests.integration.lab.harness import (
     run_operation,
     running_lab,
 )
+from tests.lab.lab import Lab
+from tests.lab.spec import LabSpec, vips
 
 pytestmark = pytest.mark.nightly
 

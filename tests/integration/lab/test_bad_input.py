@@ -16,10 +16,6 @@ from typing import Any
 import pytest
 
 from hamgr.config.keys import read_keys
-from hamgr.lab.config_text import KEY
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT, Node
-from hamgr.lab.spec import CLIENT, GROUP, address
 from hamgr.model.codec import FORMAT, HeartbeatCodec
 from hamgr.model.reasons import Code
 from tests.integration.lab.harness import (
@@ -37,6 +33,10 @@ from tests.integration.lab.wrapped_agents import (
     start_wrapped_agent,
 )
 from tests.integration.security.intruder import intruding
+from tests.lab.config_text import KEY
+from tests.lab.lab import Lab
+from tests.lab.node import AGENT, Node
+from tests.lab.spec import CLIENT, GROUP, address
 from tests.support.heartbeats import heartbeat
 from tests.support.records import rewrite
 

@@ -1,37 +1,37 @@
-"""Test the effects, output and exit status of the `hamgr lab` commands."""
+"""Test the effects, output and exit status of the `python -m tests.lab` commands."""
 
 import json
 import os
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from hamgr.lab import cleanup
-from hamgr.lab.cgroup import Cgroup
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import EXEC
-from hamgr.lab.report import NodeReport, report, rows
-from hamgr.lab.spec import CLIENT, VIP
 from tests.integration.lab.harness import WAIT_S
 from tests.integration.lab.leftovers import lab_processes, leftovers
 from tests.integration.lab.services import wait
+from tests.lab import cleanup
+from tests.lab.cgroup import Cgroup
+from tests.lab.lab import Lab
+from tests.lab.node import EXEC
+from tests.lab.programs import module_command
+from tests.lab.report import NodeReport, report, rows
+from tests.lab.spec import CLIENT, VIP
 
 pytestmark = pytest.mark.nightly
 
 
 def hamgr_lab(name: str, *args: str) -> subprocess.CompletedProcess[str]:
-    """Run a `hamgr lab` command on the named lab and wait for it to exit."""
+    """Run a `python -m tests.lab` command on the named lab and wait for it to exit."""
     return subprocess.run(argv(name, *args), check=False, capture_output=True, text=True)
 
 
 def argv(name: str, *args: str) -> list[str]:
     size = 2 if args[0] == "fault" else 1
-    return [sys.executable, "-m", "hamgr", "lab", *args[:size], "--name", name, *args[size:]]
+    return [*module_command("tests.lab"), *args[:size], "--name", name, *args[size:]]
 
 
 def lab_output(name: str, *args: str) -> str:
@@ -47,7 +47,8 @@ def lab() -> Iterator[Lab]:
     try:
         output = lab_output(name, "up", "--hooks")
         assert output.splitlines()[-1] == (
-            f"lab {name} is up in /run/hamgr-lab/{name}: try hamgr lab status --name {name}"
+            f"lab {name} is up in /run/hamgr-lab/{name}: "
+            f"try python -m tests.lab status --name {name}"
         )
         yield Lab.find(name)
         killed = [
@@ -79,7 +80,7 @@ def node_report(lab: Lab, node: str) -> NodeReport:
 
 
 def rows_of(lab: Lab) -> dict[str, tuple[str, ...]]:
-    """Return the rows of `hamgr lab status` by node name."""
+    """Return the rows of `python -m tests.lab status` by node name."""
     return {row[0]: row for row in rows(report(lab))}
 
 
@@ -217,7 +218,7 @@ def test_probe_reports_outage_as_text_and_json(lab: Lab) -> None:
 def test_demo_reports_three_failovers_and_cleans_up(tmp_path: Path) -> None:
     file = tmp_path / "build" / "demo.json"
     result = subprocess.run(
-        [sys.executable, "-m", "hamgr", "lab", "demo", "--json", str(file)],
+        [*module_command("tests.lab"), "demo", "--json", str(file)],
         check=False,
         capture_output=True,
         text=True,

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from hamgr.lab.lab import Lab
 from tests.integration.lab.harness import running_lab
 from tests.integration.lab.services import wait
+from tests.lab.lab import Lab
 
 pytestmark = pytest.mark.nightly
 

@@ -13,9 +13,6 @@ from typing import Any
 import pytest
 
 from hamgr.agent.recorder import TAIL_ENTRIES
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT
-from hamgr.lab.spec import GROUP, VIP, VIP6
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER, SECOND, Instant
 from tests.integration.lab.harness import (
@@ -33,6 +30,9 @@ from tests.integration.lab.harness import (
 )
 from tests.integration.lab.leftovers import leftovers
 from tests.integration.lab.services import wait
+from tests.lab.lab import Lab
+from tests.lab.node import AGENT
+from tests.lab.spec import GROUP, VIP, VIP6
 
 pytestmark = pytest.mark.nightly
 

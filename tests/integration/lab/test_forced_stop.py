@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from hamgr.adapters.process import cgroup
-from hamgr.lab.lab import Lab
 from tests.integration.lab.harness import running_lab, settled_harness
 from tests.integration.lab.services import group_toml, node_dir
+from tests.lab.lab import Lab
 
 pytestmark = pytest.mark.affected
 

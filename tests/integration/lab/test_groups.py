@@ -6,8 +6,6 @@ from typing import NamedTuple
 
 import pytest
 
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import LabSpec, vips
 from tests.integration.lab.harness import (
     EVICTED,
     RELEASED,
@@ -19,6 +17,8 @@ from tests.integration.lab.harness import (
     run_operation,
     running_lab,
 )
+from tests.lab.lab import Lab
+from tests.lab.spec import LabSpec, vips
 
 pytestmark = pytest.mark.nightly
 

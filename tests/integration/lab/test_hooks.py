@@ -10,11 +10,6 @@ from typing import Any
 
 import pytest
 
-from hamgr.lab.hook import FAIL, HANG
-from hamgr.lab.hook_log import HookRun
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT
-from hamgr.lab.spec import GROUP, VIP, VIP6, LabError, LabSpec
 from hamgr.model.types import NEVER, Instant
 from tests.integration.lab.harness import (
     WAIT_S,
@@ -24,6 +19,11 @@ from tests.integration.lab.harness import (
     running_lab,
     settled_harness,
 )
+from tests.lab.hook import FAIL, HANG
+from tests.lab.hook_log import HookRun
+from tests.lab.lab import Lab
+from tests.lab.node import AGENT
+from tests.lab.spec import GROUP, VIP, VIP6, LabError, LabSpec
 
 pytestmark = pytest.mark.nightly
 

@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 
 from hamgr.config.keys import new_key, read_keys
-from hamgr.lab.config_text import KEY
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT
 from hamgr.model.codec import fingerprint
 from hamgr.model.reasons import Code
 from tests.integration.lab.harness import assert_uninterrupted, settled_harness
 from tests.integration.lab.services import wait
 from tests.integration.lab.wrapped_agents import private_key_dir, running_wrapped_lab
+from tests.lab.config_text import KEY
+from tests.lab.lab import Lab
+from tests.lab.node import AGENT
 
 pytestmark = pytest.mark.nightly
 

@@ -13,14 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab import cleanup, network, responder, vip_history
-from hamgr.lab.cgroup import Cgroup
-from hamgr.lab.lab import Lab
-from hamgr.lab.netns import open_socket
-from hamgr.lab.node import EXEC, Node
-from hamgr.lab.report import report
-from hamgr.lab.spec import CLIENT, VIP, LabError, LabSpec, OwnerProcess, address, directory
 from tests.integration.lab.leftovers import lab_processes, leftovers
+from tests.lab import cleanup, network, responder, vip_history
+from tests.lab.cgroup import Cgroup
+from tests.lab.lab import Lab
+from tests.lab.netns import open_socket
+from tests.lab.node import EXEC, Node
+from tests.lab.programs import module_command
+from tests.lab.report import report
+from tests.lab.spec import CLIENT, VIP, LabError, LabSpec, OwnerProcess, address, directory
 from tests.support.netns import interrupts
 
 pytestmark = pytest.mark.nightly
@@ -111,7 +112,7 @@ def test_crash_freezes_processes_before_unplugging_links(
 
 def test_exec_leaves_sigint_to_the_command(lab: Lab) -> None:
     program = (
-        "import os, sys; from hamgr.lab.lab import Lab; "
+        "import os, sys; from tests.lab.lab import Lab; "
         f"sys.exit(Lab.find({lab.spec.name!r}).exec('n1', ['sh', '-c', "
         "'trap \"exit 7\" INT; echo up; while :; do sleep 0.1; done']))"
     )
@@ -324,9 +325,7 @@ def is_running(name: str, host: str, process: Callable[[Node], int | None]) -> b
 
 
 def start(*args: str) -> subprocess.Popen[bytes]:
-    return subprocess.Popen(
-        [sys.executable, "-m", "hamgr", "lab", *args], stdout=subprocess.DEVNULL
-    )
+    return subprocess.Popen([*module_command("tests.lab"), *args], stdout=subprocess.DEVNULL)
 
 
 @contextmanager
@@ -347,7 +346,7 @@ def test_lab_down_cleans_up_after_killed_lab_up(moment: str) -> None:
         with killed(process, name) as survivors:
             assert leftovers(name), "the command was killed before it created anything"
         result = subprocess.run(
-            [sys.executable, "-m", "hamgr", "lab", "down", "--name", name],
+            [*module_command("tests.lab"), "down", "--name", name],
             check=False,
             capture_output=True,
         )
@@ -394,7 +393,7 @@ def test_detached_lab_survives_its_command_and_cleanup(tmp_path: Path) -> None:
         with cleanup.registry():
             assert name not in cleanup.remove_abandoned()
         result = subprocess.run(
-            [sys.executable, "-m", "hamgr", "lab", "status", "--json", "--name", name],
+            [*module_command("tests.lab"), "status", "--json", "--name", name],
             check=True,
             capture_output=True,
         ).stdout

@@ -5,8 +5,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from hamgr.lab.hook import FAIL
-from hamgr.lab.lab import Lab
 from tests.integration.lab.harness import Harness, healing_harness, run_operation, running_lab
 from tests.integration.lab.services import (
     UNITS,
@@ -21,6 +19,8 @@ from tests.integration.lab.services import (
     wait,
     why_not,
 )
+from tests.lab.hook import FAIL
+from tests.lab.lab import Lab
 
 pytestmark = pytest.mark.nightly
 

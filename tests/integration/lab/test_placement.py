@@ -13,9 +13,6 @@ from typing import NamedTuple
 
 import pytest
 
-from hamgr.lab.hook import HANG
-from hamgr.lab.hook_log import HookRun
-from hamgr.lab.lab import Lab
 from tests.integration.lab.control_requests import explanation, set_attribute, wait_for_explanation
 from tests.integration.lab.harness import (
     TIMING,
@@ -37,6 +34,9 @@ from tests.integration.lab.services import (
     wait,
     wait_for_output,
 )
+from tests.lab.hook import HANG
+from tests.lab.hook_log import HookRun
+from tests.lab.lab import Lab
 
 pytestmark = pytest.mark.nightly
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from hamgr.lab.lab import Lab
 from hamgr.model.reasons import Code
 from hamgr.model.records import EPOCHS_SKIPPED
 from tests.integration.lab.harness import (
@@ -21,6 +20,7 @@ from tests.integration.lab.harness import (
     settled_harness,
 )
 from tests.integration.lab.services import wait
+from tests.lab.lab import Lab
 
 pytestmark = pytest.mark.nightly
 

@@ -6,10 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from hamgr.lab import secure_zookeeper
-from hamgr.lab.config_text import FILE
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import CLIENT, GROUP
 from tests.integration.lab.harness import (
     EVICTED,
     RELEASED,
@@ -19,6 +15,10 @@ from tests.integration.lab.harness import (
     run_operation,
     running_lab,
 )
+from tests.lab import secure_zookeeper
+from tests.lab.config_text import FILE
+from tests.lab.lab import Lab
+from tests.lab.spec import CLIENT, GROUP
 from tests.support import certificates
 
 pytestmark = pytest.mark.nightly

@@ -7,9 +7,6 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
-from hamgr.lab import config_text, secure_zookeeper, zookeeper
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import ZOOKEEPER
 from tests.integration.lab.harness import (
     Harness,
     assert_uninterrupted,
@@ -18,6 +15,9 @@ from tests.integration.lab.harness import (
     running_lab,
     settled_harness,
 )
+from tests.lab import config_text, secure_zookeeper, zookeeper
+from tests.lab.lab import Lab
+from tests.lab.node import ZOOKEEPER
 
 pytestmark = pytest.mark.nightly
 

@@ -14,10 +14,6 @@ from threading import Thread
 import pytest
 
 from hamgr.client.agent import explain
-from hamgr.lab import responder
-from hamgr.lab.hook import FAIL, HANG
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import CLIENT, VIP
 from hamgr.model.outage import Acknowledged, ProbeResult
 from hamgr.model.types import NEVER, SECOND, Instant
 from tests.integration.lab.harness import (
@@ -56,6 +52,10 @@ from tests.integration.lab.services import (
     wait_role,
     why_not,
 )
+from tests.lab import responder
+from tests.lab.hook import FAIL, HANG
+from tests.lab.lab import Lab
+from tests.lab.spec import CLIENT, VIP
 
 pytestmark = pytest.mark.nightly
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from hamgr.lab.spec import GROUP
 from tests.integration.lab.harness import other_node, running_lab, settled_harness
+from tests.lab.spec import GROUP
 
 pytestmark = pytest.mark.nightly
 

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from hamgr.lab.config_text import KEY
-from hamgr.lab.lab import Lab
-from hamgr.lab.network import interface
-from hamgr.lab.spec import CLIENT, VIP, VIP6
 from tests.integration.lab.harness import running_lab
 from tests.integration.lab.services import wait
+from tests.lab.config_text import KEY
+from tests.lab.lab import Lab
+from tests.lab.network import interface
+from tests.lab.spec import CLIENT, VIP, VIP6
 
 pytestmark = pytest.mark.nightly
 

@@ -2,20 +2,20 @@
 
 import os
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from hamgr.lab import cleanup, node_container, systemd
-from hamgr.lab.cgroup import Cgroup
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import LabError, LabSpec, directory
-from hamgr.lab.user_groups import local_dir
 from tests.integration.lab.harness import running_lab
 from tests.integration.lab.leftovers import leftovers
+from tests.lab import cleanup, node_container, systemd
+from tests.lab.cgroup import Cgroup
+from tests.lab.lab import Lab
+from tests.lab.programs import module_command
+from tests.lab.spec import LabError, LabSpec, directory
+from tests.lab.user_groups import local_dir
 from tests.support.netns import eventually
 
 pytestmark = pytest.mark.nightly
@@ -141,7 +141,7 @@ def test_invalid_unit_file_name_is_rejected(name: str) -> None:
 def test_unreadable_unit_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "app.service.d").mkdir()
     result = subprocess.run(
-        [sys.executable, "-m", "hamgr", "lab", "up", "--units", str(tmp_path)],
+        [*module_command("tests.lab"), "up", "--units", str(tmp_path)],
         check=False,
         capture_output=True,
         text=True,
@@ -155,10 +155,7 @@ def test_lab_down_cleans_up_after_killed_lab_up(tmp_path: Path) -> None:
     (tmp_path / "mine.service").write_text(UNITS["other.service"])
     process = subprocess.Popen(
         [
-            sys.executable,
-            "-m",
-            "hamgr",
-            "lab",
+            *module_command("tests.lab"),
             "up",
             "--no-agents",
             "--name",
@@ -177,7 +174,7 @@ def test_lab_down_cleans_up_after_killed_lab_up(tmp_path: Path) -> None:
             assert (directory(name) / "n2/root/etc/systemd/system/mine.service").exists()
             assert {"mounts", "groups", "processes"} <= leftovers(name).keys()
         subprocess.run(
-            [sys.executable, "-m", "hamgr", "lab", "down", "--name", name],
+            [*module_command("tests.lab"), "down", "--name", name],
             check=True,
             stdout=subprocess.DEVNULL,
         )

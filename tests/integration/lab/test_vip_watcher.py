@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab import vip_history
-from hamgr.lab.spec import LabError
-from hamgr.lab.vip_history import AddressWatch
 from hamgr.model.types import MILLISECOND, NEVER
+from tests.lab import vip_history
+from tests.lab.spec import LabError
+from tests.lab.vip_history import AddressWatch
 from tests.support.netns import EVENT_TIMEOUT_S, Segment
 
 pytestmark = pytest.mark.nightly

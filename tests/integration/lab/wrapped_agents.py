@@ -3,10 +3,10 @@
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from hamgr.lab.config_text import FILE, KEY
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT, Node
 from tests.integration.lab.harness import running_lab
+from tests.lab.config_text import FILE, KEY
+from tests.lab.lab import Lab
+from tests.lab.node import AGENT, Node
 
 Wrapper = Callable[[Node], Sequence[str]]
 """Returns the command prefix that a node's `hamgr agent` is started with."""

@@ -11,12 +11,12 @@ from contextlib import ExitStack, suppress
 import pymysql
 import pytest
 
-from hamgr.lab import netns
-from hamgr.lab.spec import LabError
 from tests.integration.install.cluster import VIP, status
 from tests.integration.install.images import ROOT
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mariadb.cluster import Galera
+from tests.lab import netns
+from tests.lab.spec import LabError
 from tests.soak import health
 from tests.soak.mariadb import BACKUPS
 

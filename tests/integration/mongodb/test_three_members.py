@@ -9,9 +9,9 @@ from contextlib import suppress
 import pytest
 
 from hamgr.drivers.mongodb.server import NODE_TAG, is_local
-from hamgr.lab.spec import LabError
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mongodb.vendor import StandaloneMongodb
+from tests.lab.spec import LabError
 from tests.support.databases.three_members import ThreeMembers, adopted
 
 pytestmark = pytest.mark.nightly

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from hamgr.lab import netns
 from tests.integration.field.support import wait_until
+from tests.lab import netns
 from tests.support import conda
 
 SAMPLES = Path(__file__).parents[3] / "etc/monitoring"

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab.spec import GROUP
 from tests.integration.field.support import wait_until
 from tests.integration.monitoring.web_lab import NODES, PROBE_PORT, URL, WebLab
+from tests.lab.spec import GROUP
 
 pytestmark = pytest.mark.nightly
 

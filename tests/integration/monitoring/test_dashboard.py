@@ -6,10 +6,10 @@ from contextlib import contextmanager
 import pytest
 from selenium.webdriver import Chrome, Keys
 
-from hamgr.lab import netns
-from hamgr.lab.spec import GROUP
 from tests.integration.field.support import wait_until
 from tests.integration.monitoring.web_lab import URL, WebLab
+from tests.lab import netns
+from tests.lab.spec import GROUP
 from tests.support.dashboard.browser import chromium, wait_for
 
 pytestmark = pytest.mark.nightly

@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from hamgr.lab import netns
-from hamgr.lab.spec import CLIENT, GROUP, address, namespace
 from hamgr.model.reasons import Code
 from tests.integration.field.support import wait_until
 from tests.integration.monitoring import servers
 from tests.integration.monitoring.web_lab import GROUPS, NODES, PROBE_PORT, WebLab, web_lab
+from tests.lab import netns
+from tests.lab.spec import CLIENT, GROUP, address, namespace
 from tests.unit.monitoring.receivers import datagrams, titles, webhook
 
 pytestmark = pytest.mark.nightly

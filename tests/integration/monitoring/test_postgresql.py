@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab import netns
 from tests.integration.field.support import wait_until
 from tests.integration.monitoring import servers
 from tests.integration.monitoring.web_lab import PORT, WebLab
 from tests.integration.postgresql.cluster import GROUP, running_cluster
 from tests.integration.postgresql.writer import DATABASE
+from tests.lab import netns
 
 pytestmark = pytest.mark.nightly
 

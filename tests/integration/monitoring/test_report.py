@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from hamgr.lab.spec import GROUP, VIP
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.integration.field.support import INTERVAL, WAIT_S, wait_until
 from tests.integration.monitoring.web_lab import GROUPS, WebLab, web_lab
+from tests.lab.spec import GROUP, VIP
 
 pytestmark = pytest.mark.nightly
 

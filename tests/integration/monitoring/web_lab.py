@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hamgr.lab import netns
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import GROUP, VIP
 from tests.integration.field.support import active_nodes, field_lab, wait_until
+from tests.lab import netns
+from tests.lab.lab import Lab
+from tests.lab.spec import GROUP, VIP
 
 PORT, PROBE_PORT = 7411, 7412
 URL = f"http://127.0.0.1:{PORT}"

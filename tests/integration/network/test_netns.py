@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from hamgr.lab.netns import existing
-from hamgr.lab.spec import OwnerProcess
+from tests.lab.netns import existing
+from tests.lab.spec import OwnerProcess
 from tests.support.netns import EVENT_TIMEOUT_S, Segment, eventually
 
 pytestmark = pytest.mark.nightly

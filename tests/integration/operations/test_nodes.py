@@ -8,7 +8,6 @@ from contextlib import contextmanager
 import pytest
 
 from hamgr.adapters.zookeeper_commands import Membership, membership, query
-from hamgr.lab import netns
 from hamgr.options.secrets import client_context
 from hamgr.options.values import Server
 from hamgr.provision import files, zookeeper
@@ -19,6 +18,7 @@ from tests.integration.install.nodes import Node, wait_for
 from tests.integration.operations.cluster import OperatedCluster
 from tests.integration.postgresql.writer import Writer
 from tests.integration.security.local_users import NOBODY, connects
+from tests.lab import netns
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200), pytest.mark.usefixtures("writer")]
 

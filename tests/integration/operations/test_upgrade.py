@@ -9,8 +9,6 @@ import psycopg
 import pytest
 
 from hamgr import __version__
-from hamgr.lab.netns import run
-from hamgr.lab.spec import LabError
 from tests.integration.install import guide, images
 from tests.integration.install.cluster import VIP, problem_codes, status
 from tests.integration.install.nodes import Node, wait_for
@@ -24,6 +22,8 @@ from tests.integration.security.database_members import (
     use_version_0_2,
     wait_replicating,
 )
+from tests.lab.netns import run
+from tests.lab.spec import LabError
 from tests.soak.database import running
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]

@@ -11,11 +11,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.lab.lab import Progress
-from hamgr.lab.netns import run
 from tests.integration.install.images import CACHE, HOST_RELEASE
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, programs
 from tests.integration.postgresql.writer import DATABASE, USER
+from tests.lab.lab import Progress
+from tests.lab.netns import run
 
 READABLE = ("sh", "-c", 'umask 022; exec "$@"', "sh")
 """Prefix for a command whose files the server's user must be able to read."""

@@ -27,14 +27,14 @@ from typing import Any, TypeVar
 
 from hamgr.drivers.units.definition import unit_name
 from hamgr.drivers.units.processes import children, main_process
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT, SYSTEMD
-from hamgr.lab.spec import CLIENT, VIP, address
 from hamgr.model.types import MILLISECOND
 from tests.integration.install.disks import Disk
 from tests.integration.lab.harness import running_lab
 from tests.integration.postgresql import writer as client
 from tests.integration.postgresql.writer import Commit, Writer
+from tests.lab.lab import Lab
+from tests.lab.node import AGENT, SYSTEMD
+from tests.lab.spec import CLIENT, VIP, address
 from tests.support import conda
 
 log = logging.getLogger(__name__)

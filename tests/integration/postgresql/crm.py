@@ -17,9 +17,6 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from hamgr.lab import netns
-from hamgr.lab.lab import Progress
-from hamgr.lab.spec import CLIENT, namespace
 from tests.integration.balancers.cluster import wait_pool
 from tests.integration.field.support import active_nodes
 from tests.integration.install.images import ROOT
@@ -29,6 +26,9 @@ from tests.integration.postgresql.application_cache import Installation
 from tests.integration.postgresql.cluster import AS_POSTGRES, Cluster, prepared_cluster
 from tests.integration.postgresql.tryton_cache import FILES, PREFIX
 from tests.integration.postgresql.writer import Commit, Writer
+from tests.lab import netns
+from tests.lab.lab import Progress
+from tests.lab.spec import CLIENT, namespace
 
 SAMPLE = (ROOT / "etc/examples/crm.toml").read_text()
 WEB_GROUP, WEB_VIP, WEB_PORT = "web", "10.77.1.101", 80

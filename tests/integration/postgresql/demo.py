@@ -9,13 +9,13 @@ from contextlib import suppress
 import click
 
 from hamgr.config.web import WebSettings, parse_listener
-from hamgr.lab.spec import CLIENT, LabError, namespace
 from hamgr.model.types import SECOND
 from tests.integration.postgresql import tryton, tryton_cache, users
 from tests.integration.postgresql.cluster import GROUP
 from tests.integration.postgresql.crm import WEB_GROUP, WEB_PORT, WEB_VIP, Crm, running_crm
 from tests.integration.postgresql.forwarder import forwarded
 from tests.integration.postgresql.writer import Writer
+from tests.lab.spec import CLIENT, LabError, namespace
 
 _STEADY_S = 3.0
 """How long the client works undisturbed before and after the failure."""
@@ -121,7 +121,7 @@ def serve(crm: Crm) -> None:
     ):
         _restart_processes(crm)
         crm.write(per_second=1)
-        command, name = f"{sys.prefix}/bin/hamgr lab", f"--name {lab.spec.name}"
+        command, name = f"{sys.prefix}/bin/python -m tests.lab", f"--name {lab.spec.name}"
         click.echo(
             f"\nDashboard: http://127.0.0.1:{dashboard}/\n"
             f"CRM:       http://127.0.0.1:{server}/  database {tryton.DATABASE}, "

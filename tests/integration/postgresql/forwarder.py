@@ -6,8 +6,8 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
-from hamgr.lab import netns
-from hamgr.lab.spec import LabError
+from tests.lab import netns
+from tests.lab.spec import LabError
 
 _CONNECT_TIMEOUT_S = 5.0
 _IDLE_TIMEOUT_S = 30.0

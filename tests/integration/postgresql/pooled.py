@@ -5,10 +5,10 @@ from typing import Any
 
 import psycopg
 
-from hamgr.lab import netns
 from tests.integration.install.nodes import Node
 from tests.integration.operations.cluster import OperatedCluster
 from tests.integration.postgresql.writer import DATABASE, PASSWORD, USER
+from tests.lab import netns
 from tests.soak.database import GROUP
 
 POOLER_PORT = 6432

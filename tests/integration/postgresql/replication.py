@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from contextlib import suppress
 
-from hamgr.lab.spec import LabError
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql.writer import Commit
+from tests.lab.spec import LabError
 from tests.soak.postgresql import Postgresql
 
 

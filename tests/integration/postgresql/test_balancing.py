@@ -6,11 +6,11 @@ from contextlib import suppress
 import psycopg
 import pytest
 
-from hamgr.lab import netns
-from hamgr.lab.spec import CLIENT, address, namespace
 from tests.integration.balancers.cluster import balancer, wait_pool
 from tests.integration.postgresql.cluster import GROUP, Cluster, example, running_cluster
 from tests.integration.postgresql.writer import conninfo
+from tests.lab import netns
+from tests.lab.spec import CLIENT, address, namespace
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 

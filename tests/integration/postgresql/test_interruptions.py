@@ -11,11 +11,11 @@ from select import select
 import psycopg
 import pytest
 
-from hamgr.lab.netns import entered
 from tests.integration.install.cluster import VIP
 from tests.integration.install.nodes import CLIENT, Node, wait_for
 from tests.integration.postgresql.pooled import Pooled
 from tests.integration.postgresql.writer import DATABASE
+from tests.lab.netns import entered
 from tests.soak.run import Run
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1500)]

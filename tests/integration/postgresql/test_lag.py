@@ -15,9 +15,9 @@ import pytest
 
 from hamgr.drivers.units.processes import members, send_signal
 from hamgr.engine.deadlines import GRACE
-from hamgr.lab.spec import address
 from hamgr.model.types import SECOND
 from tests.integration.postgresql.cluster import SMALL, Cluster, example, running_cluster
+from tests.lab.spec import address
 
 log = logging.getLogger(__name__)
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]

@@ -6,8 +6,8 @@ from contextlib import suppress
 import pytest
 
 from hamgr.drivers.postgresql.configuration import REPLICATION_USER
-from hamgr.lab.spec import LabError, address
 from tests.integration.postgresql.cluster import DEBIAN_VERSION, GROUP, Cluster, running_cluster
+from tests.lab.spec import LabError, address
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 END_SENDERS = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_replication"

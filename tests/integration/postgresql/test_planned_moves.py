@@ -12,10 +12,10 @@ import psycopg
 import pytest
 
 from hamgr.drivers.units.processes import members
-from hamgr.lab import netns
-from hamgr.lab.node import AGENT
 from tests.integration.postgresql.cluster import GROUP, SMALL, Cluster, example, running_cluster
 from tests.integration.postgresql.writer import DATABASE, PASSWORD, USER
+from tests.lab import netns
+from tests.lab.node import AGENT
 
 pytestmark = pytest.mark.nightly
 

@@ -9,14 +9,14 @@ from contextlib import ExitStack, contextmanager
 import psycopg
 import pytest
 
-from hamgr.lab import netns
-from hamgr.lab.spec import CLIENT, VIP, namespace
 from tests.integration.balancers.client import browsing
 from tests.integration.balancers.cluster import APPLICATION, FRONT, NODES, balancer, wait_pool
 from tests.integration.field.support import active_nodes
 from tests.integration.lab.services import wait_role
 from tests.integration.postgresql.cluster import GROUP, Cluster, example, running_cluster
 from tests.integration.postgresql.writer import PASSWORD, conninfo
+from tests.lab import netns
+from tests.lab.spec import CLIENT, VIP, namespace
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 

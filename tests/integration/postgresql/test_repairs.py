@@ -12,7 +12,6 @@ import pytest
 
 from hamgr.drivers.postgresql.periodic import UNEXPLAINED_S
 from hamgr.drivers.units.processes import children, send_signal
-from hamgr.lab.node import AGENT
 from tests.integration.postgresql.cluster import (
     AS_POSTGRES,
     GROUP,
@@ -20,6 +19,7 @@ from tests.integration.postgresql.cluster import (
     example,
     prepared_cluster,
 )
+from tests.lab.node import AGENT
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import click
 
-from hamgr.lab.lab import Progress
-from hamgr.lab.netns import run
 from tests.integration.install.images import ROOT
 from tests.integration.postgresql import application_cache as cache
 from tests.integration.postgresql import tryton
 from tests.integration.postgresql.application_cache import Installation
+from tests.lab.lab import Progress
+from tests.lab.netns import run
 
 FILES = ROOT / "etc/examples/tryton"
 REQUIREMENTS = FILES / "requirements.txt"

@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from typing import NamedTuple
 
-from hamgr.lab import netns
 from tests.integration.install.nodes import wait_for
 from tests.integration.postgresql import tryton
+from tests.lab import netns
 
 COUNT = 8
 PAUSE_S = (0.1, 0.9)

@@ -9,9 +9,9 @@ import pytest
 
 pytest.register_assert_rewrite("tests.integration.security.intruder")
 
-from hamgr.lab.lab import Lab  # noqa: E402 - after the registration
 from tests.integration.field.support import field_lab  # noqa: E402
 from tests.integration.security.intruder import Intruder, intruding  # noqa: E402
+from tests.lab.lab import Lab  # noqa: E402 - after the registration
 
 GROUPS = """
 [fence.power]

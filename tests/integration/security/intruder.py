@@ -12,11 +12,11 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoNodeError
 
 from hamgr.adapters.store import copy_directory
-from hamgr.lab import netns
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import CLIENT, GROUP, address, namespace
 from tests.integration.field.support import WAIT_S, active_nodes, wait_until
 from tests.integration.lab.harness import original_config
+from tests.lab import netns
+from tests.lab.lab import Lab
+from tests.lab.spec import CLIENT, GROUP, address, namespace
 
 Fields = dict[str, Any]
 

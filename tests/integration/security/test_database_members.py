@@ -6,7 +6,6 @@ from contextlib import contextmanager
 
 import pytest
 
-from hamgr.lab.spec import LabError
 from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.security.database_members import (
@@ -16,6 +15,7 @@ from tests.integration.security.database_members import (
     use_version_0_2,
     wait_replicating,
 )
+from tests.lab.spec import LabError
 from tests.soak.database import GROUP, Database, running
 from tests.soak.postgresql import Postgresql
 from tests.soak.self_electing import DATA, Mongodb, Mysql

@@ -12,14 +12,14 @@ from msgspec import msgpack
 
 from hamgr.adapters.datagram.channel import Topic
 from hamgr.drivers.replicated.transport import Envelope
-from hamgr.lab import netns
-from hamgr.lab.spec import LabError
 from hamgr.model.codec import WORKER_MESSAGES
 from hamgr.model.freshness import Packet
 from hamgr.replication.model import Report
 from tests.integration.install.cluster import problem_codes, status
 from tests.integration.install.nodes import CLIENT_ADDRESS, TIMEOUT_S, Node, wait_for
 from tests.integration.postgresql.writer import Writer, by_former_primaries
+from tests.lab import netns
+from tests.lab.spec import LabError
 from tests.soak.database import GROUP, SERVICE, running
 from tests.soak.postgresql import Postgresql
 

@@ -6,9 +6,6 @@ import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 from hamgr.config.keys import new_key
-from hamgr.lab.config_text import KEY
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import CLIENT, GROUP, address
 from tests.integration.field.support import active_nodes, cluster_status, wait_until
 from tests.integration.security.intruder import (
     Intruder,
@@ -19,6 +16,9 @@ from tests.integration.security.intruder import (
     undisturbed,
     wait_rejected,
 )
+from tests.lab.config_text import KEY
+from tests.lab.lab import Lab
+from tests.lab.spec import CLIENT, GROUP, address
 
 pytestmark = pytest.mark.nightly
 

@@ -8,13 +8,13 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.config.keys import read_keys
-from hamgr.lab import config_text, netns
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import address
 from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.types import SECOND
 from tests.integration.field.support import INTERVAL, active_nodes, field_lab, wait_until
+from tests.lab import config_text, netns
+from tests.lab.lab import Lab
+from tests.lab.spec import address
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(280)]
 PORT = 7410

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab import netns
 from hamgr.provision.zookeeper import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT
 from tests.integration.install.cluster import NODES, VIP, Cluster, install_package
 from tests.integration.install.nodes import CLIENT_ADDRESS, fresh_nodes, wait_for
 from tests.integration.security import flood
 from tests.integration.security.local_users import NOBODY, PYTHON, connects
+from tests.lab import netns
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab.lab import Lab
 from tests.integration.field.support import wait_until
 from tests.integration.security.intruder import Intruder, apply, holder, succeed
+from tests.lab.lab import Lab
 
 pytestmark = pytest.mark.nightly
 

@@ -7,14 +7,14 @@ import sys
 import pytest
 
 from hamgr.adapters.net.source_filter import accept_only, kernel_drops
-from hamgr.lab import netns
-from hamgr.lab.control import send_request
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT, ZOOKEEPER
-from hamgr.lab.spec import CLIENT, GROUP, address, address6, namespace
 from tests.integration.field.support import WAIT_S, wait_until
 from tests.integration.lab.confirmation_prompt import ConfirmationPrompt
 from tests.integration.security.intruder import agent_status, apply, holder, undisturbed
+from tests.lab import netns
+from tests.lab.control import send_request
+from tests.lab.lab import Lab
+from tests.lab.node import AGENT, ZOOKEEPER
+from tests.lab.spec import CLIENT, GROUP, address, address6, namespace
 
 PORT = 7410
 NOBODY = 65534

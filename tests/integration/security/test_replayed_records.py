@@ -7,8 +7,6 @@ from collections.abc import Callable
 import pytest
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import CLIENT, GROUP, address
 from tests.integration.field.support import WAIT_S, wait_until
 from tests.integration.security.intruder import (
     Intruder,
@@ -22,6 +20,8 @@ from tests.integration.security.intruder import (
     undisturbed,
     wait_rejected,
 )
+from tests.lab.lab import Lab
+from tests.lab.spec import CLIENT, GROUP, address
 
 pytestmark = pytest.mark.nightly
 

@@ -13,10 +13,10 @@ from signal import SIGCONT, SIGKILL, SIGSTOP, Signals
 import pytest
 
 from hamgr.drivers.units.processes import members
-from hamgr.lab import cgroup
 from hamgr.replication.model import Mode
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql.writer import Writer, by_former_primaries
+from tests.lab import cgroup
 from tests.soak.database import GROUP, STATE_VOLUME, running
 from tests.soak.postgresql import Postgresql
 

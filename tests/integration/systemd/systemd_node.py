@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
-from hamgr.lab import cgroup, systemd
+from tests.lab import cgroup, systemd
 from tests.support.netns import Segment, eventually
 
 ROOT = Path(__file__).resolve().parents[3]

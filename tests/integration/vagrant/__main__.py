@@ -15,9 +15,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from hamgr.lab.netns import run
 from tests.integration.install.images import ROOT, build_package
 from tests.integration.vagrant.box import build_box
+from tests.lab.netns import run
 
 VIP = "192.168.56.100"
 WAIT_S = 1800.0

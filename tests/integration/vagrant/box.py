@@ -9,8 +9,8 @@ import shutil
 import uuid
 from pathlib import Path
 
-from hamgr.lab.netns import run
 from tests.integration.install.images import dependencies, root_file_system
+from tests.lab.netns import run
 
 PACKAGES = ("linux-image-cloud-amd64", "udev", "sudo", "e2fsprogs")
 DISK_GIB = 3

@@ -4,7 +4,7 @@ from typing import Any
 
 from kazoo.security import make_acl
 
-from hamgr.lab import secure_zookeeper
+from tests.lab import secure_zookeeper
 from tests.support.access import subtree
 
 PROTECTED_ACL = {make_acl("sasl", secure_zookeeper.USER, all=True)}

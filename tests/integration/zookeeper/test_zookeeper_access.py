@@ -14,10 +14,10 @@ from kazoo.exceptions import NoAuthError, NotEmptyError
 from kazoo.security import make_acl
 
 from hamgr.adapters.zookeeper import Access, NotSent, connected, permission
-from hamgr.lab import secure_zookeeper
 from hamgr.model.events import ZooKeeperChanged
 from hamgr.model.records import History, Leader, Request, Root
 from tests.integration.zookeeper.acls import PROTECTED_ACL, set_cluster_acls
+from tests.lab import secure_zookeeper
 from tests.support import certificates
 from tests.support.access import (
     NO_LOGIN,

@@ -13,10 +13,10 @@ from hamgr.doctor.collect.zookeeper import _server
 from hamgr.doctor.facts import Ensemble
 from hamgr.doctor.finding import Severity
 from hamgr.doctor.zookeeper import server_versions
-from hamgr.lab.netns import run
 from hamgr.options.values import Server as Address
 from hamgr.provision.zookeeper import JAVA_PROPERTIES, UNIT
 from tests.integration.install.images import ROOT, private_apt
+from tests.lab.netns import run
 from tests.support import zookeeper
 from tests.support.netns import eventually
 from tests.support.zookeeper import START_S, Server

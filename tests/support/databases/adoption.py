@@ -11,10 +11,10 @@ from typing import ClassVar
 
 import pytest
 
-from hamgr.lab.spec import LabError
 from tests.integration.install.cluster import NODES, VIP, install_package, problem_codes, status
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql.writer import Commit, Writer
+from tests.lab.spec import LabError
 from tests.support.databases.shared_cluster import SharedCluster
 
 FILE = "/etc/hamgr/hamgr.toml"

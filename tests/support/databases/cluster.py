@@ -7,14 +7,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from hamgr.lab import netns
-from hamgr.lab.lab import Lab
-from hamgr.lab.node import AGENT
-from hamgr.lab.spec import CLIENT, VIP, LabError, address
 from hamgr.model.types import MILLISECOND
 from tests.integration.lab.harness import running_lab
 from tests.integration.postgresql import cluster as postgresql
 from tests.integration.postgresql.writer import Commit, Writer
+from tests.lab import netns
+from tests.lab.lab import Lab
+from tests.lab.node import AGENT
+from tests.lab.spec import CLIENT, VIP, LabError, address
 from tests.support.databases.product import PASSWORD, SYSTEM_USER, Product, product
 
 ROOT = "/var/opt"

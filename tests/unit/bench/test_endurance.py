@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 import pytest
 
-from hamgr.lab.spec import OwnerProcess
 from tests.bench.crm.endurance import check_limits, summarize
 from tests.bench.crm.usage import Sample, Usage
 from tests.bench.metrics import Figure
+from tests.lab.spec import OwnerProcess
 
 pytestmark = pytest.mark.quick
 

@@ -2,12 +2,12 @@
 
 import pytest
 
-from hamgr.lab.vip_history import Tenure
 from hamgr.model.outage import Acknowledged
 from hamgr.model.types import MILLISECOND, NEVER
 from tests.bench.metrics import down_ms
 from tests.bench.stalls import Stall
 from tests.bench.under_load import failovers, outages
+from tests.lab.vip_history import Tenure
 
 pytestmark = pytest.mark.quick
 

@@ -55,7 +55,7 @@ def test_config_check_imports_only_what_it_needs() -> None:
     # Validation loads the service drivers, which use asyncio.
     assert loaded & HEAVY <= {"asyncio"}
     packages = {name.split(".")[1] for name in loaded if name.startswith("hamgr.")}
-    assert not packages & {"agent", "daemon", "lab", "simulation"}
+    assert not packages & {"agent", "daemon", "simulation"}
 
 
 @pytest.mark.parametrize("name", ["agent", "status", "doctor", "simulate"])
@@ -87,7 +87,7 @@ def test_every_command_can_be_imported_and_has_help(name: str) -> None:
     assert f"hamgr {name}" in result.output or f"main {name}" in result.output
 
 
-@pytest.mark.parametrize("args", [(), *((name,) for name in COMMANDS), ("lab", "fault")])
+@pytest.mark.parametrize("args", [(), *((name,) for name in COMMANDS)])
 def test_help_is_not_truncated_at_80_columns(args: tuple[str, ...]) -> None:
     output = CliRunner().invoke(main, [*args, "--help"], terminal_width=80).output
     usage, *lines = output.splitlines()
@@ -140,8 +140,6 @@ def test_misspelled_command_gets_a_suggestion(wrong: str, message: str) -> None:
         ["maintenance", "perhaps"],
         ["config"],
         ["config", "chek"],
-        ["lab", "fault", "crash"],
-        ["lab", "up", "--nodes", "many"],
         ["history", "--last", "0"],
     ],
     ids=" ".join,

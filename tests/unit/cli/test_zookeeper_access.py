@@ -9,8 +9,9 @@ from click.testing import CliRunner, Result
 from hamgr.cli.main import main
 from hamgr.config.load import load
 from hamgr.daemon.startup import StartupConfig
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import LabError, LabSpec
+from tests.lab.cli import lab
+from tests.lab.lab import Lab
+from tests.lab.spec import LabError, LabSpec
 from tests.unit.config.files import changed
 
 pytestmark = pytest.mark.quick
@@ -92,4 +93,4 @@ def test_lab_up_passes_the_secure_option(
         raise LabError(f"secure: {spec.secure}")
 
     monkeypatch.setattr(Lab, "up", up)
-    assert run("lab", "up", *options).output == f"Error: secure: {secure}\n"
+    assert CliRunner().invoke(lab, ["up", *options]).output == f"Error: secure: {secure}\n"

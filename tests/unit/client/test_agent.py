@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from hamgr.cli.main import main
 from hamgr.client import zookeeper
-from hamgr.lab import control
+from tests.lab import control
 from tests.support.fake_agent import Agent
 from tests.unit.config.files import GOOD
 from tests.unit.status import cluster

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from hamgr.config.load import parse
-from hamgr.lab.config_text import text
-from hamgr.lab.spec import LabSpec
+from tests.lab.config_text import text
+from tests.lab.spec import LabSpec
 
 pytestmark = pytest.mark.quick
 

@@ -10,15 +10,15 @@ from unittest import mock
 import pytest
 from msgspec import to_builtins
 
-from hamgr.lab import demo, probe, probe_client, readiness, vip_history, vip_watcher
-from hamgr.lab.cleanup import abandoned
-from hamgr.lab.lab import Lab
-from hamgr.lab.network import HEARTBEATS, ruleset
-from hamgr.lab.spec import GROUP, Faults, LabError, LabSpec, LabState, OwnerProcess, load, save
-from hamgr.lab.timeline import analyze_failover, format_timeline
 from hamgr.model.outage import Acknowledged, Gap, ProbeResult
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER
+from tests.lab import demo, probe, probe_client, readiness, vip_history, vip_watcher
+from tests.lab.cleanup import abandoned
+from tests.lab.lab import Lab
+from tests.lab.network import HEARTBEATS, ruleset
+from tests.lab.spec import GROUP, Faults, LabError, LabSpec, LabState, OwnerProcess, load, save
+from tests.lab.timeline import analyze_failover, format_timeline
 
 pytestmark = pytest.mark.quick
 
@@ -260,7 +260,7 @@ def test_demo_fails_if_agents_do_not_notice_zookeeper_outage(
     def time_out(lab: Lab, condition: object, within_s: float, reason: Callable[[], str]) -> None:
         raise LabError(reason())
 
-    monkeypatch.setattr("hamgr.lab.cgroup.mount", lambda: tmp_path)  # A container may have none.
+    monkeypatch.setattr("tests.lab.cgroup.mount", lambda: tmp_path)  # A container may have none.
     monkeypatch.setattr(Lab, "_wait", time_out)
     monkeypatch.setattr(Lab, "wait_settled", lambda lab: None)
     monkeypatch.setattr(Lab, "zookeeper_down", lambda lab: None)

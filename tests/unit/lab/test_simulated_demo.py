@@ -1,4 +1,4 @@
-"""Tests of `hamgr lab demo --simulated`."""
+"""Tests of `python -m tests.lab demo --simulated`."""
 
 import json
 import subprocess
@@ -7,22 +7,25 @@ from pathlib import Path
 
 import pytest
 
+from tests.lab.programs import ROOT
+
 pytestmark = pytest.mark.quick
 
 
 WITHOUT_OPTIONAL_PACKAGES = """
 import sys
 sys.modules.update(dict.fromkeys(["kazoo", "pyroute2", "scapy", "systemd"]))
-from hamgr.cli.main import main
-main()
+from tests.lab.cli import lab
+lab()
 """
 
 
 def test_simulated_demo_is_labelled_and_needs_no_system_libraries(tmp_path: Path) -> None:
     file = tmp_path / "demo.json"
-    arguments = ["lab", "demo", "--simulated", "--json", str(file)]
+    arguments = ["demo", "--simulated", "--json", str(file)]
     process = subprocess.run(
         [sys.executable, "-c", WITHOUT_OPTIONAL_PACKAGES, *arguments],
+        cwd=ROOT,
         capture_output=True,
         text=True,
         check=False,

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.lab import hook, user_groups
-from hamgr.lab.spec import LabSpec
+from tests.lab import hook, user_groups
+from tests.lab.spec import LabSpec
 
 pytestmark = pytest.mark.quick
 
@@ -60,7 +60,7 @@ def test_placeholders_are_expanded() -> None:
     assert f'{hook.__file__} /run/lab"' in expanded and '"/run/lab/here/proxy"' in expanded
     assert "{" not in expanded.replace("{ address", "")
     assert user_groups.expand("{fence}", Path("/run/lab")).endswith(
-        " -m hamgr.lab.fence_command lab"
+        " -m tests.lab.fence_command lab"
     )
 
 

@@ -3,15 +3,15 @@
 Times are CLOCK_MONOTONIC nanoseconds, and are comparable with the agents' flight recorders.
 """
 
-import sys
 import time
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from hamgr.lab import probe_client
-from hamgr.lab.json_lines import JsonLinesProcess, Line
 from hamgr.model.outage import Acknowledged, ProbeResult
 from hamgr.model.types import MILLISECOND, SECOND
+from tests.lab import probe_client
+from tests.lab.json_lines import JsonLinesProcess, Line
+from tests.lab.programs import module_command
 
 
 class Probe:
@@ -80,7 +80,7 @@ def _describe_event(line: Line) -> str:
 
 def command(address: str, record: Path) -> list[str]:
     """Return the command that sends test requests to `address` and logs them in `record`."""
-    return [sys.executable, "-m", probe_client.__name__, address, str(record)]
+    return [*module_command(probe_client.__name__), address, str(record)]
 
 
 def read(path: Path) -> ProbeResult:

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from hamgr.lab.spec import LabError
+from tests.lab.spec import LabError
 
 Line = dict[str, Any]
 _END_WITHIN_S = 5.0

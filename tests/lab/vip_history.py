@@ -1,12 +1,12 @@
 """Records which nodes had each VIP and when, according to the kernel instead of the agents."""
 
-import sys
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from hamgr.lab.json_lines import JsonLinesProcess, Line
-from hamgr.lab.spec import LabError
 from hamgr.model.types import NEVER, Duration, Instant
+from tests.lab.json_lines import JsonLinesProcess, Line
+from tests.lab.programs import module_command
+from tests.lab.spec import LabError
 
 _READY_WITHIN_S = 10.0
 
@@ -138,9 +138,7 @@ def _overlapping(tenure: Tenure, periods: Collection[Tenure]) -> list[Tenure]:
 def command(addresses: Collection[str], namespaces: Mapping[str, str]) -> list[str]:
     """Return the command line of a watcher."""
     return [
-        sys.executable,
-        "-m",
-        "hamgr.lab.vip_watcher",
+        *module_command("tests.lab.vip_watcher"),
         ",".join(addresses),
         *(f"{node}={namespace}" for node, namespace in namespaces.items()),
     ]

@@ -1,6 +1,6 @@
 """A process that reports which nodes have the VIPs, from netlink events (rtnetlink(7)).
 
-Run it as `python -m hamgr.lab.vip_watcher ADDRESS,... NODE=NAMESPACE ...`. It prints one JSON line
+Run it as `python -m tests.lab.vip_watcher ADDRESS,... NODE=NAMESPACE ...`. It prints one JSON line
 for each address that is already present, a `watching` line, and then one line whenever an address
 is added or removed. Lifetime renewals are ignored. It exits when its standard input closes.
 
@@ -27,9 +27,9 @@ from pyroute2.netlink.rtnl import RTM_DELADDR, RTM_NEWADDR, RTMGRP_IPV4_IFADDR, 
 from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
 from pyroute2.netlink.rtnl.marshal import MarshalRtnl
 
-from hamgr.lab.netns import NETNS, entered
-from hamgr.lab.realtime import enable_realtime
 from hamgr.model.types import MILLISECOND, SECOND, Instant
+from tests.lab.netns import NETNS, entered
+from tests.lab.realtime import enable_realtime
 
 _DATAGRAM_BYTES = 1 << 18
 _QUEUE_BYTES = 1 << 22

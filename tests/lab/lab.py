@@ -18,7 +18,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from hamgr.lab import (
+from hamgr.model.types import Instant
+from tests.lab import (
     cleanup,
     config_text,
     foreground,
@@ -29,11 +30,11 @@ from hamgr.lab import (
     vip_history,
     zookeeper,
 )
-from hamgr.lab.cgroup import Cgroup
-from hamgr.lab.hook_log import HookRun, hook_runs
-from hamgr.lab.node import AGENT, EXEC, Node
-from hamgr.lab.realtime import realtime_section
-from hamgr.lab.spec import (
+from tests.lab.cgroup import Cgroup
+from tests.lab.hook_log import HookRun, hook_runs
+from tests.lab.node import AGENT, EXEC, Node
+from tests.lab.realtime import realtime_section
+from tests.lab.spec import (
     CLIENT,
     VIP,
     Faults,
@@ -46,7 +47,6 @@ from hamgr.lab.spec import (
     namespace,
     save,
 )
-from hamgr.model.types import Instant
 
 _SETTLED_WITHIN_S = 30.0
 _POLL_INTERVAL_S, _POLL_INTERVAL_MAX_S = 0.02, 1.0
@@ -81,7 +81,7 @@ class Lab:
             if directory(spec.name).exists():
                 raise LabError(
                     f"lab {spec.name} already exists; "
-                    f"remove it with `hamgr lab down --name {spec.name}`"
+                    f"remove it with `python -m tests.lab down --name {spec.name}`"
                 )
             cleanup.register(LabState(spec=spec, owner=OwnerProcess.current()))
             Cgroup.for_lab(spec.name).make()
@@ -111,7 +111,9 @@ class Lab:
         """Return an existing lab. Raises LabError if there is none with this name."""
         state = load(directory(name))
         if state is None:
-            raise LabError(f"lab {name} does not exist; start it with `hamgr lab up --name {name}`")
+            raise LabError(
+                f"lab {name} does not exist; start it with `python -m tests.lab up --name {name}`"
+            )
         return cls(state.spec)
 
     def down(self) -> None:
@@ -280,7 +282,9 @@ class Lab:
     def hook(self, name: str, action: str, fault: str, service: str = "") -> Instant:
         """Make a hook action fail or hang on a node, for one service or by default for all."""
         if not (self.spec.hooks or self.spec.custom_groups):
-            raise LabError("this lab has no hooks; start a lab with `hamgr lab up --hooks`")
+            raise LabError(
+                "this lab has no hooks; start a lab with `python -m tests.lab up --hooks`"
+            )
         entry = (self._node(name).name, action, fault, service)
         return self._change_faults(lambda faults: faults.hooks.append(entry))
 

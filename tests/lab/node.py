@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from hamgr.lab import (
+from hamgr.model.types import Instant
+from tests.lab import (
     config_text,
     control,
     hook,
@@ -20,10 +21,10 @@ from hamgr.lab import (
     user_groups,
     zookeeper,
 )
-from hamgr.lab.cgroup import Cgroup
-from hamgr.lab.private_paths import PrivatePaths
-from hamgr.lab.spec import DISK_ROOT, LabError, LabSpec, directory, namespace
-from hamgr.model.types import Instant
+from tests.lab.cgroup import Cgroup
+from tests.lab.private_paths import PrivatePaths
+from tests.lab.programs import module_command
+from tests.lab.spec import DISK_ROOT, LabError, LabSpec, directory, namespace
 
 AGENT, ZOOKEEPER, RESPONDER, EXEC = "agent", "zookeeper", "responder", "exec"
 SYSTEMD = "systemd"
@@ -127,7 +128,7 @@ class Node:
         """Start the service behind the VIP."""
         self._start(
             RESPONDER,
-            [sys.executable, "-m", responder.__name__, self.name, str(self.directory / "ledger")],
+            [*module_command(responder.__name__), self.name, str(self.directory / "ledger")],
         )
 
     def start_zookeeper(self) -> None:

@@ -1,14 +1,14 @@
 """A fence command that switches the power of lab nodes.
 
-Run it as `python -P -m hamgr.lab.fence_command LAB`. The agent passes the action and target in the
+Run it as `python -P -m tests.lab.fence_command LAB`. The agent passes the action and target in the
 environment. Unlike a real device, the command dies if the node that runs it crashes.
 """
 
 import os
 import sys
 
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import LabError
+from tests.lab.lab import Lab
+from tests.lab.spec import LabError
 
 OFF = 2
 """The exit status of the `status` action for a node that is powered off."""

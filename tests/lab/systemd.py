@@ -9,7 +9,7 @@ import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from hamgr.lab.netns import NETNS, run
+from tests.lab.netns import NETNS, run
 
 UNITS = Path("etc/systemd/system")
 """The directory for local unit files, relative to the root."""

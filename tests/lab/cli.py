@@ -1,4 +1,4 @@
-"""The `hamgr lab` commands, which run a test cluster in network namespaces and inject faults."""
+"""The lab's commands, which run a test cluster in network namespaces and inject faults."""
 
 import json
 import sys
@@ -9,11 +9,12 @@ from typing import Any, TextIO
 import click
 import msgspec
 
-from hamgr.lab import cleanup, hook
-from hamgr.lab.lab import Lab
-from hamgr.lab.report import describe_faults, report, rows
-from hamgr.lab.spec import GROUP, Faults, LabError, LabSpec, directory, load
+from hamgr.cli.main import sysexits
 from hamgr.options.values import TimeSpan
+from tests.lab import cleanup, hook
+from tests.lab.lab import Lab
+from tests.lab.report import describe_faults, report, rows
+from tests.lab.spec import GROUP, Faults, LabError, LabSpec, directory, load
 
 SCHEMA = 1
 """The version of the --json output. Raise it when a field is removed or changes its meaning."""
@@ -49,15 +50,21 @@ class LabGroup(click.Group):
         cmd.epilog = cmd.epilog or _STATUS
         super().add_command(cmd, name)
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the group's options. A usage error has the same exit status as in `hamgr`."""
+        with sysexits():
+            return super().parse_args(ctx, args)
+
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command."""
-        try:
-            return super().invoke(ctx)
-        except LabError as error:
-            raise click.ClickException(str(error)) from error
+        with sysexits():
+            try:
+                return super().invoke(ctx)
+            except LabError as error:
+                raise click.ClickException(str(error)) from error
 
 
-@click.group(cls=LabGroup)
+@click.group(cls=LabGroup, context_settings={"help_option_names": ["-h", "--help"]})
 def lab() -> None:
     """Run a test cluster in network namespaces on this machine. Requires root.
 
@@ -136,7 +143,8 @@ def up(
     )
     cluster = Lab.up(spec, progress=click.echo)
     click.echo(
-        f"lab {spec.name} is up in {cluster.directory}: try hamgr lab status --name {spec.name}"
+        f"lab {spec.name} is up in {cluster.directory}: "
+        f"try python -m tests.lab status --name {spec.name}"
     )
 
 
@@ -194,7 +202,7 @@ def status(name: str, as_json: bool) -> None:
 def execute(name: str, node: str, command: tuple[str, ...]) -> None:
     """Run COMMAND, given after `--`, on NODE or on `client`.
 
-    `hamgr` commands use that node's agent. Example: hamgr lab exec n1 -- hamgr status
+    `hamgr` commands use that node's agent. Example: python -m tests.lab exec n1 -- hamgr status
     """
     code = Lab.find(name).exec(node, command)
     sys.exit(code if code >= 0 else 128 - code)
@@ -262,7 +270,7 @@ def demo(file: Path | None, simulated: bool) -> None:
         click.echo(prediction.summary)
         sys.exit(0 if prediction.ok else 1)
 
-    from hamgr.lab import demo as lab_demo
+    from tests.lab import demo as lab_demo
 
     try:
         result = lab_demo.run(click.echo)
@@ -284,7 +292,7 @@ def _write_json(file: Path | None, result: msgspec.Struct) -> None:
 
 @lab.group(cls=LabGroup)
 def fault() -> None:
-    """Inject a fault. `hamgr lab heal` undoes all faults."""
+    """Inject a fault. `python -m tests.lab heal` undoes all faults."""
 
 
 def _add_node_fault(
@@ -334,7 +342,7 @@ _add_node_fault(
 
 
 def _print_faults(faults: Faults) -> None:
-    """Print faults in the same form as `hamgr lab status`."""
+    """Print faults in the same form as `python -m tests.lab status`."""
     for description in describe_faults(faults):
         click.echo(description)
 

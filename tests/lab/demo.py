@@ -5,14 +5,14 @@ import time
 
 from msgspec import Struct
 
-from hamgr.lab import netns, responder, vip_history
-from hamgr.lab.lab import Lab, Progress
-from hamgr.lab.probe import Probe
-from hamgr.lab.spec import GROUP, VIP, VIP6, LabError, LabSpec
-from hamgr.lab.timeline import Entries, Failover, analyze_failover, format_timeline
-from hamgr.lab.vip_history import AddressWatch
 from hamgr.model.outage import ProbeResult
 from hamgr.model.types import SECOND, Instant
+from tests.lab import netns, responder, vip_history
+from tests.lab.lab import Lab, Progress
+from tests.lab.probe import Probe
+from tests.lab.spec import GROUP, VIP, VIP6, LabError, LabSpec
+from tests.lab.timeline import Entries, Failover, analyze_failover, format_timeline
+from tests.lab.vip_history import AddressWatch
 
 _SERVED_WITHIN_S = 10.0
 _AFTERWARDS_S = 0.3
@@ -60,7 +60,7 @@ def run(progress: Progress) -> DemoResult:
     try:
         netns.check_privileges()
     except LabError as error:
-        raise LabError(f"{error}; run `hamgr lab demo --simulated` instead") from error
+        raise LabError(f"{error}; run `python -m tests.lab demo --simulated` instead") from error
     spec = LabSpec(name=f"demo{os.getpid()}")
     with (
         Lab.running(spec, progress=progress) as lab,

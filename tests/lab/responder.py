@@ -1,6 +1,6 @@
 """The test service behind the VIP, which logs numbered writes and acknowledges them.
 
-Run it as `python -m hamgr.lab.responder NODE LEDGER`. Each write is appended to the file LEDGER
+Run it as `python -m tests.lab.responder NODE LEDGER`. Each write is appended to the file LEDGER
 before the reply is sent. The reply's source is the VIP, so a node that has lost the VIP cannot
 reply.
 """
@@ -12,7 +12,7 @@ import sys
 import time
 from pathlib import Path
 
-from hamgr.lab.realtime import enable_realtime
+from tests.lab.realtime import enable_realtime
 
 PORT = 7400
 REQUEST = struct.Struct("!IQ")

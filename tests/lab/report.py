@@ -4,9 +4,9 @@ import json
 
 from msgspec import Struct
 
-from hamgr.lab import netns, zookeeper
-from hamgr.lab.lab import Lab
-from hamgr.lab.spec import Faults
+from tests.lab import netns, zookeeper
+from tests.lab.lab import Lab
+from tests.lab.spec import Faults
 
 
 class NodeReport(Struct, frozen=True, kw_only=True):

@@ -1,6 +1,6 @@
 """The test client, which writes to a VIP every millisecond and records each reply.
 
-Run it as `python -m hamgr.lab.probe_client ADDRESS RECORD`. It prints a `served` JSON line when
+Run it as `python -m tests.lab.probe_client ADDRESS RECORD`. It prints a `served` JSON line when
 replies start or come from another node, and a `silent` line when they stop. When its standard input
 closes, it writes the file RECORD and exits.
 """
@@ -14,8 +14,8 @@ import time
 from array import array
 from pathlib import Path
 
-from hamgr.lab.realtime import enable_realtime
-from hamgr.lab.responder import PORT, REQUEST
+from tests.lab.realtime import enable_realtime
+from tests.lab.responder import PORT, REQUEST
 
 INTERVAL_NS = 1_000_000
 SILENCE_NS = 20_000_000

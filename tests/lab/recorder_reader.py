@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from hamgr.agent import recorder
-from hamgr.lab import control
 from hamgr.model.types import SECOND, Instant
+from tests.lab import control
 
 Entry = dict[str, Any]
 """An entry with the keys `at`, `event`, `fields` and `effects`, as `Recorder.tail` returns it."""

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hamgr.config.schema import ZooKeeperSettings
-from hamgr.lab import netns, secure_zookeeper
-from hamgr.lab.spec import DISK_ROOT, LabError, LabSpec, address, directory, namespace
 from hamgr.provision.zookeeper import JAR_DIRECTORY, JARS, JAVA_PROPERTIES, server_settings
+from tests.lab import netns, secure_zookeeper
+from tests.lab.spec import DISK_ROOT, LabError, LabSpec, address, directory, namespace
 
 PORT = 2181
 _LOOPBACK = "127.0.0.1"

@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from hamgr.lab import systemd, user_groups
-from hamgr.lab.cgroup import LABS
-from hamgr.lab.spec import LabError, LabSpec, directory, namespace
+from tests.lab import systemd, user_groups
+from tests.lab.cgroup import LABS
+from tests.lab.spec import LabError, LabSpec, directory, namespace
 
 _RUN = ("systemd", "dbus")
 """The directories in the container's /run that are shared with the agent."""

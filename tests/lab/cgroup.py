@@ -15,8 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from hamgr.adapters.process import cgroup, syscalls
-from hamgr.lab.netns import NETNS, run
-from hamgr.lab.spec import LabError
+from tests.lab.netns import NETNS, run
+from tests.lab.spec import LabError
 
 LABS = "hamgr-lab"
 """The parent group of all labs."""

@@ -6,9 +6,9 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from hamgr.lab import netns, node_container
-from hamgr.lab.cgroup import LABS, Cgroup, mount
-from hamgr.lab.spec import DISK_ROOT, ROOT, LabState, directory, load, namespace, save
+from tests.lab import netns, node_container
+from tests.lab.cgroup import LABS, Cgroup, mount
+from tests.lab.spec import DISK_ROOT, ROOT, LabState, directory, load, namespace, save
 
 
 @contextmanager

@@ -2,9 +2,9 @@
 
 The text may contain [group.NAME], [check.NAME], [fencing] and [fence.NAME], with placeholders:
 
-    {hook}   a test command for any service action (hamgr.lab.hook)
+    {hook}   a test command for any service action (tests.lab.hook)
     {here}   a node-local directory that is emptied at boot, for the state of services
-    {fence}  a fence command that switches the power of lab nodes (hamgr.lab.fence_command)
+    {fence}  a fence command that switches the power of lab nodes (tests.lab.fence_command)
 """
 
 import shlex
@@ -14,7 +14,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hamgr.lab import hook
+from tests.lab import hook
+from tests.lab.programs import module_command
 
 _GENERATED_TABLES = ("cluster", "heartbeat", "zookeeper", "address", "node")
 
@@ -51,7 +52,7 @@ def expand(text: str, lab: Path) -> str:
     """Return the text with all placeholders expanded for the lab in directory `lab`."""
     commands = {
         "{hook}": (sys.executable, "-I", "-S", hook.__file__, str(lab)),
-        "{fence}": (sys.executable, "-P", "-m", "hamgr.lab.fence_command", lab.name),
+        "{fence}": (*module_command("tests.lab.fence_command"), lab.name),
     }
     for placeholder, command in commands.items():
         text = text.replace(placeholder, shlex.join(command))

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from hamgr.lab.spec import LabError
+from tests.lab.spec import LabError
 
 NETNS = Path("/run/netns")
 """The directory in which ip-netns(8) mounts named namespaces."""

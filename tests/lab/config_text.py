@@ -6,9 +6,9 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from hamgr.lab import hook, network, secure_zookeeper, user_groups, zookeeper
-from hamgr.lab.spec import GROUP, LabSpec, address, vips
 from hamgr.model.types import MILLISECOND
+from tests.lab import hook, network, secure_zookeeper, user_groups, zookeeper
+from tests.lab.spec import GROUP, LabSpec, address, vips
 
 FILE = "hamgr.toml"
 KEY = "cluster.key"

@@ -1,4 +1,4 @@
-"""Tests of `hamgr lab` that need no privileges. The others are in tests/integration/lab."""
+"""Tests of the lab's commands that need no privileges. See also tests/integration/lab."""
 
 import os
 from pathlib import Path
@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from hamgr.cli.main import main
-from hamgr.lab import demo
-from hamgr.lab.spec import LabError
+from tests.lab import demo
+from tests.lab.cli import lab
+from tests.lab.spec import LabError
 
 pytestmark = pytest.mark.quick
 
@@ -18,7 +18,7 @@ def test_up_rejects_an_invalid_interval(
     monkeypatch: pytest.MonkeyPatch, interval: str, reason: str
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1)  # Never start a real lab.
-    ended = CliRunner().invoke(main, ["lab", "up", "--interval", interval])
+    ended = CliRunner().invoke(lab, ["up", "--interval", interval])
     assert (ended.exit_code, ended.output) == (1, f"Error: interval must be {reason}\n")
 
 
@@ -37,12 +37,17 @@ def test_failed_demo_reports_the_error_and_removes_old_results(
     else:
         reason = (
             "the lab must run as root to create network namespaces; "
-            "run `hamgr lab demo --simulated` instead"
+            "run `python -m tests.lab demo --simulated` instead"
         )
         monkeypatch.setattr(os, "geteuid", lambda: 1)
     file = tmp_path / "demo.json"
     file.write_text('{"ok": true}')
-    ended = CliRunner().invoke(main, ["lab", "demo", "--json", str(file)])
+    ended = CliRunner().invoke(lab, ["demo", "--json", str(file)])
     assert ended.exit_code == 1
     assert ended.output == f"{more}\ndemo: FAILED  {reason}\n".lstrip("\n")
     assert not file.exists()
+
+
+@pytest.mark.parametrize("argv", [["--bogus"], ["fault", "crash"], ["up", "--nodes", "many"]])
+def test_usage_error_has_the_exit_status_of_hamgr(argv: list[str]) -> None:
+    assert CliRunner().invoke(lab, argv).exit_code == 64

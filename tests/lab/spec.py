@@ -7,10 +7,10 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct, field
 
-from hamgr.lab.user_groups import CustomGroups, read
 from hamgr.model.heartbeat import VOTERS_MAX
 from hamgr.model.timing import timing_for_interval, timing_violations
 from hamgr.model.types import MILLISECOND, SECOND, Duration
+from tests.lab.user_groups import CustomGroups, read
 
 ROOT = Path("/run/hamgr-lab")
 """Contains one directory per lab."""
@@ -54,11 +54,11 @@ class LabSpec(Struct, frozen=True, kw_only=True):
     groups: int = 1
     """The number of generated groups. Each has its own VIPs and node order."""
     hooks: bool = False
-    """Whether the first group has a service that uses the test hook (hamgr.lab.hook)."""
+    """Whether the first group has a service that uses the test hook (tests.lab.hook)."""
     custom_groups: str = ""
-    """TOML that replaces the generated groups (hamgr.lab.user_groups)."""
+    """TOML that replaces the generated groups (tests.lab.user_groups)."""
     systemd: bool = False
-    """Whether each node runs systemd (hamgr.lab.node_container)."""
+    """Whether each node runs systemd (tests.lab.node_container)."""
     units: dict[str, str] = field(default_factory=dict)
     """The content of unit files to install, by name. {here} is expanded."""
     container_mounts: dict[str, str] = field(default_factory=dict)

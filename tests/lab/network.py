@@ -7,9 +7,9 @@ carrier. All other faults are rules in one nftables bridge table, which is repla
 from collections.abc import Sequence
 
 from hamgr.adapters.net.nftables import filter_chain, replace_table
-from hamgr.lab.cgroup import Cgroup
-from hamgr.lab.netns import NETNS
-from hamgr.lab.spec import CLIENT, SWITCH, Faults, LabSpec, address, address6, namespace
+from tests.lab.cgroup import Cgroup
+from tests.lab.netns import NETNS
+from tests.lab.spec import CLIENT, SWITCH, Faults, LabSpec, address, address6, namespace
 
 _PORT_INDEX = 1000
 """The base of the switch ports' interface indexes. If both ends of a veth pair have the same index,

@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct, convert
 
-from hamgr.lab.vip_history import Tenure
 from hamgr.model.outage import Gap
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.types import MILLISECOND, Duration, Instant
+from tests.lab.vip_history import Tenure
 
 Entries = list[dict[str, Any]]
 """The newest flight recorder entries of one agent, as returned by its control socket."""

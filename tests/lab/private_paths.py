@@ -8,8 +8,8 @@ import os
 import shutil
 from pathlib import Path
 
-from hamgr.lab import node_container
-from hamgr.lab.spec import LabError, LabSpec, address, directory
+from tests.lab import node_container
+from tests.lab.spec import LabError, LabSpec, address, directory
 
 _HOSTS = Path("/etc/hosts")
 _VOLATILE = Path("/run")

@@ -1,12 +1,12 @@
-"""Reads the log that `hamgr.lab.hook` writes."""
+"""Reads the log that `tests.lab.hook` writes."""
 
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 
-from hamgr.lab import hook
 from hamgr.model.types import NEVER, Instant
+from tests.lab import hook
 
 
 class HookRun(NamedTuple):
