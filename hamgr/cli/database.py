@@ -17,7 +17,7 @@ from hamgr.client.database import (
     notes,
 )
 from hamgr.operations.database import RestartDatabase
-from hamgr.replication.model import State
+from hamgr.replication.state import State
 from hamgr.replication.summary import Summary
 from hamgr.status.databases import no_candidate_message
 from hamgr.status.formatting import format_size

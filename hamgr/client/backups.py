@@ -16,7 +16,7 @@ from hamgr.client.database import Database, DatabaseError, Progress
 from hamgr.control import ErrorCode
 from hamgr.model.types import NodeName
 from hamgr.replication.backups import Task, TaskKind, TaskResult, TaskState
-from hamgr.replication.model import Ballot, State
+from hamgr.replication.state import Ballot, State
 
 _POLL_S = 0.1
 _ANSWER_S = 15.0

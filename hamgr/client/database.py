@@ -7,7 +7,7 @@ from pathlib import Path
 
 from hamgr.client import agent
 from hamgr.model.types import GroupName, NodeName
-from hamgr.replication.model import State
+from hamgr.replication.state import State
 from hamgr.replication.summary import MemberSummary, Summary
 
 Progress = Callable[[str], None]

@@ -46,7 +46,7 @@ from hamgr.model.events import (
 from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import CLIENTS, GroupName, NodeName, ObservedState
 from hamgr.ports import CheckStatus, Post, ServiceDetails
-from hamgr.replication.model import State
+from hamgr.replication.state import State
 from hamgr.replication.summary import OPERATION, MemberSummary, Summary
 
 log = logging.getLogger(__name__)

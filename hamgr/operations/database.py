@@ -9,7 +9,7 @@ from hamgr.model.types import GroupName, NodeName
 from hamgr.operations.execution import Execution, OperationError
 from hamgr.operations.procedure import Procedure, require_no_trial, started_group
 from hamgr.ports import SERVER_START
-from hamgr.replication.model import State
+from hamgr.replication.state import State
 from hamgr.replication.summary import OPERATION, RESTART_ORDERED, MemberSummary
 from hamgr.status.inputs import StatusInputs
 

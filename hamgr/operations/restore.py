@@ -19,7 +19,7 @@ from hamgr.replication.backups import (
     TaskState,
 )
 from hamgr.replication.details import Details
-from hamgr.replication.model import NO_BALLOT, Ballot, State
+from hamgr.replication.state import NO_BALLOT, Ballot, State
 from hamgr.replication.summary import MemberSummary
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.jobs import job_rows

@@ -5,8 +5,9 @@ from typing import NamedTuple
 from hamgr.model.effects import RunService
 from hamgr.model.types import Instant, ObservedState, ServiceAction
 from hamgr.replication.member import Member
-from hamgr.replication.model import Data, State
+from hamgr.replication.model import Data
 from hamgr.replication.stages import Goal
+from hamgr.replication.state import State
 
 
 class Result(NamedTuple):

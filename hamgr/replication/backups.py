@@ -4,7 +4,7 @@ from enum import StrEnum
 
 from msgspec import Struct, json
 
-from hamgr.replication.model import NO_BALLOT, Ballot
+from hamgr.replication.state import NO_BALLOT, Ballot
 
 # The details that a primary reports. Times are in ISO 8601.
 RECOVERABLE_FROM, RECOVERABLE_UNTIL = "recoverable_from", "recoverable_until"

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 
 from hamgr.model.types import NodeName, majority
-from hamgr.replication.model import State
+from hamgr.replication.state import State
 from hamgr.replication.summary import Summary
 
 

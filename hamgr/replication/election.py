@@ -9,17 +9,8 @@ from typing import NamedTuple
 
 from hamgr.model.types import NodeName, majority
 from hamgr.replication.history import Relation, relation
-from hamgr.replication.model import (
-    NO_POSITION,
-    Ballot,
-    Loss,
-    Mode,
-    Policy,
-    Position,
-    Report,
-    State,
-    SyncSet,
-)
+from hamgr.replication.model import NO_POSITION, Loss, Mode, Policy, Position, Report, SyncSet
+from hamgr.replication.state import Ballot, State
 
 REPLACED = "a restore from a backup has replaced the data that this node has"
 

@@ -6,7 +6,6 @@ from hamgr.replication import election, history
 from hamgr.replication.history import Relation
 from hamgr.replication.local import LocalState
 from hamgr.replication.model import (
-    NO_BALLOT,
     Action,
     Data,
     Fetch,
@@ -19,6 +18,7 @@ from hamgr.replication.model import (
     Rewind,
     Stop,
 )
+from hamgr.replication.state import NO_BALLOT
 
 REPAIR_RETRY = RetryPolicy(2 * SECOND, 300 * SECOND)
 """The pauses between failed rewinds or copies from one primary."""

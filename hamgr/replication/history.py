@@ -4,7 +4,8 @@ from collections.abc import Collection
 from enum import Enum, auto
 from itertools import pairwise
 
-from hamgr.replication.model import Ballot, Branch, History, Loss, Position
+from hamgr.replication.model import Branch, History, Loss, Position
+from hamgr.replication.state import Ballot
 
 BRANCHES_MAX = 16
 """The length of a history. A member that has missed more promotions is rewound."""

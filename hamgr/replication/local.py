@@ -9,7 +9,6 @@ from hamgr.replication import election, history
 from hamgr.replication.model import (
     NO_POSITION,
     Action,
-    Ballot,
     Data,
     Detach,
     Follow,
@@ -18,11 +17,11 @@ from hamgr.replication.model import (
     Policy,
     Position,
     Report,
-    State,
     Stored,
     SyncSet,
 )
 from hamgr.replication.replay import ReplayMeter
+from hamgr.replication.state import Ballot, State
 
 REPORT_INTERVAL: Duration = SECOND // 4
 """The time between two reports of a node whose state does not change."""

@@ -20,7 +20,6 @@ from hamgr.replication.follower import START_FAILURES_MAX, Follower
 from hamgr.replication.local import LocalState
 from hamgr.replication.model import (
     Action,
-    Ballot,
     Data,
     Detach,
     Fetch,
@@ -35,7 +34,6 @@ from hamgr.replication.model import (
     Rewind,
     SetSyncReplicas,
     Start,
-    State,
     Stop,
     Stored,
     SyncSet,
@@ -43,6 +41,7 @@ from hamgr.replication.model import (
 from hamgr.replication.promotion import Promotion
 from hamgr.replication.restore import Restore
 from hamgr.replication.stages import GOALS, STAGE_TRANSITIONS, Goal, Stage, StageEvent
+from hamgr.replication.state import Ballot, State
 from hamgr.replication.suspension import SUSPENDED, Suspension
 from hamgr.replication.sync_set import SyncSetManager
 

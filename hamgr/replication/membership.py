@@ -18,8 +18,8 @@ from hamgr.model.types import SECOND, Duration, Instant, NodeName, majority
 from hamgr.replication import transactions
 from hamgr.replication.data_record import Comparison, DataRecord, RecordKeeper
 from hamgr.replication.details import Details
-from hamgr.replication.model import State
 from hamgr.replication.stall import StallMonitor
+from hamgr.replication.state import State
 from hamgr.replication.summary import ANY_NODE, MemberSummary, Summary
 
 REPORT_TTL: Duration = 3 * SECOND

@@ -5,7 +5,8 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from hamgr.model.types import SECOND, Duration, Epoch, NodeName
+from hamgr.model.types import SECOND, Duration, NodeName
+from hamgr.replication.state import NO_BALLOT, Ballot, State
 
 
 class Mode(StrEnum):
@@ -36,16 +37,6 @@ class Policy(Struct, frozen=True, kw_only=True):
     """How long a primary may be unable to flush its log before it moves."""
     commit_timeout: Duration = 60 * SECOND
     """How long all commits of a self-electing database's primary may be blocked."""
-
-
-class Ballot(NamedTuple):
-    """Identifies one attempt to become primary. A holder may need several under one epoch."""
-
-    epoch: Epoch
-    attempt: int
-
-
-NO_BALLOT = Ballot(0, 0)
 
 
 class Position(NamedTuple):
@@ -194,26 +185,6 @@ class Observation(Struct, frozen=True, kw_only=True):
     """Why existing data would be damaged, or unusable, if it were started as a replica."""
     archive: dict[str, int] = {}
     """What the driver tells the other members about the log's archive. No rule reads it."""
-
-
-class State(StrEnum):
-    """What a node is doing, as shown to operators."""
-
-    WITNESS = "witness"
-    STOPPED = "stopped"
-    STARTING = "starting"
-    WAITING = "waiting"
-    """The replica runs, but receives no log."""
-    STREAMING = "streaming"
-    REWINDING = "rewinding"
-    COPYING = "copying"
-    PROMOTING = "promoting"
-    PRIMARY = "primary"
-
-    @classmethod
-    def _missing_(cls, value: object) -> "State | None":
-        """Accept the status of an agent of version 0.2."""
-        return cls.COPYING if value == "cloning" else None
 
 
 class Report(Struct, frozen=True, kw_only=True, array_like=True):

@@ -6,9 +6,7 @@ from hamgr.model.types import SECOND, Duration, Instant, NodeName
 from hamgr.replication import election, history
 from hamgr.replication.local import LocalState
 from hamgr.replication.model import (
-    NO_BALLOT,
     Action,
-    Ballot,
     Branch,
     Create,
     Data,
@@ -16,9 +14,9 @@ from hamgr.replication.model import (
     Mode,
     Promote,
     Report,
-    State,
     SyncSet,
 )
+from hamgr.replication.state import NO_BALLOT, Ballot, State
 from hamgr.replication.sync_set import is_committed, sync_replicas_for
 
 WAIT_MAX: Duration = 5 * SECOND

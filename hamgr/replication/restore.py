@@ -3,18 +3,8 @@
 from hamgr.model.types import SECOND, Duration, Instant
 from hamgr.replication import election
 from hamgr.replication.local import LocalState
-from hamgr.replication.model import (
-    Action,
-    Ballot,
-    Branch,
-    Data,
-    History,
-    Install,
-    Loss,
-    State,
-    Stop,
-    SyncSet,
-)
+from hamgr.replication.model import Action, Branch, Data, History, Install, Loss, Stop, SyncSet
+from hamgr.replication.state import Ballot, State
 
 WAIT_MAX: Duration = 10 * SECOND
 """How long a restore waits for the voters after the server has stopped."""

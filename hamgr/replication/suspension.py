@@ -4,7 +4,8 @@ from msgspec.structs import replace
 
 from hamgr.model.types import SECOND, SUSPENSION_MAX, Instant
 from hamgr.replication.local import LocalState
-from hamgr.replication.model import Mode, State
+from hamgr.replication.model import Mode
+from hamgr.replication.state import State
 from hamgr.replication.sync_set import is_committed
 
 SUSPENDED = (

@@ -11,10 +11,10 @@ from hamgr.replication.model import (
     Policy,
     Report,
     SetSyncReplicas,
-    State,
     SyncReplicas,
     SyncSet,
 )
+from hamgr.replication.state import State
 
 JOIN_LAG: Duration = 2 * SECOND
 """A replica joins the sync set when it has flushed what the primary had this long ago."""

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from hamgr.control import AgentStatus
 from hamgr.model.types import GroupName, ObservedState
 from hamgr.replication.backups import BACKUP_ERROR, RECOVERABLE_UNTIL
-from hamgr.replication.model import State
+from hamgr.replication.state import State
 from hamgr.replication.summary import ANY_NODE, LAST_FLUSH, PENDING_RESTART, WRITE_ERROR, Summary
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import (

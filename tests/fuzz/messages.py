@@ -23,6 +23,7 @@ from hamgr.model.drill import DrillFault, DrillKind, Inject, Release, Reserve
 from hamgr.model.freshness import Packet, Session, Stamp
 from hamgr.model.types import SECOND
 from hamgr.replication import membership, model
+from hamgr.replication.state import Ballot, State
 from tests.fuzz.heartbeats import ADDRESSES, Receiver
 from tests.fuzz.script import NODES, WAITS, WIRE, Script
 
@@ -39,9 +40,7 @@ CONFIGURE = Configure(
     paused=False,
     settings={},
 )
-_REPORT = model.Report(
-    node="n2", state=model.State.PRIMARY, promised=model.Ballot(1, 1), sync_set=None
-)
+_REPORT = model.Report(node="n2", state=State.PRIMARY, promised=Ballot(1, 1), sync_set=None)
 AGENT, REPLICATED, SELF_ELECTING = range(3)
 MESSAGES: tuple[tuple[int, Topic, object], ...] = (
     (AGENT, Topic.STATUS, Call(1, (7, 0))),

@@ -13,7 +13,7 @@ from hamgr.model.probes import ProbeKind, Target
 from hamgr.model.types import GroupName, NodeName
 from hamgr.nodes.risks import loses_majority
 from hamgr.replication.departure import commit_risk, copy_risk, working_members
-from hamgr.replication.model import State
+from hamgr.replication.state import State
 from hamgr.replication.summary import Summary
 from hamgr.status.build import ACKING_STATES
 from hamgr.status.formatting import listed

@@ -9,7 +9,7 @@ from hamgr.drivers.balancer.settings import Backends, Role, format_endpoint, par
 from hamgr.drivers.settings import BackendGroup
 from hamgr.model.topology import Instance
 from hamgr.model.types import NodeName
-from hamgr.replication.model import State
+from hamgr.replication.state import State
 from hamgr.replication.summary import Summary
 
 WEIGHT_MAX = 100

@@ -15,7 +15,7 @@ from hamgr.attributes.store import CLUSTER, Attributes, InvalidAttributeError, L
 from hamgr.drivers.ocf.agent import OcfService, instance_name
 from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import NodeName, ObservedState, ServiceAction
-from hamgr.replication.model import State
+from hamgr.replication.state import State
 from hamgr.replication.summary import MemberSummary, Summary
 
 log = logging.getLogger(__name__)

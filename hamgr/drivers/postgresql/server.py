@@ -51,7 +51,8 @@ from hamgr.files import sync_directory
 from hamgr.model.types import NodeName
 from hamgr.replication import model
 from hamgr.replication.backups import UNARCHIVED_BYTES
-from hamgr.replication.model import Action, Mode, Observation, Report, State, SyncReplicas
+from hamgr.replication.model import Action, Mode, Observation, Report, SyncReplicas
+from hamgr.replication.state import State
 from hamgr.replication.summary import (
     ARCHIVE_ERROR,
     ERROR,

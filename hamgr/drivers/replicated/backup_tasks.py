@@ -14,7 +14,8 @@ from hamgr.drivers.replicated.system import ServerError
 from hamgr.replication import restore
 from hamgr.replication.backups import Task, TaskKind, TaskResult, TaskState
 from hamgr.replication.member import Member
-from hamgr.replication.model import NO_BALLOT, Ballot, Install
+from hamgr.replication.model import Install
+from hamgr.replication.state import NO_BALLOT, Ballot
 
 log = logging.getLogger(__name__)
 

@@ -31,7 +31,8 @@ from hamgr.options.values import TimeSpan
 from hamgr.ports import DetailValue, ServiceDetails
 from hamgr.replication.actions import Result
 from hamgr.replication.backups import Task, TaskState
-from hamgr.replication.model import Policy, State
+from hamgr.replication.model import Policy
+from hamgr.replication.state import State
 from hamgr.replication.summary import (
     ARCHIVE_ERROR,
     ERROR,

@@ -24,8 +24,10 @@ from hamgr.replication.actions import Result
 from hamgr.replication.election import is_superseded
 from hamgr.replication.local import REPORT_INTERVAL, without_offsets
 from hamgr.replication.member import SAVE_INTERVAL, Member
-from hamgr.replication.model import Action, Data, Observation, Report, State, Stop, Stored, describe
-from hamgr.replication.summary import OPERATION, summarize
+from hamgr.replication.model import Action, Data, Observation, Report, Stop, Stored, describe
+from hamgr.replication.state import State
+from hamgr.replication.summarize import summarize
+from hamgr.replication.summary import OPERATION
 
 log = logging.getLogger(__name__)
 

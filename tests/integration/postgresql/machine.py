@@ -24,7 +24,8 @@ from hamgr.drivers.units.processes import members, send_signal
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ServiceAction
 from hamgr.replication.actions import Result
-from hamgr.replication.model import Branch, Policy, Report, State
+from hamgr.replication.model import Branch, Policy, Report
+from hamgr.replication.state import State
 from hamgr.replication.summary import MemberSummary
 from tests.integration.postgresql.cluster import AS_POSTGRES, WAIT_S
 from tests.support.netns import eventually

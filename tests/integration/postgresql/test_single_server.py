@@ -22,7 +22,8 @@ from hamgr.drivers.replicated.store import StateFile
 from hamgr.drivers.units.processes import main_process, members, send_signal
 from hamgr.files import sync_directory
 from hamgr.model.types import ObservedState
-from hamgr.replication.model import Ballot, Branch, State
+from hamgr.replication.model import Branch
+from hamgr.replication.state import Ballot, State
 from hamgr.replication.summary import (
     ERROR,
     OPERATION,

@@ -13,17 +13,16 @@ from hamgr.replication.follower import Follower
 from hamgr.replication.local import LocalState
 from hamgr.replication.member import Member
 from hamgr.replication.model import (
-    NO_BALLOT,
     NO_POSITION,
     Branch,
     History,
     Observation,
     Position,
     Report,
-    State,
     Stored,
     SyncSet,
 )
+from hamgr.replication.state import NO_BALLOT, State
 from hamgr.replication.suspension import Suspension
 from tests.simulator.database.server import Server
 

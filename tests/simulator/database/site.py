@@ -9,7 +9,8 @@ from hamgr.model.types import MILLISECOND, Duration, Instant, NodeName
 from hamgr.replication.local import REPORT_INTERVAL, without_offsets
 from hamgr.replication.member import SAVE_INTERVAL, Member
 from hamgr.replication.model import Data as DataState
-from hamgr.replication.model import Fetch, Mode, Policy, Position, Report, Rewind, State, Stored
+from hamgr.replication.model import Fetch, Mode, Policy, Position, Report, Rewind, Stored
+from hamgr.replication.state import State
 from tests.simulator.database.hold import Hold
 from tests.simulator.database.server import Data, Ledger, Server, Violation
 

@@ -26,7 +26,7 @@ from hamgr.model.types import SECOND, InstanceState, MemberState, Phase
 from hamgr.options.times import format_time
 from hamgr.ports import BackendState, BackendStatus, DetailValue, KernelAddress, ServiceDetails
 from hamgr.replication import backups
-from hamgr.replication.model import State
+from hamgr.replication.state import State
 from hamgr.replication.summary import LAST_FLUSH, MemberSummary, Summary
 from tests.unit.status import cluster
 

@@ -14,7 +14,7 @@ from hamgr.drivers.settings import BackendGroup, ServiceConfig
 from hamgr.model.effects import RunService
 from hamgr.model.topology import ClusterTopology, Instance
 from hamgr.model.types import SECOND, ServiceAction
-from hamgr.replication.model import State
+from hamgr.replication.state import State
 from hamgr.replication.summary import MemberSummary, Summary
 from tests.support.attributes import LocalAttributes
 

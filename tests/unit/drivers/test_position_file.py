@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from hamgr.drivers.replicated.store import SECTOR_BYTES, PositionFile
-from hamgr.replication.model import Ballot, Position
+from hamgr.replication.model import Position
+from hamgr.replication.state import Ballot
 
 pytestmark = pytest.mark.quick
 

@@ -20,7 +20,8 @@ from hamgr.drivers.replicated.system import last_lines
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.drivers.units import definition
 from hamgr.model.types import SECOND
-from hamgr.replication.model import Ballot, Policy, Stored, SyncReplicas
+from hamgr.replication.model import Policy, Stored, SyncReplicas
+from hamgr.replication.state import Ballot
 
 pytestmark = pytest.mark.quick
 

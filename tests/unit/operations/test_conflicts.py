@@ -25,7 +25,7 @@ from hamgr.operations import groups, worker
 from hamgr.operations.database import RestartDatabase
 from hamgr.operations.groups import RestartGroup, StartGroup, StopCluster, StopGroup
 from hamgr.ports import ServiceDetails
-from hamgr.replication.model import State
+from hamgr.replication.state import State
 from hamgr.replication.summary import RESTART_ORDERED, MemberSummary, Summary
 from hamgr.status.build import build_status
 from hamgr.status.model import ProblemCode, failed

@@ -9,7 +9,7 @@ from hamgr.model.jobs import JobStatus, Run, RunState, Trigger
 from hamgr.model.types import SECOND
 from hamgr.operations.restore import RestoreDatabase
 from hamgr.replication.backups import RECOVERABLE_UNTIL, Task, TaskKind, TaskResult, TaskState
-from hamgr.replication.model import Ballot, State
+from hamgr.replication.state import Ballot, State
 from hamgr.replication.summary import MemberSummary, Summary
 
 pytestmark = pytest.mark.quick

@@ -6,7 +6,7 @@ import pytest
 from msgspec import json
 
 from hamgr.replication.departure import copy_risk, standby_risk
-from hamgr.replication.model import State
+from hamgr.replication.state import State
 from hamgr.replication.summary import MemberSummary, Summary
 
 pytestmark = pytest.mark.quick

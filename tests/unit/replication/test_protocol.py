@@ -21,12 +21,13 @@ from hamgr.replication.model import (
     Report,
     SetSyncReplicas,
     Start,
-    State,
     Stop,
     Stored,
 )
 from hamgr.replication.promotion import LOSS_WAIT
-from hamgr.replication.summary import Summary, summarize
+from hamgr.replication.state import State
+from hamgr.replication.summarize import summarize
+from hamgr.replication.summary import Summary
 from tests.simulator.database import server
 from tests.simulator.database.adversary import Adversary
 from tests.simulator.database.mutants import MUTANTS, UNSAFE

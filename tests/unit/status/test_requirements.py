@@ -21,7 +21,7 @@ from hamgr.model.probes import ProbeStatus
 from hamgr.model.snapshot import ServiceView
 from hamgr.model.types import SECOND, Maintenance, ObservedState
 from hamgr.ports import BackendStatus, KernelAddress, ServiceDetails
-from hamgr.replication.model import State
+from hamgr.replication.state import State
 from hamgr.replication.summary import MemberSummary, Summary
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
