@@ -83,7 +83,9 @@ from hamgr.ports import (
     ReloadNote,
     Timer,
 )
-from hamgr.provision.zookeeper import FILTER_FAILED
+
+FILTER_FAILED = Path("/run/hamgr-zookeeper-filter.failed")
+"""Exists after a failed run of hamgr-zookeeper-filter.service. /run is in memory."""
 
 _TEST_ERROR_CHARS_MAX = 4000
 """This leaves room for all obstacles to an adoption, with their remedies."""

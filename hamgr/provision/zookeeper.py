@@ -14,8 +14,6 @@ from hamgr.provision import files
 
 CLIENT_PORT, QUORUM_PORT, ELECTION_PORT = 2281, 2888, 3888
 USER = "hamgr"
-FILTER_FAILED = Path("/run/hamgr-zookeeper-filter.failed")
-"""Exists after a failed run of hamgr-zookeeper-filter.service. /run is in memory."""
 JAR_DIRECTORY = Path("/usr/share/java")
 JARS = (
     "zookeeper.jar",
