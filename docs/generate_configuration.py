@@ -14,11 +14,11 @@ from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 from msgspec import NODEFAULT, Struct, structs
 
-from hamgr.checks.settings import Check
 from hamgr.config import monitoring, schema
 from hamgr.config.web import WebSettings
 from hamgr.drivers import registry
 from hamgr.drivers.balancer import settings as balancer
+from hamgr.drivers.checks.settings import Check
 from hamgr.options import schedule, values
 from hamgr.options.constraints import TakesEffect, constraints, declared
 

@@ -6,7 +6,7 @@ from grafana_foundation_sdk.builders import dashboard, prometheus, stat, timeser
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from grafana_foundation_sdk.models.dashboard import DataSourceRef, VariableRefresh
 
-from hamgr.monitoring.metrics import Family
+from hamgr.web.monitoring.metrics import Family
 
 DASHBOARD = Path(__file__).parents[1] / "etc/monitoring/grafana-dashboard.json"
 PAGE = Path(__file__).parent / "reference/metrics.md"

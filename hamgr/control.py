@@ -13,6 +13,7 @@ from typing import Annotated, Literal, NamedTuple
 from msgspec import DecodeError, Meta, Struct, field, json
 
 from hamgr.model.archive import ArchiveRequest
+from hamgr.model.database.summary import Summary
 from hamgr.model.drill import DrillResult, DrillStep
 from hamgr.model.event_log import PAGE, Entry
 from hamgr.model.jobs import JobRequest, JobStatus
@@ -32,7 +33,6 @@ from hamgr.ports import (
     ServiceDetails,
     WatchdogStatus,
 )
-from hamgr.replication.summary import Summary
 
 SOCKET = "control.sock"
 """File name of the control socket in the run directory."""
@@ -524,7 +524,7 @@ class DatabaseCommand(_Command, frozen=True, tag="database"):
     group: GroupName
     service: str
     operation: str
-    """One of "accept-loss", "reinit" and "restart", or a `replication.backups.Task` as JSON.
+    """One of "accept-loss", "reinit" and "restart", or a `model.database.backups.Task` as JSON.
     The answer to a task that has reached the member is a `TaskState` as JSON.
     "pause-poolers" needs no node."""
     node: NodeName

@@ -1,7 +1,7 @@
 """The interfaces through which the agent uses the outside world.
 
-Adapters implement these protocols, and `hamgr.daemon` connects them to the agent. Methods are
-called in the event loop's thread and must not block, unless their description says otherwise.
+Adapters implement these protocols, and `hamgr.agent.startup` connects them to the agent. Methods
+are called in the event loop's thread and must not block, unless their description says otherwise.
 An adapter makes no cluster decisions. It executes the engine's effects and reports results as
 events, through the `Post` function that it was constructed with.
 """
@@ -14,6 +14,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from hamgr.model.archive import ArchiveReply, ArchiveRequest
+from hamgr.model.database.summary import Summary
 from hamgr.model.drill import DrillReply, DrillResult, DrillStep
 from hamgr.model.effects import NotifyReplicas, RunDevice, RunService, Write
 from hamgr.model.events import Event
@@ -35,7 +36,6 @@ from hamgr.model.types import (
     ProbeMode,
     Rejection,
 )
-from hamgr.replication.summary import Summary
 
 Post = Callable[[Event], None]
 """Delivers an event to the engine. Must be called in the event loop's thread."""

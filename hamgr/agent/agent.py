@@ -37,7 +37,7 @@ from hamgr.agent.housekeeping import Housekeeping
 from hamgr.agent.loop import EngineLoop
 from hamgr.agent.operations import OperationSupervisor
 from hamgr.agent.rebuild import Rebuilder
-from hamgr.agent.reconfigure import ConfigManager
+from hamgr.agent.reconfigure.reconfigure import ConfigManager
 from hamgr.agent.record_source import RecordSource
 from hamgr.agent.recorder import Recorder
 from hamgr.agent.recovery import Recoverer

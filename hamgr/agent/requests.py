@@ -10,6 +10,7 @@ from hamgr.agent.calls import PendingCalls
 from hamgr.control import CommandError, ErrorCode
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import zookeeper_data_problem
+from hamgr.model.database.summary import Summary
 from hamgr.model.effects import Op
 from hamgr.model.events import Event, RecordRead
 from hamgr.model.records import (
@@ -24,7 +25,6 @@ from hamgr.model.records import (
 )
 from hamgr.model.types import GroupName, OpKind, Outcome, RequestKind, RequestState
 from hamgr.ports import Coordinator
-from hamgr.replication.summary import Summary
 
 RETRY_S = 0.2
 """Delay before a write with an unknown outcome is repeated."""

@@ -5,9 +5,9 @@ from collections.abc import Awaitable, Callable
 from msgspec.structs import replace
 
 from hamgr.control import AgentStatus, database_summaries, file_copy_risk, nodes_in_standby
+from hamgr.model.database.departure import members_needed, standby_risk, working_members
 from hamgr.model.records import Request
 from hamgr.model.types import NodeName, RequestKind, RequestState
-from hamgr.replication.departure import members_needed, standby_risk, working_members
 
 
 async def checked_standby(

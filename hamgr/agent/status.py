@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from hamgr.agent.fence_test import wall_clock
-from hamgr.agent.reconfigure import ConfigManager
+from hamgr.agent.reconfigure.reconfigure import ConfigManager
 from hamgr.agent.recorder import Recorder
 from hamgr.control import (
     DEADMAN,

@@ -1,7 +1,7 @@
 """Records when each group was down, as far as this node can tell from heartbeats.
 
-Every node keeps its own record. `hamgr.monitoring` combines the records of all nodes, so that an
-outage is known even if the node that caused it remembers nothing.
+Every node keeps its own record. `hamgr.web.monitoring` combines the records of all nodes, so that
+an outage is known even if the node that caused it remembers nothing.
 """
 
 import secrets

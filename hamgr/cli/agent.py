@@ -7,6 +7,8 @@ import click
 
 from hamgr.adapters.runtime.lock import AgentAlreadyRunningError
 from hamgr.adapters.store import salvage
+from hamgr.agent.startup.daemon import cleanup, run
+from hamgr.agent.startup.startup import load_startup_config
 from hamgr.cli.options import STATE_DIR
 from hamgr.client.agent import RUN_DIR
 from hamgr.config.load import (
@@ -17,8 +19,6 @@ from hamgr.config.load import (
     identify_node,
     local_node_addresses,
 )
-from hamgr.daemon.daemon import cleanup, run
-from hamgr.daemon.startup import load_startup_config
 from hamgr.options.issues import ConfigError
 from hamgr.options.secrets import SecretFileError
 

@@ -12,6 +12,9 @@ import click
 from msgspec import Struct
 from msgspec.structs import replace
 
+from hamgr.admin.changes.apply import ApplyOptions, ConfigDiff, apply_diff, compare, rehearse
+from hamgr.admin.changes.configuration import ChangeRefused, ConfigClient, StateUnknown
+from hamgr.admin.nodes import risks
 from hamgr.cli import screen
 from hamgr.cli.options import (
     EXIT_OK,
@@ -27,13 +30,10 @@ from hamgr.cli.options import (
 )
 from hamgr.cli.requests import cancelled, echo_outcome, elapsed_s, exit_status
 from hamgr.client.agent import AgentRefused
-from hamgr.client.apply import ApplyOptions, ConfigDiff, apply_diff, compare, rehearse
-from hamgr.client.configuration import ChangeRefused, ConfigClient, StateUnknown
 from hamgr.client.operator_requests import OperationResult
 from hamgr.config.load import ParseResult, digest, read
 from hamgr.config.node_file import update_file
 from hamgr.config.revisions import outdated_reason, split_header
-from hamgr.nodes import risks
 
 NOTE_CHARS_MAX = 200
 EXIT_UNUSABLE = 2

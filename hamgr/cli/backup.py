@@ -10,20 +10,21 @@ from typing import Any
 
 import click
 
+from hamgr.admin import backups
+from hamgr.admin.backups import new_task
+from hamgr.admin.operations.execution import OperationError
+from hamgr.admin.operations.restore import RestoreDatabase
 from hamgr.cli import completion, screen
 from hamgr.cli.database_output import EXIT_HELP, reported_errors
 from hamgr.cli.layout import styled_table
 from hamgr.cli.operation import operation_options, run_operation
 from hamgr.cli.options import EXIT_REFUSED, json_option, run_dir_option
-from hamgr.client import agent, backups, jobs
-from hamgr.client.backups import new_task
+from hamgr.client import agent, jobs
 from hamgr.client.database import Database, DatabaseError
+from hamgr.model.database.backups import BACKUP_JOB, DRILL_JOB, REPEATED, Task, TaskKind
 from hamgr.model.jobs import RunState
 from hamgr.model.types import NodeName
-from hamgr.operations.execution import OperationError
-from hamgr.operations.restore import RestoreDatabase
 from hamgr.options.times import format_period, format_time
-from hamgr.replication.backups import BACKUP_JOB, DRILL_JOB, REPEATED, Task, TaskKind
 from hamgr.status.formatting import format_size
 from hamgr.status.inputs import StatusInputs
 

@@ -4,8 +4,8 @@ from typing import Any
 
 import click
 
+from hamgr.admin.operations.groups import StartCluster, StopCluster
 from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
-from hamgr.operations.groups import StartCluster, StopCluster
 
 
 @click.group(epilog=EXIT_HELP)

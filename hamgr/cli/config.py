@@ -7,9 +7,9 @@ from pathlib import Path
 import click
 import tomli_w
 
+from hamgr.admin.changes.configuration import ConfigClient
 from hamgr.cli import apply, revisions, screen
 from hamgr.cli.options import file_argument, json_option, run_dir_option
-from hamgr.client.configuration import ConfigClient
 from hamgr.config.keys import new_key, read_keys
 from hamgr.config.load import ParseResult, digest, parse, read, to_tables
 from hamgr.config.schema import Config
@@ -75,8 +75,8 @@ def check(file: Path, as_json: bool, no_files: bool, before_init: bool) -> None:
 
 
 def _read_before_init(file: Path) -> ParseResult:
-    from hamgr.provision.config_text import parse_completed
-    from hamgr.provision.files import ProvisionError
+    from hamgr.admin.provision.config_text import parse_completed
+    from hamgr.admin.provision.files import ProvisionError
 
     try:
         return parse_completed(file.read_text(), str(file))
@@ -128,8 +128,8 @@ def complete(context: click.Context, file: Path, timing: str | None) -> None:
 
     Exit status: 0 shown; 1 FILE is invalid.
     """
+    from hamgr.admin.provision import config_text, files
     from hamgr.cli.provision import parse_interval
-    from hamgr.provision import config_text, files
 
     interval = parse_interval(context, context.command.params[1], timing)
     try:

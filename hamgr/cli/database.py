@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from hamgr.admin.operations.database import RestartDatabase
 from hamgr.cli import backup, completion, screen
 from hamgr.cli.database_output import EXIT_HELP, reported_errors
 from hamgr.cli.layout import styled_table
@@ -16,9 +17,8 @@ from hamgr.client.database import (
     all_databases,
     notes,
 )
-from hamgr.operations.database import RestartDatabase
-from hamgr.replication.state import State
-from hamgr.replication.summary import Summary
+from hamgr.model.database.state import State
+from hamgr.model.database.summary import Summary
 from hamgr.status.databases import no_candidate_message
 from hamgr.status.formatting import format_size
 

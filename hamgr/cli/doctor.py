@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 import click
 from msgspec.structs import replace
 
+from hamgr.admin.doctor.facts import Facts, Missing
+from hamgr.admin.doctor.finding import Finding, Severity
 from hamgr.cli import screen
 from hamgr.cli.layout import printable, wrap
 from hamgr.cli.options import STATE_DIR, config_option, json_option, run_dir_option
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.status import evaluated_status
 from hamgr.control import AgentStatus
-from hamgr.doctor.facts import Facts, Missing
-from hamgr.doctor.finding import Finding, Severity
 from hamgr.status.formatting import plural
 
 if TYPE_CHECKING:
@@ -72,8 +72,8 @@ def doctor(
     """
     if archive is not None:
         sys.exit(_write_archive(archive, hours, as_json, config, run_dir))
-    from hamgr.doctor.collect.gather import collect_facts
-    from hamgr.doctor.registry import examine, highest_severity
+    from hamgr.admin.doctor.collect.gather import collect_facts
+    from hamgr.admin.doctor.registry import examine, highest_severity
 
     status = _agent_status(run_dir)
     if not isinstance(status, Missing):
@@ -96,7 +96,7 @@ def doctor(
 
 
 def _write_archive(file: Path, hours: int, as_json: bool, config: Path, run_dir: Path) -> int:
-    from hamgr.doctor.archive.assembly import assemble
+    from hamgr.admin.doctor.archive.assembly import assemble
     from hamgr.files import write_file
     from hamgr.model.archive import NodePaths
 

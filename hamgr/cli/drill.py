@@ -11,6 +11,16 @@ from typing import Any, NamedTuple
 import click
 import msgspec
 
+from hamgr.admin.drill.planning import (
+    DrillPlan,
+    DrillRefused,
+    Request,
+    choose_kind,
+    plan_drill,
+    warnings,
+)
+from hamgr.admin.drill.runner import DrillRunner, Limits, read_observation
+from hamgr.admin.drill.traffic import RATE_MAX
 from hamgr.cli import completion, screen
 from hamgr.cli import prediction as render
 from hamgr.cli.backup import drill_restore
@@ -23,9 +33,6 @@ from hamgr.cli.options import (
     with_options,
     yes_option,
 )
-from hamgr.drill.planning import DrillPlan, DrillRefused, Request, choose_kind, plan_drill, warnings
-from hamgr.drill.runner import DrillRunner, Limits, read_observation
-from hamgr.drill.traffic import RATE_MAX
 from hamgr.model.drill import DURATION_MAX_S, DrillKind, DrillState
 from hamgr.model.types import SECOND
 from hamgr.options.values import TimeSpan

@@ -4,9 +4,9 @@ from typing import Any
 
 import click
 
+from hamgr.admin.operations.groups import RestartGroup, StartGroup, StopGroup
 from hamgr.cli import completion
 from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
-from hamgr.operations.groups import RestartGroup, StartGroup, StopGroup
 
 _group_argument = click.argument("name", metavar="GROUP", shell_complete=completion.groups)
 

@@ -10,12 +10,12 @@ from pathlib import Path
 import click
 import msgspec
 
+from hamgr.admin.history import HistoryEntry, HistoryUnavailable, cluster_history, local_history
 from hamgr.cli import screen
 from hamgr.cli.options import EXIT_UNKNOWN, STATE_DIR, config_option, json_option
-from hamgr.client.history import HistoryEntry, HistoryUnavailable, cluster_history, local_history
-from hamgr.monitoring import store
-from hamgr.monitoring.report import build_report, parse_time
 from hamgr.status.drills import describe_drill
+from hamgr.web.monitoring import store
+from hamgr.web.monitoring.report import build_report, parse_time
 
 
 @click.command()

@@ -6,6 +6,15 @@ from pathlib import Path
 
 import click
 
+from hamgr.admin.keys import (
+    KeyRotation,
+    PeerReadiness,
+    ReloadUnconfirmed,
+    RotationRefused,
+    describe_keys,
+    peers_accepting,
+    peers_not_signing_with,
+)
 from hamgr.cli import screen
 from hamgr.cli.options import (
     EXIT_REFUSED,
@@ -14,15 +23,6 @@ from hamgr.cli.options import (
     json_option,
     run_dir_option,
     yes_option,
-)
-from hamgr.client.keys import (
-    KeyRotation,
-    PeerReadiness,
-    ReloadUnconfirmed,
-    RotationRefused,
-    describe_keys,
-    peers_accepting,
-    peers_not_signing_with,
 )
 
 EXIT_HELP = (

@@ -8,14 +8,14 @@ from typing import Any
 
 import click
 
+from hamgr.admin.importer.draft import SECRETS_DIRECTORY, Options, Result
+from hamgr.admin.importer.notes import InputError, Kind
+from hamgr.admin.provision.config_text import NodeEntry
 from hamgr.cli import screen
 from hamgr.cli.options import with_options
 from hamgr.cli.provision import parse_interval, parse_nodes
 from hamgr.files import make_directory, write_file
-from hamgr.importer.draft import SECRETS_DIRECTORY, Options, Result
-from hamgr.importer.notes import InputError, Kind
 from hamgr.options.values import TimeSpan
-from hamgr.provision.config_text import NodeEntry
 
 EXIT_UNREADABLE = 1
 EXIT_INCOMPLETE = 2
@@ -85,7 +85,7 @@ def keepalived(files: tuple[Path, ...], secrets_dir: Path | None, **options: Any
     nodes than files, the last file applies to the rest, and `@NAME` selects lines by node name.
     An included path in /etc/keepalived is read from the directory of FILE.
     """
-    from hamgr.importer.keepalived.translate import translate
+    from hamgr.admin.importer.keepalived.translate import translate
 
     _finish(_translated(lambda: translate(files, _options(**options))), secrets_dir)
 
@@ -98,7 +98,7 @@ def keepalived(files: tuple[Path, ...], secrets_dir: Path | None, **options: Any
 @_COMMON
 def pacemaker(cib: Path, corosync: Path | None, secrets_dir: Path | None, **options: Any) -> None:
     """Translate the file CIB, which `cibadmin --query` prints."""
-    from hamgr.importer.pacemaker.translate import translate
+    from hamgr.admin.importer.pacemaker.translate import translate
 
     _finish(_translated(lambda: translate(cib, corosync, _options(**options))), secrets_dir)
 

@@ -9,6 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from hamgr.admin.changes.configuration import ChangeRefused, StateUnknown
+from hamgr.admin.provision import bundle as bundles
+from hamgr.admin.provision.files import ProvisionError
 from hamgr.cli import completion, screen
 from hamgr.cli.options import (
     EXIT_REFUSED,
@@ -20,12 +23,9 @@ from hamgr.cli.options import (
     yes_option,
 )
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.configuration import ChangeRefused, StateUnknown
-from hamgr.provision import bundle as bundles
-from hamgr.provision.files import ProvisionError
 
 if TYPE_CHECKING:
-    from hamgr.nodes.changes import NodeChanges
+    from hamgr.admin.nodes.changes import NodeChanges
 
 _EXIT_HELP = "Exit status: 0 done; 1 refused or cancelled; 3 not finished, so repeat the command."
 
@@ -167,7 +167,7 @@ def node_changes(
     run_dir: Path, timeout: float, yes: bool, force: bool = False
 ) -> Iterator["NodeChanges"]:
     """Yield the operations on nodes. If one fails, print the reason and exit."""
-    from hamgr.nodes.changes import NodeChanges
+    from hamgr.admin.nodes.changes import NodeChanges
 
     def confirm(effects: str) -> None:
         for line in effects.splitlines():

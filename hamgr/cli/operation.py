@@ -10,6 +10,10 @@ import click
 import msgspec
 from msgspec.structs import replace
 
+from hamgr.admin.operations import tracking
+from hamgr.admin.operations.execution import OperationError
+from hamgr.admin.operations.procedure import Procedure
+from hamgr.admin.operations.tracking import OperationReport
 from hamgr.cli import screen
 from hamgr.cli.layout import styled_table
 from hamgr.cli.options import (
@@ -24,10 +28,6 @@ from hamgr.client import agent
 from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused
 from hamgr.model.operation import TIMEOUT_MAX_S, OperationState
 from hamgr.model.types import RequestState
-from hamgr.operations import tracking
-from hamgr.operations.execution import OperationError
-from hamgr.operations.procedure import Procedure
-from hamgr.operations.tracking import OperationReport
 from hamgr.status.inputs import StatusInputs
 
 EXIT_HELP = "Exit status: 0 done; 1 refused, failed or cancelled; 3 result unknown."

@@ -8,9 +8,9 @@ from rich.text import Text
 
 from hamgr.cli.layout import printable, styled_table, wrap
 from hamgr.control import OutageCause
+from hamgr.model.database import backups
 from hamgr.model.types import InstanceState
 from hamgr.ports import BackendState
-from hamgr.replication import backups
 from hamgr.status.formatting import format_duration, listed, plural
 from hamgr.status.model import (
     ClusterStatus,

@@ -1,6 +1,6 @@
 """`hamgr init`, `join`, `bundle` and `certificate`: set up nodes and renew their certificates.
 
-`hamgr.provision.node` is imported on first use, because it loads the cryptography library.
+`hamgr.admin.provision.node` is imported on first use, because it loads the cryptography library.
 """
 
 import os
@@ -15,6 +15,10 @@ from typing import Any
 import click
 from msgspec.structs import replace
 
+from hamgr.admin.provision import bundle as bundles
+from hamgr.admin.provision import config_text, files, host, zookeeper
+from hamgr.admin.provision.config_text import ExistingEnsemble, NodeEntry
+from hamgr.admin.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
 from hamgr.cli import screen
 from hamgr.cli.node import bundle_option, node_changes
 from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, run_dir_option
@@ -24,10 +28,6 @@ from hamgr.config.schema import Config
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, client_context, expiry_dates, read_password
 from hamgr.options.values import TimeSpan
-from hamgr.provision import bundle as bundles
-from hamgr.provision import config_text, files, host, zookeeper
-from hamgr.provision.config_text import ExistingEnsemble, NodeEntry
-from hamgr.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
 
 _JOIN_TIMEOUT_S = 120
 DEFAULT_NAME = "main"
@@ -161,7 +161,7 @@ def init(
 
     Exit status: 0 done; 1 refused or failed.
     """
-    from hamgr.provision import node as setup
+    from hamgr.admin.provision import node as setup
 
     changes = Changes(root)
     describes_cluster = bool(name or nodes or witnesses or vips)
@@ -223,7 +223,7 @@ def join(file: Path, wanted: str | None, root: Path, no_start: bool) -> None:
 
     Exit status: 0 done; 1 refused or failed; 3 not finished, so repeat the command.
     """
-    from hamgr.provision import node as setup
+    from hamgr.admin.provision import node as setup
 
     changes = Changes(root)
     with _refusals():
@@ -273,7 +273,7 @@ def bundle(file: Path, run_dir: Path, root: Path) -> None:
 
     Exit status: 0 written; 1 failed.
     """
-    from hamgr.provision import node as setup
+    from hamgr.admin.provision import node as setup
 
     changes = Changes(root)
     with _refusals():
@@ -310,7 +310,7 @@ def renew(days: int, no_restart: bool, wanted: str | None, root: Path) -> None:
 
     Exit status: 0 renewed; 1 refused or failed; 3 renewed, but the server is not serving yet.
     """
-    from hamgr.provision import node as setup
+    from hamgr.admin.provision import node as setup
 
     changes = Changes(root)
     with _refusals():
@@ -445,7 +445,7 @@ def _try_ensemble(config: Config, access: dict[str, Any], *, is_new: bool) -> No
 
 def _applied(run_dir: Path) -> tuple[str, Config] | None:
     """Return the configuration that the cluster uses, or None if that is unknown."""
-    from hamgr.client.configuration import ConfigClient, StateUnknown
+    from hamgr.admin.changes.configuration import ConfigClient, StateUnknown
 
     try:
         parsed = ConfigClient(run_dir, Path(files.CONFIG)).read().parsed
@@ -471,7 +471,7 @@ def _is_new_node(root: Path) -> bool:
 
 def _check_adoption(config: Config, local: NodeName) -> None:
     """Show what the agent will change in a running database. Raises ProvisionError."""
-    from hamgr.daemon.config_test import examine_adoption
+    from hamgr.agent.reconfigure.config_test import examine_adoption
 
     found = examine_adoption(config, local)
     for note in found.notes:

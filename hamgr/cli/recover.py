@@ -7,10 +7,10 @@ from pathlib import Path
 
 import click
 
+from hamgr.admin import recovery
 from hamgr.cli import screen
 from hamgr.cli.options import json_option, run_dir_option, yes_option
 from hamgr.cli.requests import EXIT_HELP, cancelled, echo_outcome, elapsed_s, exit_status
-from hamgr.client import recovery
 from hamgr.client.agent import Progress
 from hamgr.client.operator_requests import OperationResult
 

@@ -7,9 +7,9 @@ from rich.text import Text
 
 from hamgr.cli import overview
 from hamgr.cli.layout import printable, styled_table, wrap
+from hamgr.model.database.summary import LAST_FLUSH
 from hamgr.model.jobs import JobStatus, RunState
 from hamgr.model.types import CheckState, InstanceState, Maintenance
-from hamgr.replication.summary import LAST_FLUSH
 from hamgr.status.formatting import format_duration
 from hamgr.status.model import (
     ClusterStatus,

@@ -10,6 +10,7 @@ from typing import Any
 import click
 from msgspec.structs import replace
 
+from hamgr.admin.changes.configuration import ConfigClient, StateUnknown
 from hamgr.cli import screen
 from hamgr.cli.apply import ChangeOptions, change_options, compared, run_change, text_diff
 from hamgr.cli.options import (
@@ -21,7 +22,6 @@ from hamgr.cli.options import (
     run_dir_option,
 )
 from hamgr.client.agent import AgentRefused
-from hamgr.client.configuration import ConfigClient, StateUnknown
 from hamgr.config.load import parse, read
 from hamgr.config.revisions import revisions, split_header, unpack, with_header
 from hamgr.model.records import ConfigRecord, Revision

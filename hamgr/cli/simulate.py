@@ -7,11 +7,11 @@ from typing import Any, TypeVar
 
 import click
 
+from hamgr.admin.initial_state import StateUnavailable, load_saved, read_live, save
 from hamgr.cli import completion, screen
 from hamgr.cli import prediction as render
 from hamgr.cli.layout import printable
 from hamgr.cli.options import config_option, run_dir_option
-from hamgr.client.initial_state import StateUnavailable, load_saved, read_live, save
 from hamgr.simulation.prediction import InjectedEvent, predict
 from hamgr.status.initial_state import InitialState
 

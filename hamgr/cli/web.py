@@ -13,8 +13,8 @@ import msgspec
 
 from hamgr.cli import screen
 from hamgr.cli.options import EXIT_UNKNOWN, config_option, run_dir_option
-from hamgr.monitoring.store import FILE, STATE_DIR, Store
 from hamgr.options.issues import ConfigError
+from hamgr.web.monitoring.store import FILE, STATE_DIR, Store
 
 _state_dir_option = click.option(
     "--state-dir",
@@ -45,11 +45,11 @@ def web(config: Path, run_dir: Path, state_dir: Path, test_alert: bool) -> None:
     import logging
 
     from hamgr.adapters.systemd import log_handler
-    from hamgr.monitoring.integration import IntegrationError
+    from hamgr.web.monitoring.integration import IntegrationError
 
     try:
-        from hamgr.api.listener import ListenError
-        from hamgr.api.server import send_test_alert, serve
+        from hamgr.web.listener import ListenError
+        from hamgr.web.server import send_test_alert, serve
     except ModuleNotFoundError as error:
         _missing_extra(error)
     logging.basicConfig(level=logging.INFO, handlers=[log_handler()], force=True)
@@ -83,8 +83,8 @@ def report(since: str, until: str, form: str | None, state_dir: Path) -> None:
 
     Exit status: 0 shown; 3 the data cannot be read.
     """
-    from hamgr.monitoring import presentation
-    from hamgr.monitoring.report import build_report, parse_time
+    from hamgr.web.monitoring import presentation
+    from hamgr.web.monitoring.report import build_report, parse_time
 
     now = time.time()
     try:

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hamgr.client import agent
+from hamgr.model.database.state import State
+from hamgr.model.database.summary import MemberSummary, Summary
 from hamgr.model.types import GroupName, NodeName
-from hamgr.replication.state import State
-from hamgr.replication.summary import MemberSummary, Summary
 
 Progress = Callable[[str], None]
 _POLL_S = 0.2

@@ -9,10 +9,10 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamgr.checks.settings import Check
 from hamgr.config.load import to_tables
 from hamgr.config.schema import Config, Group, Service
 from hamgr.config.validate_network import vip_key
+from hamgr.drivers.checks.settings import Check
 from hamgr.model.records import Plan
 from hamgr.model.types import GroupName, Maintenance, NodeName
 from hamgr.options.issues import ConfigIssue, KeyPath, dotted

@@ -5,9 +5,9 @@ from contextlib import suppress
 from ipaddress import ip_address
 from itertools import product
 
-from hamgr.checks.settings import ProbePlan
 from hamgr.config.schema import Config, Service, Vip
 from hamgr.drivers import registry
+from hamgr.drivers.checks.settings import ProbePlan
 from hamgr.drivers.settings import Offer
 from hamgr.model.probes import ZOOKEEPER_INTERVAL_S, Expectations, ProbeKind, Target
 from hamgr.model.spec import MANDATORY

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from msgspec import Meta, Struct, field
 
-from hamgr.checks.settings import Check, gateway_check
 from hamgr.config.monitoring import (
     AlertSettings,
     ConsulSettings,
@@ -19,6 +18,7 @@ from hamgr.config.monitoring import (
 )
 from hamgr.config.web import WebSettings
 from hamgr.drivers import registry
+from hamgr.drivers.checks.settings import Check, gateway_check
 from hamgr.drivers.settings import Monitor, PlaceholderSettings
 from hamgr.model.spec import (
     CLUSTER_DEFAULTS,

@@ -5,10 +5,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamgr.checks.settings import Check, ChecksConfig
 from hamgr.config.quiescing import quiesce_timeouts, quiesced_groups
 from hamgr.config.schema import Config, Fence, Group, Service
 from hamgr.config.web import parse_listener
+from hamgr.drivers.checks.settings import Check, ChecksConfig
 from hamgr.drivers.settings import BackendGroup, DriversConfig, Monitor, ServiceConfig
 from hamgr.model.spec import (
     DENSE_NODES_MAX,

@@ -5,8 +5,8 @@ import re
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
-from hamgr.checks.settings import KINDS, Check
 from hamgr.config.schema import Config, Group, Service
+from hamgr.drivers.checks.settings import KINDS, Check
 from hamgr.options.issues import Issues, KeyPath, closest_match
 from hamgr.options.values import Server
 

@@ -20,6 +20,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol
 
 from msgspec import Struct
 
+from hamgr.adapters.attributes.store import Attributes
 from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.capabilities import Capability
 from hamgr.adapters.process.client import (
@@ -28,7 +29,6 @@ from hamgr.adapters.process.client import (
     CommandRunner,
     cgroup_name,
 )
-from hamgr.attributes.store import Attributes
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import (
     ACTIONS,
@@ -43,6 +43,7 @@ from hamgr.drivers.settings import (
     ServiceKey,
     SettingsT,
 )
+from hamgr.model.database.summary import Summary
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import ServiceAnswered, ServiceProgressed, ServiceScored
 from hamgr.model.jobs import JobStatus
@@ -50,7 +51,6 @@ from hamgr.model.topology import ClusterTopology
 from hamgr.model.types import SECOND, Duration, GroupName, NodeName, ObservedState, ServiceAction
 from hamgr.options.issues import Issues
 from hamgr.ports import Post, ServiceDetails
-from hamgr.replication.summary import Summary
 
 log = logging.getLogger(__name__)
 

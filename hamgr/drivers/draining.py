@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from hamgr.attributes.store import Attributes, Lifetime
+from hamgr.adapters.attributes.store import Attributes, Lifetime
 from hamgr.drivers.settings import ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
 from hamgr.model.topology import ClusterTopology

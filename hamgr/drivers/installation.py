@@ -8,7 +8,7 @@ files for a moment, which must not move a running group.
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 
-from hamgr.attributes.store import INFINITY
+from hamgr.adapters.attributes.store import INFINITY
 from hamgr.drivers.settings import ServiceKey
 
 POLL_INTERVAL_S = 2.0

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 
 from msgspec import Meta, Struct
 
-from hamgr.checks.settings import ChecksConfig
+from hamgr.drivers.checks.settings import ChecksConfig
 from hamgr.model.spec import SERVICE_DEFAULTS
 from hamgr.model.types import SECOND, Duration, GroupName, NodeName, ServiceName
 from hamgr.options.constraints import (
@@ -207,7 +207,7 @@ class Offer(Struct, frozen=True, kw_only=True):
     is_database: bool = False
     """The driver reports a `summary`, and the primary's detail `last_flush`."""
     has_backups: bool = False
-    """The primary reports the details of `replication.backups`."""
+    """The primary reports the details of `model.database.backups`."""
     has_copies: bool = False
     """The driver reports a problem or warning unless all copies of the files are current."""
     is_balancer: bool = False

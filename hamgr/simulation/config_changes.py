@@ -1,8 +1,8 @@
 """Configuration changes in the simulator: the ZooKeeper record, and how an agent applies it.
 
-This follows `hamgr.agent.reconfigure` without the adapters. The agent waits for the successors of
-removed groups, stores the configuration on disk, and passes it to the engine. The record holds a
-`ClusterSpec` as JSON instead of TOML, because the engine needs nothing else.
+This follows `hamgr.agent.reconfigure.reconfigure` without the adapters. The agent waits for the
+successors of removed groups, stores the configuration on disk, and passes it to the engine. The
+record holds a `ClusterSpec` as JSON instead of TOML, because the engine needs nothing else.
 """
 
 import random

@@ -2,4 +2,7 @@
 
 `build.build_status` turns `inputs.StatusInputs` into a `model.ClusterStatus`. `requirements`
 evaluates the health.
+
+Problems, their codes and the judgement of health belong here. Collecting the data belongs in
+`client`, and rendering in `cli` and `web`.
 """

@@ -6,10 +6,10 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from hamgr.control import AgentStatus
+from hamgr.model.database.backups import BACKUP_ERROR, RECOVERABLE_UNTIL
+from hamgr.model.database.state import State
+from hamgr.model.database.summary import ANY_NODE, LAST_FLUSH, PENDING_RESTART, WRITE_ERROR, Summary
 from hamgr.model.types import GroupName, ObservedState
-from hamgr.replication.backups import BACKUP_ERROR, RECOVERABLE_UNTIL
-from hamgr.replication.state import State
-from hamgr.replication.summary import ANY_NODE, LAST_FLUSH, PENDING_RESTART, WRITE_ERROR, Summary
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import (
     GroupRow,

@@ -3,8 +3,8 @@
 from collections.abc import Collection, Iterator, Mapping
 
 from hamgr.control import AgentStatus
+from hamgr.model.database.summary import Traffic
 from hamgr.model.types import NodeName
-from hamgr.replication.summary import Traffic
 from hamgr.status.formatting import plural
 from hamgr.status.model import (
     Problem,

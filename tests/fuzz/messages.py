@@ -17,13 +17,14 @@ from hamgr.adapters.datagram.heartbeats import UdpTransport
 from hamgr.adapters.drill.participant import DrillParticipant
 from hamgr.adapters.drill.results import DrillResults
 from hamgr.adapters.peer_status import PeerStatusExchange
-from hamgr.drivers.replicated.messages import Configure, Operation
-from hamgr.drivers.replicated.transport import Envelope, Transport
+from hamgr.databases.bootstrap import membership
+from hamgr.databases.promotion import model
+from hamgr.databases.runtime.messages import Configure, Operation
+from hamgr.databases.runtime.transport import Envelope, Transport
+from hamgr.model.database.state import Ballot, State
 from hamgr.model.drill import DrillFault, DrillKind, Inject, Release, Reserve
 from hamgr.model.freshness import Packet, Session, Stamp
 from hamgr.model.types import SECOND
-from hamgr.replication import membership, model
-from hamgr.replication.state import Ballot, State
 from tests.fuzz.heartbeats import ADDRESSES, Receiver
 from tests.fuzz.script import NODES, WAITS, WIRE, Script
 

@@ -40,7 +40,7 @@ from hamgr.status.inputs import StatusInputs
 from tests.fuzz.heartbeats import SPEC, Victim
 from tests.fuzz.script import NAMES, NUMBERS, WAITS, Script
 from tests.support.records import CREATED, KEY, signed
-from tests.unit.attributes.fakes import Node
+from tests.unit.adapters.attributes.fakes import Node
 from tests.unit.engine.cluster import Cluster, settled
 from tests.unit.status.cluster import status
 

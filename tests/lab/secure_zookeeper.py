@@ -4,9 +4,9 @@ import ssl
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from hamgr.admin.provision import zookeeper
+from hamgr.admin.provision.files import PRIVATE, PUBLIC, File, write_file
 from hamgr.options.secrets import client_context as tls_context
-from hamgr.provision import zookeeper
-from hamgr.provision.files import PRIVATE, PUBLIC, File, write_file
 
 PORT = zookeeper.CLIENT_PORT
 USER = zookeeper.USER

@@ -4,8 +4,8 @@ import socket
 from collections.abc import Sequence
 from pathlib import Path
 
+from hamgr.admin.provision.zookeeper import JAR_DIRECTORY, JARS, JAVA_PROPERTIES, server_settings
 from hamgr.config.schema import ZooKeeperSettings
-from hamgr.provision.zookeeper import JAR_DIRECTORY, JARS, JAVA_PROPERTIES, server_settings
 from tests.lab import netns, secure_zookeeper
 from tests.lab.spec import DISK_ROOT, LabError, LabSpec, address, directory, namespace
 

@@ -21,9 +21,9 @@ from collections import Counter, deque
 from contextlib import suppress
 from pathlib import Path
 
+from hamgr.databases.promotion.model import Mode
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_period, format_time
-from hamgr.replication.model import Mode
 from tests.integration.install import images
 from tests.lab.spec import LabError
 from tests.soak.backups import FREQUENT_JOBS, WithRepositoryHost, wrong_commits

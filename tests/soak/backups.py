@@ -7,9 +7,9 @@ from contextlib import ExitStack
 from datetime import datetime
 from typing import ClassVar
 
+from hamgr.model.database.backups import BACKUP_ERROR, RECOVERABLE_UNTIL, Period
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_time
-from hamgr.replication.backups import BACKUP_ERROR, RECOVERABLE_UNTIL, Period
 from tests.integration.install.images import ROOT
 from tests.integration.install.nodes import Node, Site, wait_for
 from tests.integration.operations.cluster import OperatedCluster

@@ -18,15 +18,15 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
+from hamgr.databases.promotion.model import Mode
 from hamgr.model.types import Instant
-from hamgr.replication.model import Mode
 from tests.integration.install.cluster import NODES, VIP, Cluster, install_package
 from tests.integration.install.images import ROOT
 from tests.integration.install.nodes import CLIENT_ADDRESS, Node, Site, fresh_nodes, wait_for
 from tests.integration.postgresql.writer import Commit, Writer
 from tests.lab import control, netns
 from tests.lab.spec import LabError
-from tests.unit.monitoring.receivers import webhook
+from tests.unit.web.monitoring.receivers import webhook
 
 D = TypeVar("D", bound="Database")
 

@@ -11,7 +11,7 @@ from hamgr.model.types import SECOND, Instant
 from tests.integration.install.nodes import Node
 from tests.soak.background import repeating
 from tests.soak.database import Database
-from tests.unit.monitoring.receivers import titles
+from tests.unit.web.monitoring.receivers import titles
 
 MUST_ALERT = 30 * SECOND
 DELIVERY = 30 * SECOND

@@ -9,9 +9,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from hamgr.databases.promotion.model import Mode
 from hamgr.model.types import SECOND, Instant
-from hamgr.monitoring import store
-from hamgr.replication.model import Mode
+from hamgr.web.monitoring import store
 from tests.integration.install.cluster import VIP
 from tests.integration.install.nodes import Node
 from tests.integration.postgresql.writer import Commit, by_former_primaries

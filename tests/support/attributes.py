@@ -1,6 +1,6 @@
 """Node attributes for running a driver without ZooKeeper."""
 
-from hamgr.attributes.store import Lifetime, Listener
+from hamgr.adapters.attributes.store import Lifetime, Listener
 from hamgr.model.types import NodeName
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from hamgr.adapters import certificates
 from hamgr.adapters.certificates import KeyPair
-from hamgr.provision.files import PRIVATE, PUBLIC, File, write_file
+from hamgr.admin.provision.files import PRIVATE, PUBLIC, File, write_file
 from tests.lab import secure_zookeeper
 
 CA = secure_zookeeper.CA

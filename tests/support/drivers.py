@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from hamgr.adapters.attributes.store import Attributes
 from hamgr.adapters.process.client import CommandRunner
-from hamgr.attributes.store import Attributes
 from hamgr.drivers.base import DriverContext
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import ServiceConfig, ServiceKey

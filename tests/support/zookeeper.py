@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from hamgr.provision.zookeeper import JAR_DIRECTORY, JARS, JAVA_PROPERTIES
+from hamgr.admin.provision.zookeeper import JAR_DIRECTORY, JARS, JAVA_PROPERTIES
 from tests.lab import netns, secure_zookeeper
 from tests.support.netns import eventually, frozen
 

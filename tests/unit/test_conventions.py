@@ -24,30 +24,32 @@ STARTED_BY_NAME = frozenset(
     {
         "hamgr.__main__",
         "hamgr.deadman",
+        "hamgr.drivers.replicated",
+        "hamgr.drivers.self_electing",
         "hamgr.simulation.demo",  # Only the lab imports it.
-        "hamgr.provision.initial_members",
-        "hamgr.provision.quorum_filter",
+        "hamgr.admin.provision.initial_members",
+        "hamgr.admin.provision.quorum_filter",
     }
 )
-"""Modules that are run as programs and never imported."""
+"""Modules that are run as programs, or that only third-party drivers import."""
 
 THREADS = frozenset({"to_thread", "run_in_executor", "wrap_future", "Thread", "ThreadPoolExecutor"})
 THREAD_USERS = {
     "hamgr/drivers/hook.py:to_thread": "reads a file's mode in the agent",
-    "hamgr/drivers/mongodb/server.py:Thread": "closes a discarded client, which is thread-safe",
-    "hamgr/drivers/replicated/server_thread.py:Thread": "waits with wait_for_thread",
-    "hamgr/drivers/replicated/unit_worker.py:to_thread": "looks up a user in the agent",
+    "hamgr/databases/mongodb/server.py:Thread": "closes a discarded client, which is thread-safe",
+    "hamgr/databases/runtime/server_thread.py:Thread": "waits with wait_for_thread",
+    "hamgr/databases/runtime/unit_worker.py:to_thread": "looks up a user in the agent",
     "hamgr/drivers/secrets.py:Thread": "reads files in the agent, and belongs to no task",
     "hamgr/drivers/secrets.py:Thread:2": "is the type of that thread",
     "hamgr/drivers/shared_mount.py:to_thread": "reads /proc in the agent",
     "hamgr/drivers/units/processes.py:to_thread": "reads /proc in the agent",
-    "hamgr/checks/probes.py:abandonable": "each probe has its own socket",
+    "hamgr/drivers/checks/probes.py:abandonable": "each probe has its own socket",
     "hamgr/drivers/balancer/worker.py:abandonable": "a probe has its own socket",
     "hamgr/drivers/balancer/worker.py:abandonable:2": "a drain takes the reconciler's lock",
-    "hamgr/drivers/pgbouncer/server.py:abandonable": "psycopg locks its connection",
-    "hamgr/drivers/postgresql/server.py:interrupt": "repairs wait for the interrupted tasks",
-    "hamgr/drivers/replicated/worker.py:abandonable": "the check of a copy only reads",
-    "hamgr/drivers/self_electing/worker.py:abandonable": "the check of the space only reads",
+    "hamgr/databases/pgbouncer/server.py:abandonable": "psycopg locks its connection",
+    "hamgr/databases/postgresql/server.py:interrupt": "repairs wait for the interrupted tasks",
+    "hamgr/databases/runtime/worker.py:abandonable": "the check of a copy only reads",
+    "hamgr/databases/self_electing/worker.py:abandonable": "the check of the space only reads",
 }
 """Each place in the drivers and checks that can leave a thread running, and why that is safe.
 
@@ -284,7 +286,7 @@ def pure_modules() -> list[Path]:
     """Return the modules of the pure layers."""
     return [
         path
-        for name in ("model", "placement", "engine", "replication")
+        for name in ("model", "placement", "engine", "databases/promotion", "databases/bootstrap")
         for path in modules(PACKAGE / name)
     ]
 

@@ -9,15 +9,15 @@ import click
 import pytest
 import tomli_w
 
+from hamgr.admin.doctor.registry import CHECKS, name_of
+from hamgr.admin.provision import files, zookeeper
 from hamgr.cli import doctor
 from hamgr.cli.main import main
 from hamgr.cli.status import EXIT as STATUS_EXIT
 from hamgr.config.load import digest, parse
-from hamgr.doctor.registry import CHECKS, name_of
 from hamgr.drivers.base import action_environment
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ServiceAction
-from hamgr.provision import files, zookeeper
 from hamgr.status import model
 from tests.lab import user_groups
 from tests.support import limitations

@@ -21,9 +21,9 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import Raw, Struct
 
+from hamgr.adapters.attributes.records import decode_record
 from hamgr.adapters.drill.results import StoredResults
 from hamgr.adapters.fence.last_tests import record_of
-from hamgr.attributes.records import decode_record
 from hamgr.model.codec import (
     NewerFormatError,
     decode,

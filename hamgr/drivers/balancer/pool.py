@@ -7,10 +7,10 @@ from msgspec import Struct
 
 from hamgr.drivers.balancer.settings import Backends, Role, format_endpoint, parse_endpoint
 from hamgr.drivers.settings import BackendGroup
+from hamgr.model.database.state import State
+from hamgr.model.database.summary import Summary
 from hamgr.model.topology import Instance
 from hamgr.model.types import NodeName
-from hamgr.replication.state import State
-from hamgr.replication.summary import Summary
 
 WEIGHT_MAX = 100
 

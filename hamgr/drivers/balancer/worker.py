@@ -12,12 +12,12 @@ from http.client import HTTPConnection, HTTPException
 from msgspec import Struct
 
 from hamgr.adapters.process.worker_server import Handler, abandonable, run_blocking
-from hamgr.checks.settings import BODY_BYTES_MAX
 from hamgr.drivers.balancer.messages import Act, Drain, Report, Update
 from hamgr.drivers.balancer.pool import Backend
 from hamgr.drivers.balancer.provider import NotInstalledError
 from hamgr.drivers.balancer.reconciler import STOPPED, Reconciler
 from hamgr.drivers.balancer.settings import HealthCheck
+from hamgr.drivers.checks.settings import BODY_BYTES_MAX
 from hamgr.model.types import SECOND, ObservedState
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
-from hamgr.attributes.store import (
+from hamgr.adapters.attributes.store import (
     CLUSTER,
     INFINITY,
     SCORE_PREFIX,

@@ -11,12 +11,12 @@ from enum import StrEnum
 
 from msgspec.structs import replace
 
-from hamgr.attributes.store import CLUSTER, Attributes, InvalidAttributeError, Lifetime
+from hamgr.adapters.attributes.store import CLUSTER, Attributes, InvalidAttributeError, Lifetime
 from hamgr.drivers.ocf.agent import OcfService, instance_name
+from hamgr.model.database.state import State
+from hamgr.model.database.summary import MemberSummary, Summary
 from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import NodeName, ObservedState, ServiceAction
-from hamgr.replication.state import State
-from hamgr.replication.summary import MemberSummary, Summary
 
 log = logging.getLogger(__name__)
 

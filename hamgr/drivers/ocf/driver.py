@@ -20,9 +20,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from hamgr.adapters.attributes.store import CLUSTER, INFINITY, SCORE_PREFIX, Lifetime, parse_score
 from hamgr.adapters.process.capabilities import Capability
 from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult
-from hamgr.attributes.store import CLUSTER, INFINITY, SCORE_PREFIX, Lifetime, parse_score
 from hamgr.drivers.base import (
     AGENT_STOPPING,
     CANCELLED,
@@ -55,6 +55,7 @@ from hamgr.drivers.ocf.results import NOT_RUNNING, AgentResult, interpret
 from hamgr.drivers.ocf.shims import ShimServer
 from hamgr.drivers.ocf.start_parameters import StartParameters
 from hamgr.drivers.settings import Diagnosis, ServiceKey
+from hamgr.model.database.summary import Summary
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeDampened
 from hamgr.model.topology import ClusterTopology, ServiceLocations
@@ -65,7 +66,6 @@ from hamgr.model.types import (
     ServiceAction,
 )
 from hamgr.options.issues import Issues
-from hamgr.replication.summary import Summary
 
 log = logging.getLogger(__name__)
 

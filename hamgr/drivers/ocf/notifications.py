@@ -19,7 +19,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Coroutine
 from typing import NamedTuple
 
-from hamgr.attributes.store import CLUSTER, Attributes, InvalidAttributeError, Lifetime
+from hamgr.adapters.attributes.store import CLUSTER, Attributes, InvalidAttributeError, Lifetime
 from hamgr.drivers.ocf.agent import instance_name
 from hamgr.drivers.settings import ServiceKey
 from hamgr.model.effects import NotifyReplicas

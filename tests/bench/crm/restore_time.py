@@ -8,9 +8,9 @@ import time
 from collections.abc import Iterator, Sequence
 from statistics import median
 
+from hamgr.model.database.backups import LAST_PROVEN_RESTORE
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_time
-from hamgr.replication.backups import LAST_PROVEN_RESTORE
 from tests.bench.measurement import LimitCheck, Measurement, Options, Value, values
 from tests.bench.metrics import Figure
 from tests.bench.settings import HAMGR

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from hamgr.model.database.backups import LAST_PROVEN_RESTORE, RECOVERABLE_FROM
 from hamgr.options.times import format_time
-from hamgr.replication.backups import LAST_PROVEN_RESTORE, RECOVERABLE_FROM
 from tests.integration.install.cluster import problem_codes
 from tests.integration.install.nodes import wait_for
 from tests.integration.postgresql.writer import Writer

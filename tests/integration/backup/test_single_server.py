@@ -17,14 +17,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from hamgr.client.backups import new_task
-from hamgr.drivers.postgresql.pgbackrest import settings
-from hamgr.drivers.postgresql.pgbackrest.settings import DAY, LOCK_FILE
-from hamgr.drivers.replicated.messages import Configure, RunTask
-from hamgr.drivers.replicated.system import run
-from hamgr.model.types import SECOND
-from hamgr.options.times import format_time
-from hamgr.replication.backups import (
+from hamgr.admin.backups import new_task
+from hamgr.databases.postgresql.pgbackrest import settings
+from hamgr.databases.postgresql.pgbackrest.settings import DAY, LOCK_FILE
+from hamgr.databases.runtime.messages import Configure, RunTask
+from hamgr.databases.runtime.system import run
+from hamgr.model.database.backups import (
     BACKUP_ERROR,
     BACKUP_NEEDED,
     RECOVERABLE_FROM,
@@ -35,7 +33,9 @@ from hamgr.replication.backups import (
     TaskResult,
     TaskState,
 )
-from hamgr.replication.summary import ARCHIVE_ERROR, WARNING
+from hamgr.model.database.summary import ARCHIVE_ERROR, WARNING
+from hamgr.model.types import SECOND
+from hamgr.options.times import format_time
 from tests.integration.install.disks import LoopMount
 from tests.integration.postgresql.cluster import DEBIAN_VERSION, WAIT_S, programs
 from tests.integration.postgresql.machine import Machine
@@ -44,8 +44,8 @@ from tests.support import s3
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 _AS_JOB = (
     # The server's user may be unable to read the checkout.
-    "import asyncio, pwd, sys; from hamgr.drivers.postgresql.backup import jobs; "
-    "from hamgr.drivers.replicated.system import change_user; "
+    "import asyncio, pwd, sys; from hamgr.databases.postgresql.backup import jobs; "
+    "from hamgr.databases.runtime.system import change_user; "
     "change_user(pwd.getpwnam('postgres')); "
     "sys.exit(asyncio.run(jobs.main(*sys.argv[1:])))"
 )

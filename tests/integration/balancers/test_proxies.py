@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from hamgr.attributes.store import Lifetime
+from hamgr.adapters.attributes.store import Lifetime
 from hamgr.drivers.balancer.nginx import UNREAD_BYTES_MAX
 from hamgr.drivers.balancer.settings import parse_endpoint
 from hamgr.drivers.draining import attribute_name

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.attributes.store import Lifetime
+from hamgr.adapters.attributes.store import Lifetime
 from hamgr.drivers.ocf.agent import ResourceAgent
 from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import ObservedState

@@ -9,7 +9,7 @@ from ipaddress import ip_address
 import pytest
 
 from hamgr.adapters.drill import packet_filter
-from hamgr.drill.traffic import Endpoint, sending
+from hamgr.admin.drill.traffic import Endpoint, sending
 from tests.integration.install.nodes import wait_for
 
 pytestmark = pytest.mark.affected

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.doctor.fence_devices import SSH, seen
+from tests.unit.admin.doctor.fence_devices import SSH, seen
 
 pytestmark = pytest.mark.nightly
 

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from hamgr.admin.importer.draft import Options
+from hamgr.admin.importer.notes import InputError
+from hamgr.admin.importer.pacemaker.translate import translate
+from hamgr.admin.provision.config_text import NodeEntry
 from hamgr.cli.main import main
 from hamgr.config.load import parse
-from hamgr.importer.draft import Options
-from hamgr.importer.notes import InputError
-from hamgr.importer.pacemaker.translate import translate
-from hamgr.provision.config_text import NodeEntry
 from tests.integration.install.images import ROOT
 
 from . import placement

@@ -9,8 +9,8 @@ import pytest
 import tomli_w
 
 from hamgr.adapters import certificates
-from hamgr.doctor.registry import CHECKS, name_of
-from hamgr.provision import files, zookeeper
+from hamgr.admin.doctor.registry import CHECKS, name_of
+from hamgr.admin.provision import files, zookeeper
 from tests.integration.install import guide
 from tests.integration.install.cluster import VIP, Cluster, status
 from tests.integration.install.nodes import Node, Site, fresh_nodes, wait_for

@@ -9,7 +9,7 @@ from tests.integration.install import images
 from tests.integration.install.cluster import install_package, status
 from tests.integration.install.nodes import CLIENT_ADDRESS, CONTAINER_DROP_IN, fresh_nodes, wait_for
 from tests.lab import netns
-from tests.unit.monitoring.receivers import webhook
+from tests.unit.web.monitoring.receivers import webhook
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 

@@ -15,9 +15,9 @@ import msgspec
 
 from hamgr.control import AgentStatus
 from hamgr.model.types import MILLISECOND, NEVER, Instant
-from hamgr.monitoring.roles import Role, local_role
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
+from hamgr.web.monitoring.roles import Role, local_role
 from tests.integration.lab.harness import Harness
 from tests.lab.hook_log import HookRun
 from tests.lab.lab import Lab

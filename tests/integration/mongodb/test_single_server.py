@@ -11,13 +11,13 @@ from pathlib import Path
 import pymongo
 import pytest
 
-from hamgr.drivers.mongodb.adoption import NO_AUTHENTICATION
-from hamgr.drivers.replicated.messages import Operate, Operation
-from hamgr.drivers.replicated.store import SlotFile
-from hamgr.drivers.self_electing.worker import RECORD_BYTES
+from hamgr.databases.bootstrap.data_record import DataPosition, DataRecord
+from hamgr.databases.mongodb.adoption import NO_AUTHENTICATION
+from hamgr.databases.runtime.messages import Operate, Operation
+from hamgr.databases.runtime.store import SlotFile
+from hamgr.databases.self_electing.worker import RECORD_BYTES
 from hamgr.drivers.units.jobs import journal_command
-from hamgr.replication.data_record import DataPosition, DataRecord
-from hamgr.replication.summary import TRANSACTIONS
+from hamgr.model.database.summary import TRANSACTIONS
 from tests.support.databases.mongodb import Mongodb
 from tests.support.databases.product import PASSWORD, SYSTEM_USER
 from tests.support.databases.single import Machine, SingleMember, temporary_machine

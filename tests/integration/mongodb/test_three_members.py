@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from hamgr.drivers.mongodb.server import NODE_TAG, is_local
+from hamgr.databases.mongodb.server import NODE_TAG, is_local
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mongodb.vendor import StandaloneMongodb
 from tests.lab.spec import LabError

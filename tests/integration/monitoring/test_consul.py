@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from hamgr.config.monitoring import ConsulSettings
-from hamgr.monitoring.consul import ConsulRegistrar
-from hamgr.monitoring.roles import Role
-from hamgr.monitoring.source import AgentSource
+from hamgr.web.monitoring.consul import ConsulRegistrar
+from hamgr.web.monitoring.roles import Role
+from hamgr.web.monitoring.source import AgentSource
 from tests.integration.field.support import wait_until
 from tests.integration.monitoring import servers
 

@@ -9,9 +9,9 @@ import pytest
 from selenium.webdriver import Keys
 from selenium.webdriver.support.wait import WebDriverWait
 
+from hamgr.admin.operations.groups import RestartGroup
 from hamgr.model.operation import Checkpoint, OperationState
 from hamgr.model.records import Request
-from hamgr.operations.groups import RestartGroup
 from tests.support.dashboard.browser import (
     DESKTOP,
     PHONE,

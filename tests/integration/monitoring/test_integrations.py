@@ -19,7 +19,7 @@ from tests.integration.monitoring import servers
 from tests.integration.monitoring.web_lab import GROUPS, NODES, PROBE_PORT, WebLab, web_lab
 from tests.lab import netns
 from tests.lab.spec import CLIENT, GROUP, address, namespace
-from tests.unit.monitoring.receivers import datagrams, titles, webhook
+from tests.unit.web.monitoring.receivers import datagrams, titles, webhook
 
 pytestmark = pytest.mark.nightly
 

@@ -11,12 +11,12 @@ from uuid import uuid4
 import pytest
 
 from hamgr.adapters import certificates
-from hamgr.drivers.mysql.settings import arguments
-from hamgr.drivers.replicated.messages import Operate, Operation
+from hamgr.databases.mysql.settings import arguments
+from hamgr.databases.runtime.messages import Operate, Operation
 from hamgr.drivers.units.jobs import journal_command
 from hamgr.files import sync_directory
+from hamgr.model.database.summary import WRITE_ERROR
 from hamgr.model.types import ObservedState
-from hamgr.replication.summary import WRITE_ERROR
 from tests.support.databases.mysql import Mysql, as_root
 from tests.support.databases.product import SYSTEM_USER, Product
 from tests.support.databases.single import Machine, SingleMember, free_port, temporary_machine

@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 
 import pymysql
 
-from hamgr.drivers.mysql.settings import arguments
+from hamgr.databases.mysql.settings import arguments
 from tests.integration.drills.crm_site import PACKAGES
 from tests.integration.install.nodes import CLIENT_ADDRESS, Node, wait_for
 from tests.soak.database import example

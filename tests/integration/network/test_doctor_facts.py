@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.doctor.collect import clocks, machine, network
-from hamgr.doctor.network import UNROUTED_ADDRESS
+from hamgr.admin.doctor.collect import clocks, machine, network
+from hamgr.admin.doctor.network import UNROUTED_ADDRESS
 from tests.support.netns import Segment, eventually
-from tests.unit.doctor.local_configuration import HERE
+from tests.unit.admin.doctor.local_configuration import HERE
 
 pytestmark = pytest.mark.nightly
 

@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from hamgr.drivers.manager import forward_attribute_changes
 from hamgr.drivers.ocf.agent import OCF_ROOT, OcfService, OcfSettings, ResourceAgent
 from hamgr.drivers.ocf.driver import OcfDriver
 from hamgr.drivers.settings import Monitor, ServiceConfig, ServiceKey
+from hamgr.drivers.supervisor.manager import forward_attribute_changes
 from hamgr.model.effects import RunService
 from hamgr.model.events import (
     AttributeChanged,

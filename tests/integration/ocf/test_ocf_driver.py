@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from hamgr.adapters.attributes.store import Lifetime
 from hamgr.adapters.process.client import CommandResult
-from hamgr.attributes.store import Lifetime
 from hamgr.config.specs import service_configs
 from hamgr.drivers.ocf.agent import ResourceAgent, resource_agent
 from hamgr.drivers.ocf.results import interpret

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.attributes.store import CLUSTER, Lifetime
+from hamgr.adapters.attributes.store import CLUSTER, Lifetime
 from hamgr.drivers.ocf import notifications
 from hamgr.drivers.ocf.agent import ResourceAgent
 from hamgr.model.effects import NotifyReplicas

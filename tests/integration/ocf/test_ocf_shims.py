@@ -8,7 +8,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from hamgr.attributes.store import Lifetime, parse_score
+from hamgr.adapters.attributes.store import Lifetime, parse_score
 from hamgr.drivers.ocf.agent import ResourceAgent
 from hamgr.drivers.ocf.options import Option, UsageError, read, table
 from hamgr.model.topology import ClusterTopology, ServiceLocations

@@ -269,7 +269,7 @@ def test_stopped_group_returns_if_the_leader_dies_during_a_restart(
     other = cluster.others(old)[0]
     with killed_afterwards(other, "hamgr group restart crm --yes"):
         wait_for(lambda: not any(node.has_address(VIP) for node in cluster.nodes), "the stop")
-        old.signal(old.processes(r"hamgr\.operations\.worker"), signal.SIGSTOP)
+        old.signal(old.processes(r"hamgr\.admin\.operations\.worker"), signal.SIGSTOP)
     wait_for(lambda: not servers(cluster), "the stop of the replicas")
     old.power_off()
     cluster.holder(other_than=old)

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from hamgr.agent.reconfigure.config_programs import run_test
+from hamgr.agent.reconfigure.config_test import Findings, _run_as
 from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
-from hamgr.daemon.config_programs import run_test
-from hamgr.daemon.config_test import Findings, _run_as
 from hamgr.drivers import registry
 from tests.support.databases.mongodb import Mongodb
 from tests.support.databases.mysql import Mysql

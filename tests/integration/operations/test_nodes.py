@@ -8,10 +8,10 @@ from contextlib import contextmanager
 import pytest
 
 from hamgr.adapters.zookeeper_commands import Membership, membership, query
+from hamgr.admin.provision import files, zookeeper
+from hamgr.admin.provision.zookeeper import ELECTION_PORT
 from hamgr.options.secrets import client_context
 from hamgr.options.values import Server
-from hamgr.provision import files, zookeeper
-from hamgr.provision.zookeeper import ELECTION_PORT
 from tests.integration.install import guide
 from tests.integration.install.cluster import problem_codes, status
 from tests.integration.install.nodes import Node, wait_for

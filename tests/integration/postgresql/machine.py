@@ -14,19 +14,19 @@ from unittest.mock import Mock
 from msgspec.structs import replace
 
 from hamgr.adapters.process.client import CommandRunner
-from hamgr.drivers.postgresql.driver import PostgresqlDriver
-from hamgr.drivers.postgresql.settings import PostgresqlSettings
-from hamgr.drivers.replicated.messages import Act, Configure, Status
-from hamgr.drivers.replicated.store import StateFile
-from hamgr.drivers.replicated.transport import Envelope, Transport
-from hamgr.drivers.replicated.unit_worker import UnitWorker
+from hamgr.databases.postgresql.driver import PostgresqlDriver
+from hamgr.databases.postgresql.settings import PostgresqlSettings
+from hamgr.databases.promotion.actions import Result
+from hamgr.databases.promotion.model import Branch, Policy, Report
+from hamgr.databases.runtime.messages import Act, Configure, Status
+from hamgr.databases.runtime.store import StateFile
+from hamgr.databases.runtime.transport import Envelope, Transport
+from hamgr.databases.runtime.unit_worker import UnitWorker
 from hamgr.drivers.units.processes import members, send_signal
+from hamgr.model.database.state import State
+from hamgr.model.database.summary import MemberSummary
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ServiceAction
-from hamgr.replication.actions import Result
-from hamgr.replication.model import Branch, Policy, Report
-from hamgr.replication.state import State
-from hamgr.replication.summary import MemberSummary
 from tests.integration.postgresql.cluster import AS_POSTGRES, WAIT_S
 from tests.support.netns import eventually
 from tests.support.server_units import ServerHost, unit_of

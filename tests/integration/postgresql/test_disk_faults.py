@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from hamgr.replication.summary import LAST_FLUSH
+from hamgr.model.database.summary import LAST_FLUSH
 from tests.integration.install.cluster import problem_codes
 from tests.integration.install.disks import Disk, LoopMount
 from tests.integration.install.nodes import Node, wait_for

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from hamgr.drivers.postgresql.configuration import REPLICATION_USER
+from hamgr.databases.postgresql.configuration import REPLICATION_USER
 from tests.integration.postgresql.cluster import DEBIAN_VERSION, GROUP, Cluster, running_cluster
 from tests.lab.spec import LabError, address
 

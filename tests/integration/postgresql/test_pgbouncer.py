@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 from hamgr.adapters.net.port_owner import tcp_connections
-from hamgr.drivers.pgbouncer.driver import HANDLER
+from hamgr.databases.pgbouncer.driver import HANDLER
 from hamgr.drivers.units.processes import members, send_signal
 from hamgr.model.types import ObservedState
 from tests.integration.balancers.support import Balancer, running_balancer

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.drivers.postgresql.periodic import UNEXPLAINED_S
+from hamgr.databases.postgresql.periodic import UNEXPLAINED_S
 from hamgr.drivers.units.processes import children, send_signal
 from tests.integration.postgresql.cluster import (
     AS_POSTGRES,

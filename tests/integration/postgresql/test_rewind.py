@@ -15,14 +15,14 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
-from hamgr.drivers.postgresql import transfer
-from hamgr.drivers.postgresql.archive import Archiver
-from hamgr.drivers.postgresql.layout import Layout, is_changed_by_rewind
-from hamgr.drivers.postgresql.programs import ControlData
-from hamgr.drivers.postgresql.repairs import Repairs
-from hamgr.drivers.replicated.system import ServerError, change_user
+from hamgr.databases.postgresql import transfer
+from hamgr.databases.postgresql.archive import Archiver
+from hamgr.databases.postgresql.layout import Layout, is_changed_by_rewind
+from hamgr.databases.postgresql.programs import ControlData
+from hamgr.databases.postgresql.repairs import Repairs
+from hamgr.databases.promotion.model import Fetch, Install, Rewind
+from hamgr.databases.runtime.system import ServerError, change_user
 from hamgr.drivers.units.processes import send_signal
-from hamgr.replication.model import Fetch, Install, Rewind
 from tests.integration.postgresql.cluster import DEBIAN_VERSION, WAIT_S, programs
 from tests.support.netns import eventually
 

@@ -9,9 +9,9 @@ from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 
-from hamgr.drivers.postgresql.layout import find_layout
-from hamgr.drivers.postgresql.scratch import find_errors
-from hamgr.drivers.postgresql.settings import PostgresqlSettings
+from hamgr.databases.postgresql.layout import find_layout
+from hamgr.databases.postgresql.scratch import find_errors
+from hamgr.databases.postgresql.settings import PostgresqlSettings
 from hamgr.drivers.settings import ServiceConfig
 
 pytestmark = pytest.mark.nightly

@@ -16,15 +16,14 @@ import psycopg
 import pytest
 from msgspec.structs import replace
 
-from hamgr.drivers.postgresql.programs import parse_lsn
-from hamgr.drivers.replicated.messages import Operate, Operation
-from hamgr.drivers.replicated.store import StateFile
+from hamgr.databases.postgresql.programs import parse_lsn
+from hamgr.databases.promotion.model import Branch
+from hamgr.databases.runtime.messages import Operate, Operation
+from hamgr.databases.runtime.store import StateFile
 from hamgr.drivers.units.processes import main_process, members, send_signal
 from hamgr.files import sync_directory
-from hamgr.model.types import ObservedState
-from hamgr.replication.model import Branch
-from hamgr.replication.state import Ballot, State
-from hamgr.replication.summary import (
+from hamgr.model.database.state import Ballot, State
+from hamgr.model.database.summary import (
     ERROR,
     OPERATION,
     PENDING_RESTART,
@@ -32,6 +31,7 @@ from hamgr.replication.summary import (
     WRITE_ERROR,
     MemberSummary,
 )
+from hamgr.model.types import ObservedState
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, WAIT_S, programs
 from tests.integration.postgresql.machine import Machine
 from tests.support.netns import eventually
@@ -393,7 +393,7 @@ def test_private_configuration_file_is_read_without_the_capabilities_of_root(
 from pathlib import Path
 from unittest.mock import Mock
 from types import SimpleNamespace
-from hamgr.drivers.postgresql import layout, server, worker
+from hamgr.databases.postgresql import layout, server, worker
 layout.DEBIAN_CONFIG = Path("{machine.base}")
 server.PostgresServer = lambda found, *rest: print(found.data) or Mock()
 settings = dict(version={DEBIAN_VERSION}, bin_directory="{machine.programs}")

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamgr.drivers.postgresql.programs import parse_lsn
-from hamgr.drivers.postgresql.wal import EndFinder
+from hamgr.databases.postgresql.programs import parse_lsn
+from hamgr.databases.postgresql.wal import EndFinder
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, WAIT_S, programs
 
 pytestmark = pytest.mark.nightly

@@ -11,10 +11,10 @@ import pytest
 from msgspec import msgpack
 
 from hamgr.adapters.datagram.channel import Topic
-from hamgr.drivers.replicated.transport import Envelope
+from hamgr.databases.promotion.model import Report
+from hamgr.databases.runtime.transport import Envelope
 from hamgr.model.codec import WORKER_MESSAGES
 from hamgr.model.freshness import Packet
-from hamgr.replication.model import Report
 from tests.integration.install.cluster import problem_codes, status
 from tests.integration.install.nodes import CLIENT_ADDRESS, TIMEOUT_S, Node, wait_for
 from tests.integration.postgresql.writer import Writer, by_former_primaries

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.provision.zookeeper import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT
+from hamgr.admin.provision.zookeeper import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT
 from tests.integration.install.cluster import NODES, VIP, Cluster, install_package
 from tests.integration.install.nodes import CLIENT_ADDRESS, fresh_nodes, wait_for
 from tests.integration.security import flood

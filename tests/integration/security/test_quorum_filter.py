@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
+from hamgr.admin.provision import quorum_filter, zookeeper
 from hamgr.options.values import Server
-from hamgr.provision import quorum_filter, zookeeper
 from tests.unit.config.files import GOOD
 
 pytestmark = pytest.mark.nightly

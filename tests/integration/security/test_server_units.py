@@ -12,8 +12,8 @@ from signal import SIGCONT, SIGKILL, SIGSTOP, Signals
 
 import pytest
 
+from hamgr.databases.promotion.model import Mode
 from hamgr.drivers.units.processes import members
-from hamgr.replication.model import Mode
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql.writer import Writer, by_former_primaries
 from tests.lab import cgroup
@@ -134,7 +134,7 @@ def test_server_inherits_nothing_and_only_hamgr_starts_it(database: Adopted) -> 
 )
 def test_primary_stops_although_its_worker_cannot_start(database: Adopted, started_by: str) -> None:
     old = database.primary()
-    found = old.run("find /usr/lib -path '*/hamgr/drivers/postgresql/worker.py'").split()
+    found = old.run("find /usr/lib -path '*/hamgr/databases/postgresql/worker.py'").split()
     assert found
     if started_by == "0.2":
         move_to_former_cgroup(database.server(old))

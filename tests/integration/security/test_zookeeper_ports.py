@@ -18,10 +18,10 @@ from kazoo.exceptions import KazooException
 from kazoo.handlers.threading import KazooTimeoutError
 
 from hamgr.adapters import certificates
+from hamgr.admin.provision import files, zookeeper
+from hamgr.admin.provision.zookeeper import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT
 from hamgr.cli.main import main
 from hamgr.options.secrets import client_context
-from hamgr.provision import files, zookeeper
-from hamgr.provision.zookeeper import CLIENT_PORT, ELECTION_PORT, QUORUM_PORT
 from tests.support.netns import eventually
 from tests.support.zookeeper import JAVA, START_S
 

@@ -10,15 +10,15 @@ import pytest
 from kazoo.client import KazooClient
 from kazoo.security import make_acl
 
+from hamgr.adapters.attributes.replication import CLUSTER_RECORD
+from hamgr.adapters.attributes.store import CLUSTER, Lifetime
 from hamgr.adapters.zookeeper import shared_records
-from hamgr.attributes.replication import CLUSTER_RECORD
-from hamgr.attributes.store import CLUSTER, Lifetime
 from tests.integration.zookeeper.acls import PROTECTED_ACL, set_cluster_acls
 from tests.support.access import NO_LOGIN, access, as_user, async_client, read_acls
 from tests.support.coordinator import TIMEOUT_S, async_test, outage
 from tests.support.coordinator import Node as Coordinator
 from tests.support.zookeeper import Server, ensemble
-from tests.unit.attributes.fakes import GIVEN, Disk, Node
+from tests.unit.adapters.attributes.fakes import GIVEN, Disk, Node
 
 pytestmark = pytest.mark.nightly
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from hamgr.agent.jobs.records import JobRecords
 from hamgr.drivers.settings import JobConfig
-from hamgr.jobs.records import JobRecords
 from hamgr.model.jobs import JobHistory
 from tests.support.coordinator import TIMEOUT_S, Node
 from tests.support.zookeeper import ensemble
@@ -17,7 +17,7 @@ KEPT, REMOVED = (JobConfig(group="crm", name=name, command=()) for name in "ab")
 
 
 def test_record_of_a_removed_job_is_deleted_and_can_return(monkeypatch):
-    monkeypatch.setattr("hamgr.jobs.records.KEPT_S", 0)
+    monkeypatch.setattr("hamgr.agent.jobs.records.KEPT_S", 0)
     writer, reader = JobRecords(), JobRecords()
 
     async def wait_read(*times):

@@ -9,18 +9,18 @@ from pathlib import Path
 import pytest
 from kazoo.client import KazooClient
 
-from hamgr.doctor.collect.zookeeper import _server
-from hamgr.doctor.facts import Ensemble
-from hamgr.doctor.finding import Severity
-from hamgr.doctor.zookeeper import server_versions
+from hamgr.admin.doctor.collect.zookeeper import _server
+from hamgr.admin.doctor.facts import Ensemble
+from hamgr.admin.doctor.finding import Severity
+from hamgr.admin.doctor.zookeeper import server_versions
+from hamgr.admin.provision.zookeeper import JAVA_PROPERTIES, UNIT
 from hamgr.options.values import Server as Address
-from hamgr.provision.zookeeper import JAVA_PROPERTIES, UNIT
 from tests.integration.install.images import ROOT, private_apt
 from tests.lab.netns import run
 from tests.support import zookeeper
 from tests.support.netns import eventually
 from tests.support.zookeeper import START_S, Server
-from tests.unit.doctor.healthy_facts import here
+from tests.unit.admin.doctor.healthy_facts import here
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 

@@ -14,11 +14,11 @@ from dataclasses import replace as replace_fields
 
 from msgspec.structs import replace
 
+from hamgr.databases.promotion import election, restore
+from hamgr.databases.promotion.model import Data as DataState
+from hamgr.databases.promotion.model import Mode, Policy
+from hamgr.databases.promotion.stages import Goal
 from hamgr.model.types import NEVER, SECOND, NodeName
-from hamgr.replication import election, restore
-from hamgr.replication.model import Data as DataState
-from hamgr.replication.model import Mode, Policy
-from hamgr.replication.stages import Goal
 from tests.simulator.database.server import Data, Violation
 from tests.simulator.database.site import TICK, Site, Snapshot
 

@@ -1,7 +1,7 @@
 """Checks a suspension from the moment at which the driver holds the clients (rule R11)."""
 
+from hamgr.databases.promotion.member import Member
 from hamgr.model.types import SECOND, SUSPENSION_MAX, Duration
-from hamgr.replication.member import Member
 from tests.simulator.database.server import Server, Violation
 
 

@@ -7,12 +7,11 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from hamgr.model.types import NEVER, NodeName
-from hamgr.replication import election, history, restore, suspension, sync_set
-from hamgr.replication.follower import Follower
-from hamgr.replication.local import LocalState
-from hamgr.replication.member import Member
-from hamgr.replication.model import (
+from hamgr.databases.promotion import election, history, restore, suspension, sync_set
+from hamgr.databases.promotion.follower import Follower
+from hamgr.databases.promotion.local import LocalState
+from hamgr.databases.promotion.member import Member
+from hamgr.databases.promotion.model import (
     NO_POSITION,
     Branch,
     History,
@@ -22,8 +21,9 @@ from hamgr.replication.model import (
     Stored,
     SyncSet,
 )
-from hamgr.replication.state import NO_BALLOT, State
-from hamgr.replication.suspension import Suspension
+from hamgr.databases.promotion.suspension import Suspension
+from hamgr.model.database.state import NO_BALLOT, State
+from hamgr.model.types import NEVER, NodeName
 from tests.simulator.database.server import Server
 
 UNSAFE = ("lost commit", "two primaries", "damaged data")
@@ -114,7 +114,7 @@ def too_few_members_detached(stack: ExitStack) -> None:
 def sync_set_read_from_minority(stack: ExitStack) -> None:
     """A candidate trusts its own copy of the sync set."""
     stack.enter_context(patch.object(election, "has_majority", lambda *_: True))
-    stack.enter_context(patch("hamgr.replication.promotion.is_committed", lambda *_: True))
+    stack.enter_context(patch("hamgr.databases.promotion.promotion.is_committed", lambda *_: True))
 
 
 def sync_set_used_before_commit(stack: ExitStack) -> None:

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from hamgr.databases.promotion import model
+from hamgr.databases.promotion.model import Action, Observation, SyncReplicas
 from hamgr.model.types import NodeName
-from hamgr.replication import model
-from hamgr.replication.model import Action, Observation, SyncReplicas
 
 
 class Record(NamedTuple):

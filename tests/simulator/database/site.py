@@ -5,12 +5,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
+from hamgr.databases.promotion.local import REPORT_INTERVAL, without_offsets
+from hamgr.databases.promotion.member import SAVE_INTERVAL, Member
+from hamgr.databases.promotion.model import Data as DataState
+from hamgr.databases.promotion.model import Fetch, Mode, Policy, Position, Report, Rewind, Stored
+from hamgr.model.database.state import State
 from hamgr.model.types import MILLISECOND, Duration, Instant, NodeName
-from hamgr.replication.local import REPORT_INTERVAL, without_offsets
-from hamgr.replication.member import SAVE_INTERVAL, Member
-from hamgr.replication.model import Data as DataState
-from hamgr.replication.model import Fetch, Mode, Policy, Position, Report, Rewind, Stored
-from hamgr.replication.state import State
 from tests.simulator.database.hold import Hold
 from tests.simulator.database.server import Data, Ledger, Server, Violation
 

@@ -5,6 +5,11 @@ The group has the `stop_within` that the driver declares: 0 unless replication i
 
 from msgspec.structs import replace
 
+from hamgr.databases.promotion import actions
+from hamgr.databases.promotion.actions import Result
+from hamgr.databases.promotion.member import Member
+from hamgr.databases.promotion.model import Mode, Policy
+from hamgr.databases.promotion.stages import Goal
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceChanged, ServiceScored
 from hamgr.model.spec import ClusterSpec, GroupSpec, ServiceSpec
@@ -19,11 +24,6 @@ from hamgr.model.types import (
     ServiceAction,
     ServiceName,
 )
-from hamgr.replication import actions
-from hamgr.replication.actions import Result
-from hamgr.replication.member import Member
-from hamgr.replication.model import Mode, Policy
-from hamgr.replication.stages import Goal
 from hamgr.simulation.host import Host
 from hamgr.simulation.services import Answer, Services
 from tests.simulator.checks.invariants import InvariantChecker

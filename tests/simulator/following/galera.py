@@ -5,7 +5,7 @@ A change of the members is a transaction. Only the writer and a donor are certai
 
 from msgspec.structs import replace
 
-from hamgr.replication.membership import Action, Member, Observation, Step
+from hamgr.databases.bootstrap.membership import Action, Member, Observation, Step
 from tests.simulator.following.membership import NODES, Model
 
 

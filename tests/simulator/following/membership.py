@@ -1,4 +1,4 @@
-"""A model of MySQL's group membership, for the decisions in `hamgr.replication.membership`.
+"""A model of MySQL's group membership, for the decisions in `hamgr.databases.bootstrap.membership`.
 
 Reports are lost and delayed, actions take time and fail, and servers and workers crash. The model
 lets any server bootstrap or be copied at any time, so only the members' decisions keep it safe.
@@ -9,9 +9,9 @@ import itertools
 import random
 from dataclasses import dataclass
 
+from hamgr.databases.bootstrap.data_record import Comparison, DataPosition, DataRecord
+from hamgr.databases.bootstrap.membership import Action, Member, Observation, Phase, Report, Step
 from hamgr.model.types import MILLISECOND, SECOND, Instant
-from hamgr.replication.data_record import Comparison, DataPosition, DataRecord
-from hamgr.replication.membership import Action, Member, Observation, Phase, Report, Step
 
 TICK = 250 * MILLISECOND
 NODES = ("n1", "n2", "n3")

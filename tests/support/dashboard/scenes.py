@@ -8,13 +8,16 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hamgr.agent.status import encode_for_peers
-from hamgr.checks.prober import jobs
-from hamgr.checks.reachability import Placement
-from hamgr.checks.settings import ProbePlan
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.probes import probe_plan
 from hamgr.config.schema import Config
 from hamgr.control import AgentStatus, Timeline
+from hamgr.drivers.checks.prober import jobs
+from hamgr.drivers.checks.reachability import Placement
+from hamgr.drivers.checks.settings import ProbePlan
+from hamgr.model.database import backups
+from hamgr.model.database.state import State
+from hamgr.model.database.summary import LAST_FLUSH, MemberSummary, Summary
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.jobs import JobStatus, Run, RunState, Trigger
 from hamgr.model.probes import ProbeStatus
@@ -25,9 +28,6 @@ from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.types import SECOND, InstanceState, MemberState, Phase
 from hamgr.options.times import format_time
 from hamgr.ports import BackendState, BackendStatus, DetailValue, KernelAddress, ServiceDetails
-from hamgr.replication import backups
-from hamgr.replication.state import State
-from hamgr.replication.summary import LAST_FLUSH, MemberSummary, Summary
 from tests.unit.status import cluster
 
 VIEWER = "n2"

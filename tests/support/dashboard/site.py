@@ -16,7 +16,6 @@ from unittest.mock import Mock, patch
 import msgspec
 from msgspec.structs import replace
 
-from hamgr.api.server import WebServer
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.config.schema import Config
 from hamgr.control import (
@@ -32,12 +31,13 @@ from hamgr.engine.inspect import Explanation
 from hamgr.model.event_log import EntryKind
 from hamgr.model.records import Request
 from hamgr.model.types import SECOND
-from hamgr.monitoring.collector import Collector
-from hamgr.monitoring.event_log import describe, new_entry
-from hamgr.monitoring.samples import Metric, Sample, Series
-from hamgr.monitoring.source import AgentSource
-from hamgr.monitoring.store import Checkpoint, Store
 from hamgr.placement.model import Assignment, Ban, Candidate, Decision
+from hamgr.web.monitoring.collector import Collector
+from hamgr.web.monitoring.event_log import describe, new_entry
+from hamgr.web.monitoring.samples import Metric, Sample, Series
+from hamgr.web.monitoring.source import AgentSource
+from hamgr.web.monitoring.store import Checkpoint, Store
+from hamgr.web.server import WebServer
 from tests.support.dashboard.scenes import VIEWER, Scene
 
 TOKEN = "the-token-of-the-tests"
@@ -153,7 +153,7 @@ async def _run(site: Site, config: Config, ready: Event, ended: Event) -> None:
 async def _replay(site: Site, scene: Scene) -> None:
     """Let the collector observe the beginning of a scene, on a clock that catches up."""
     site.agent.clock = clock = Mock(return_value=time.time() - 28)
-    with patch("hamgr.monitoring.collector.time", Mock(time=clock, monotonic=time.monotonic)):
+    with patch("hamgr.web.monitoring.collector.time", Mock(time=clock, monotonic=time.monotonic)):
         for _ in range(4):
             await site.collector.poll()
             assert site.collector._writing, site.collector.latest.status.problems

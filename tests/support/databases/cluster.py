@@ -89,7 +89,7 @@ class Cluster(postgresql.Cluster):
         return self.missing(self.primary(), commits)
 
     def worker(self, node: str) -> int:
-        return self._process(node, f"hamgr.drivers.{self.database.driver}.worker")
+        return self._process(node, f"hamgr.databases.{self.database.driver}.worker")
 
     def _process(self, node: str, text: str) -> int:
         for pid in self.lab.nodes[node].cgroup.below(AGENT).pids():

@@ -10,7 +10,7 @@ from typing import Any
 import pymongo
 from pymongo.errors import PyMongoError
 
-from hamgr.drivers.self_electing.settings import DATABASE_USER
+from hamgr.databases.self_electing.settings import DATABASE_USER
 from tests.support.databases.product import (
     CLIENT_PASSWORD,
     CLIENT_USER,

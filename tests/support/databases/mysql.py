@@ -13,8 +13,8 @@ from typing import Any
 
 import pymysql
 
-from hamgr.drivers.mysql.server import user_script
-from hamgr.drivers.mysql.settings import arguments
+from hamgr.databases.mysql.server import user_script
+from hamgr.databases.mysql.settings import arguments
 from tests.support.databases.product import (
     CLIENT_PASSWORD,
     CLIENT_USER,

@@ -17,15 +17,15 @@ from typing import Any
 import pytest
 
 from hamgr.adapters.process.client import CommandRunner
+from hamgr.databases.promotion.actions import Result
+from hamgr.databases.promotion.model import Policy
+from hamgr.databases.runtime.messages import Act, Configure, Operate, Operation, Status
+from hamgr.databases.runtime.unit_worker import UnitWorker
 from hamgr.drivers import registry
-from hamgr.drivers.replicated.messages import Act, Configure, Operate, Operation, Status
-from hamgr.drivers.replicated.unit_worker import UnitWorker
 from hamgr.drivers.units.definition import Unit
+from hamgr.model.database.summary import ERROR, TRANSACTIONS, WARNING, MemberSummary
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
-from hamgr.replication.actions import Result
-from hamgr.replication.model import Policy
-from hamgr.replication.summary import ERROR, TRANSACTIONS, WARNING, MemberSummary
 from tests.integration.postgresql.cluster import WAIT_S
 from tests.support.databases.product import PASSWORD, SYSTEM_USER, Product
 from tests.support.server_units import ServerHost, unit_of

@@ -20,8 +20,7 @@ def test_agent_and_daemon_access_no_engine_attributes() -> None:
     root = Path(hamgr.__file__).parent
     accesses = [
         f"{path.relative_to(root)}:{node.lineno}: {ast.unparse(node)}"
-        for package in ("agent", "daemon")
-        for path in sorted((root / package).glob("*.py"))
+        for path in sorted((root / "agent").rglob("*.py"))
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Attribute)
         and ast.unparse(node.value) in ("engine", "self._engine", "self._engine()")

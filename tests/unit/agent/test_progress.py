@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 from msgspec import Struct
 
+from hamgr.adapters.attributes.persistence import AttributeFile
+from hamgr.adapters.attributes.replication import SharedAttributes
 from hamgr.agent.disk import DiskWorker
 from hamgr.agent.dispatch import Dispatcher
 from hamgr.agent.loop import EngineLoop
-from hamgr.attributes.persistence import AttributeFile
-from hamgr.attributes.replication import SharedAttributes
-from hamgr.checks.settings import Check, ChecksConfig, Sample
 from hamgr.drivers.base import ActionResult, AsyncDriver
-from hamgr.drivers.manager import PROGRESS_INTERVAL_S, DriverManager
+from hamgr.drivers.checks.settings import Check, ChecksConfig, Sample
 from hamgr.drivers.settings import DriversConfig, ServiceConfig
+from hamgr.drivers.supervisor.manager import PROGRESS_INTERVAL_S, DriverManager
 from hamgr.engine.deadlines import GRACE
 from hamgr.model.effects import CancelService, Effect, RunService
 from hamgr.model.events import Event, ServiceProgressed
@@ -140,7 +140,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Work], Nod
         return Sample("recovering" if time.monotonic() * SECOND < WORK else "", 0.001)
 
     sampler = SimpleNamespace(prepare=lambda checks: None, sample=sample)
-    monkeypatch.setattr("hamgr.checks.manager.Sampler", lambda node: sampler)
+    monkeypatch.setattr("hamgr.drivers.checks.manager.Sampler", lambda node: sampler)
 
     async def scenario(work: Work) -> Node:
         node = Node(work, tmp_path)

@@ -11,7 +11,7 @@ from tests.ci.suites import AFFECTED, BUDGET_S, ROOT, SECONDS, plan
 
 pytestmark = pytest.mark.quick
 
-DRIVER = "hamgr/drivers/mongodb/driver.py"
+DRIVER = "hamgr/databases/mongodb/driver.py"
 
 
 def suites_with(place):

@@ -4,7 +4,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamgr.client import initial_state as initial_state
+from hamgr.admin import initial_state as initial_state
 from hamgr.model.records import Grant, GroupPlan, MemberRecord, Plan, Voters
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec, ServiceSpec
 from hamgr.model.timing import Timing

@@ -11,8 +11,8 @@ from hamgr.cli import backup
 from hamgr.client import jobs
 from hamgr.client.agent import AgentRefused
 from hamgr.control import ErrorCode
+from hamgr.model.database.backups import REPEATED
 from hamgr.model.jobs import Run, RunState, Trigger
-from hamgr.replication.backups import REPEATED
 
 pytestmark = pytest.mark.quick
 

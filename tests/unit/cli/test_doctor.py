@@ -1,4 +1,4 @@
-"""The output and exit status of `hamgr doctor`. The checks are tested in tests/unit/doctor."""
+"""The output and exit status of `hamgr doctor`. For the checks, see tests/unit/admin/doctor."""
 
 import json
 import re
@@ -11,13 +11,13 @@ import pytest
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
+from hamgr.admin.doctor.facts import Clock, Disk, Facts, Missing
+from hamgr.admin.doctor.finding import Finding, Severity
+from hamgr.admin.doctor.registry import examine
 from hamgr.cli import doctor
 from hamgr.cli.main import main
-from hamgr.doctor.facts import Clock, Disk, Facts, Missing
-from hamgr.doctor.finding import Finding, Severity
-from hamgr.doctor.registry import examine
+from tests.unit.admin.doctor.healthy_facts import agent, facts
 from tests.unit.config.files import GOOD
-from tests.unit.doctor.healthy_facts import agent, facts
 
 pytestmark = pytest.mark.quick
 
@@ -36,7 +36,7 @@ fault: 1 fault, 1 note, 1 ok"""
 
 def run(monkeypatch: pytest.MonkeyPatch, collected: Facts, *args: str) -> Result:
     monkeypatch.setattr(
-        "hamgr.doctor.collect.gather.collect_facts", lambda config, agent: collected
+        "hamgr.admin.doctor.collect.gather.collect_facts", lambda config, agent: collected
     )
     return CliRunner().invoke(main, ["doctor", *args])
 

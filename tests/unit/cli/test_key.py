@@ -150,7 +150,7 @@ def test_unreachable_node_requires_confirmation(machine: Machine, step: str) -> 
 def test_agent_that_does_not_load_the_key_is_reported(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("hamgr.client.keys.RELOAD_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("hamgr.admin.keys.RELOAD_TIMEOUT_S", 0.1)
     machine.start_agent(n1=BEFORE, n2=BEFORE, n3=BEFORE)
     result = machine.run("add", machine.new)
     assert (result.exit_code, machine.keys) == (3, (OLD, NEW))

@@ -14,8 +14,8 @@ import pytest
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
+from hamgr.admin import initial_state as initial_state
 from hamgr.cli.main import main
-from hamgr.client import initial_state as initial_state
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.records import FenceRecord, GroupPlan, Voters
 from hamgr.model.spec import GroupSpec, ServiceSpec

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from hamgr.agent.startup.startup import StartupConfig
 from hamgr.cli.main import main
 from hamgr.config.load import load
-from hamgr.daemon.startup import StartupConfig
 from tests.lab.cli import lab
 from tests.lab.lab import Lab
 from tests.lab.spec import LabError, LabSpec

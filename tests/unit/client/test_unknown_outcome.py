@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from hamgr.admin.changes.configuration import ChangeRefused, ConfigClient, StateUnknown
 from hamgr.client import operator_requests
 from hamgr.client.agent import AgentRefused
-from hamgr.client.configuration import ChangeRefused, ConfigClient, StateUnknown
 from hamgr.control import ErrorCode
 
 pytestmark = pytest.mark.quick

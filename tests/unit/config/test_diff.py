@@ -2,6 +2,7 @@
 
 import pytest
 
+from hamgr.admin.changes.forecast import forecast
 from hamgr.config.diff import (
     changes_during_maintenance,
     conflicts_with_plan,
@@ -10,7 +11,6 @@ from hamgr.config.diff import (
     moved_services,
     unsupported_changes,
 )
-from hamgr.config.forecast import forecast
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.schema import Config
 from hamgr.model.records import Grant, GroupPlan, Plan, Voters

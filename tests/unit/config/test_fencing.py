@@ -6,8 +6,8 @@ import msgspec
 import pytest
 import tomli_w
 
+from hamgr.admin.changes.forecast import forecast
 from hamgr.config.diff import differences
-from hamgr.config.forecast import forecast
 from hamgr.config.load import cluster_spec, digest, parse, to_tables
 from hamgr.config.schema import Config
 from hamgr.config.wiring import SecretFile, configured_devices

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from hamgr.agent.startup.startup import load_startup_config
 from hamgr.cli.main import main
 from hamgr.config.load import parse
-from hamgr.daemon.startup import load_startup_config
 from tests.unit.config.files import GOOD
 
 pytestmark = pytest.mark.quick

@@ -11,11 +11,11 @@ from hamgr.drivers.balancer.pool import Observation, desired_backends, replica_l
 from hamgr.drivers.balancer.settings import Backends
 from hamgr.drivers.balancer.weights import Weights
 from hamgr.drivers.settings import BackendGroup, ServiceConfig
+from hamgr.model.database.state import State
+from hamgr.model.database.summary import MemberSummary, Summary
 from hamgr.model.effects import RunService
 from hamgr.model.topology import ClusterTopology, Instance
 from hamgr.model.types import SECOND, ServiceAction
-from hamgr.replication.state import State
-from hamgr.replication.summary import MemberSummary, Summary
 from tests.support.attributes import LocalAttributes
 
 pytestmark = pytest.mark.quick

@@ -9,14 +9,14 @@ from unittest.mock import AsyncMock, Mock, create_autospec
 import pytest
 
 from hamgr.adapters.process.worker_server import abandonable, interrupt, run_blocking
+from hamgr.databases.bootstrap.membership import Action, Observation, Phase, Step
+from hamgr.databases.postgresql import server as postgresql
+from hamgr.databases.promotion import model
+from hamgr.databases.runtime import runtime as base_runtime
+from hamgr.databases.runtime.messages import Configure
+from hamgr.databases.self_electing import worker as self_electing
 from hamgr.drivers.balancer import worker as balancer
 from hamgr.drivers.balancer.messages import Act, Drain
-from hamgr.drivers.postgresql import server as postgresql
-from hamgr.drivers.replicated import runtime as base_runtime
-from hamgr.drivers.replicated.messages import Configure
-from hamgr.drivers.self_electing import worker as self_electing
-from hamgr.replication import model
-from hamgr.replication.membership import Action, Observation, Phase, Step
 
 pytestmark = pytest.mark.quick
 

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from hamgr.admin.doctor.collect.services import check_services
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
 from hamgr.config.specs import service_configs
-from hamgr.doctor.collect.services import check_services
 from hamgr.drivers.hook import HookDriver
 from hamgr.drivers.ocf.catalogue import AgentCatalogue
 from hamgr.drivers.ocf.checks import diagnose

@@ -2,10 +2,10 @@
 
 import pytest
 
-from hamgr.attributes.store import Lifetime
+from hamgr.adapters.attributes.store import Lifetime
 from hamgr.drivers.ocf.commands import OK, CommandHandler
 from hamgr.model.topology import single_node_topology
-from tests.unit.attributes.fakes import Node
+from tests.unit.adapters.attributes.fakes import Node
 
 pytestmark = pytest.mark.quick
 

@@ -12,17 +12,17 @@ from pathlib import Path
 
 import pytest
 
+from hamgr.adapters.attributes.persistence import AttributeFile
+from hamgr.adapters.attributes.replication import SharedAttributes
+from hamgr.adapters.attributes.store import Lifetime
 from hamgr.adapters.store import Configuration, DirectoryStore
-from hamgr.attributes.persistence import AttributeFile
-from hamgr.attributes.replication import SharedAttributes
-from hamgr.attributes.store import Lifetime
+from hamgr.admin.doctor.collect.services import check_services
+from hamgr.agent.startup.startup import load_startup_config
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.schema import Config
 from hamgr.config.specs import drivers_config
-from hamgr.daemon.startup import load_startup_config
-from hamgr.doctor.collect.services import check_services
 from hamgr.drivers import registry
-from hamgr.drivers.manager import DriverManager
+from hamgr.drivers.supervisor.manager import DriverManager
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import (
     AttributeChanged,
@@ -306,7 +306,7 @@ def test_driver_installed_after_a_failed_lookup_is_found(install: Install) -> No
 
 def test_only_the_drivers_in_use_are_imported() -> None:
     program = (
-        "import sys, hamgr.drivers.manager; from hamgr.config.load import parse; "
+        "import sys, hamgr.drivers.supervisor.manager; from hamgr.config.load import parse; "
         "assert not parse(sys.argv[1]).errors; print(*sys.modules)"
     )
     modules = subprocess.check_output([sys.executable, "-c", program, GOOD], text=True).split()

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from hamgr.adapters.attributes.persistence import AttributeFile
+from hamgr.adapters.attributes.replication import SharedAttributes
 from hamgr.adapters.process.masking import masked
-from hamgr.attributes.persistence import AttributeFile
-from hamgr.attributes.replication import SharedAttributes
 from hamgr.config.load import parse
 from hamgr.config.specs import drivers_config
 from hamgr.drivers import secrets
-from hamgr.drivers.manager import DriverManager
+from hamgr.drivers.supervisor.manager import DriverManager
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered
 from hamgr.model.types import SECOND

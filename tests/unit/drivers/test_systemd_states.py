@@ -238,7 +238,7 @@ def test_own_action_suppresses_only_its_own_changes() -> None:
 def test_dbus_library_is_not_loaded_without_systemd_services() -> None:
     script = (
         "import sys, asyncio\n"
-        "import hamgr.cli.main, hamgr.daemon.daemon\n"
+        "import hamgr.cli.main, hamgr.agent.startup.daemon\n"
         "from tests.support.drivers import systemd_driver\n"
         "asyncio.run(systemd_driver({}, print).start())\n"
         "sys.exit('dbus_fast' in sys.modules)"

@@ -6,14 +6,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from hamgr.agent.startup.protections import ProtectionMonitor
 from hamgr.config.load import parse
-from hamgr.daemon.protections import ProtectionMonitor
 from hamgr.drivers.systemd.manager import UnitStatus
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered
 from hamgr.model.types import SECOND, ObservedState
 from tests.support.drivers import systemd_driver
-from tests.unit.client.trial_configuration import TEXT
+from tests.unit.admin.changes.trial_configuration import TEXT
 
 pytestmark = pytest.mark.quick
 

@@ -4,7 +4,7 @@ import pytest
 
 from hamgr.cli import render
 from hamgr.model.codec import DropReason
-from hamgr.replication.summary import Summary, Traffic
+from hamgr.model.database.summary import Summary, Traffic
 from hamgr.status.model import ProblemCode
 from tests.unit.status import cluster
 from tests.unit.status.cluster import codes, from_agent

@@ -2,8 +2,8 @@
 
 import pytest
 
+from hamgr.admin.keys import peers_accepting
 from hamgr.cli import render
-from hamgr.client.keys import peers_accepting
 from hamgr.model.types import SECOND
 from hamgr.status.model import ProblemCode
 from tests.unit.status import cluster

@@ -9,20 +9,20 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from hamgr.agent.status import encode_for_peers
-from hamgr.checks.prober import jobs
-from hamgr.checks.reachability import Placement
 from hamgr.cli import render
 from hamgr.client import status as client
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.probes import probe_plan
 from hamgr.control import Outage, OutageCause, Timeline, WebState
+from hamgr.drivers.checks.prober import jobs
+from hamgr.drivers.checks.reachability import Placement
+from hamgr.model.database.state import State
+from hamgr.model.database.summary import MemberSummary, Summary
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.probes import ProbeStatus
 from hamgr.model.snapshot import ServiceView
 from hamgr.model.types import SECOND, Maintenance, ObservedState
 from hamgr.ports import BackendStatus, KernelAddress, ServiceDetails
-from hamgr.replication.state import State
-from hamgr.replication.summary import MemberSummary, Summary
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from tests.unit.status import cluster

@@ -1,0 +1,88 @@
+"""Has every running node test a configuration before it is committed (rule 36.1)."""
+
+import time
+from collections.abc import Collection
+from contextlib import suppress
+
+from hamgr.admin.changes.configuration import ChangeRefused, ConfigClient, StateUnknown
+from hamgr.client.agent import AgentRefused
+from hamgr.client.operator_requests import current_operator, new_request_id
+from hamgr.config.revisions import pack
+from hamgr.control import AgentStatus, ChangeStatus
+from hamgr.model.records import ConfigRecord, Proposal
+from hamgr.model.types import NodeName
+from hamgr.ports import CONFIG_TEST_TIMEOUT_S
+
+POLL_S = 0.2
+SILENCE_S = 15.0
+"""How long the command waits for a node that was running, but is now absent or unreachable."""
+
+
+def absence(agent: AgentStatus | None) -> str:
+    """Return why a node cannot take part in a change now, or "" if it can."""
+    if agent is None or agent.snapshot is None:
+        return "is down or does not answer"
+    if agent.process.config_change is None:
+        return "runs an older version of hamgr"
+    if agent.process.config_refused:
+        return "has rejected the applied revision"
+    if agent.disk_error:
+        return "cannot write to its state directory"
+    return "" if agent.snapshot.zookeeper else "cannot use ZooKeeper"
+
+
+def propose(
+    client: ConfigClient, applied: ConfigRecord, document: str, nodes: Collection[NodeName]
+) -> tuple[ConfigRecord, tuple[str, ...]]:
+    """Store a proposal, and return the stored record once all of `nodes` that can have passed it.
+
+    Also returns the nodes' notes on adoptions.
+    Raises ChangeRefused with each node's errors, AgentRefused or StateUnknown.
+    """
+    proposal = Proposal(id=new_request_id(), by=current_operator(), packed=pack(document))
+    record = client.amend(applied, proposal=proposal)
+    notes: dict[str, list[NodeName]] = {}
+    try:
+        failed: dict[str, list[NodeName]] = {}
+        for node, result in sorted(_results(client, proposal, nodes).items()):
+            for note in result.test_notes:
+                notes.setdefault(note, []).append(node)
+            if error := result.test_error:
+                failed.setdefault(error, []).append(node)
+        if failed:
+            causes = (f"on {', '.join(names)}: {error}" for error, names in failed.items())
+            raise ChangeRefused(f"nothing was changed, because the test failed {'; '.join(causes)}")
+    except (ChangeRefused, KeyboardInterrupt):
+        with suppress(ChangeRefused, StateUnknown, AgentRefused):
+            client.amend(record, proposal=None)
+        raise
+    return record, tuple(f"on {', '.join(names)}: {note}" for note, names in notes.items())
+
+
+def _results(
+    client: ConfigClient, proposal: Proposal, nodes: Collection[NodeName]
+) -> dict[NodeName, ChangeStatus]:
+    began, seen_at = time.monotonic(), dict[NodeName, float]()
+    results: dict[NodeName, ChangeStatus] = {}
+    while True:
+        applied, agents = client.read_from_agent(), client.inputs().agents
+        if (stored := applied.record.proposal) != proposal:
+            raise ChangeRefused(
+                f"{stored.by if stored else applied.record.applied_by} is applying another change; "
+                "review it with `hamgr config diff`, then apply again"
+            )
+        waited_s = time.monotonic() - began
+        for node in (applied.digests.keys() & nodes) - results.keys():
+            if (agent := agents.get(node)) is None:
+                seen_at.setdefault(node, waited_s)
+            elif not absence(agent) and (change := agent.process.config_change):
+                seen_at[node] = waited_s
+                if change.proposal == proposal.id:
+                    results[node] = change
+        pending = [n for n, at in seen_at.items() if n not in results and waited_s - at < SILENCE_S]
+        # A node may first have to finish the test of a proposal that this one has replaced.
+        if not pending or waited_s > 2 * CONFIG_TEST_TIMEOUT_S + SILENCE_S:
+            return results | dict.fromkeys(
+                pending, ChangeStatus(test_error=f"there is no result after {waited_s:.0f} s")
+            )
+        time.sleep(POLL_S)

@@ -1,0 +1,140 @@
+"""Finds what the cluster would lose without a node: a majority, its commits, or its data.
+
+A node in standby counts as about to stop. `hamgr node leave` repeats its checks after its own
+standby, so the later of two simultaneous commands sees the earlier one (rule 11.9).
+
+Each message ends with a remedy. The generators raise AgentDown, AgentRefused and ChangeRefused.
+"""
+
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from hamgr.admin.changes.apply import ConfigDiff
+from hamgr.admin.changes.configuration import AppliedConfig, ChangeRefused
+from hamgr.admin.nodes import ensemble
+from hamgr.admin.provision import zookeeper
+from hamgr.client import agent
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.config.diff import voters
+from hamgr.config.schema import Config
+from hamgr.control import AgentStatus, database_summaries, file_copy_risk, nodes_in_standby
+from hamgr.model.database.departure import commit_risk, copy_risk, working_members
+from hamgr.model.database.summary import Summary
+from hamgr.model.types import NodeName, majority
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.peers import reachable_peers
+
+
+def of_stopping_agent(status: AgentStatus) -> Iterator[str]:
+    """Yield the risks of stopping the agent that has reported `status`, and its services."""
+    node, plan = status.node, status.snapshot.plan if status.snapshot else None
+    names = plan.voters.names if plan else tuple(n.name for n in status.spec.nodes if n.voter)
+    running = {node, *(peer.node for peer in reachable_peers(status))}.intersection(names)
+    if absent := loses_majority(node, running, len(names), nodes_in_standby(status)):
+        yield f"the voters {', '.join(names)} would have no majority without {absent}"
+    for key, summary in database_summaries(status, node).items():
+        if summary is None or node in working_members(summary):
+            yield from _of_database("/".join(key), summary, [node], status)
+    for each in StatusInputs.from_agent(status).agents.values():
+        if risk := file_copy_risk(replace(each, expected=status.expected), node):
+            yield risk
+            break
+
+
+def of_stopping_server(
+    config: Config, node: NodeName, standby: Collection[NodeName]
+) -> Iterator[str]:
+    """Yield the risk of stopping a node's ZooKeeper server."""
+    if zookeeper.server_id(config, node):
+        found = ensemble.read(config)
+        names = {zookeeper.server_id(config, name): name for name in config.node}
+        serving = {names.get(number, f"server {number}") for number in found.serving}
+        if absent := loses_majority(node, serving, len(found.newest.hosts), standby):
+            yield f"ZooKeeper would have no quorum without {absent}"
+
+
+def loses_majority(
+    node: NodeName, running: set[NodeName], total: int, standby: Collection[NodeName]
+) -> str:
+    """Return the nodes and the remedy if stopping `node` can end a majority of `total`, or ""."""
+    if node not in running or 2 * len(running) <= total:
+        return ""
+    if 2 * (len(running) - 1) <= total:
+        return f"{node}; bring another node back first"
+    if 2 * len(running - {node, *standby}) <= total:
+        others = ", ".join(sorted(running.intersection(standby) - {node}))
+        return f"{node} and the standby {others}; finish the work there and run `hamgr resume`"
+    return ""
+
+
+def of_discarding_data(run_dir: Path, node: NodeName) -> Iterator[str]:
+    """Yield the risks of replacing a node with an empty machine."""
+    status = agent.status(run_dir, peers=True)
+    for key, summary in database_summaries(status, node).items():
+        yield from _of_database("/".join(key), summary, [node], status)
+
+
+def of_change(run_dir: Path, applied: AppliedConfig, old: Config, new: Config) -> Iterator[str]:
+    """Yield the risks of the voters and database members that a new configuration has."""
+    wanted = voters(new)
+    running = [name for name in wanted if name in applied.digests]
+    if {*wanted} != {*applied.plan.voters.names} and len(running) < majority(wanted):
+        yield (
+            f"only {len(running)} of the voters {', '.join(wanted)} would be running, which is no "
+            "majority; start the others first, and add new nodes with `hamgr node add`"
+        )
+    for name in sorted(old.group.keys() & new.group.keys()):
+        before, after = old.group[name], new.group[name]
+        leaving = [node for node in before.nodes if node not in after.nodes]
+        kept = {each.name for each in after.service}
+        databases = [
+            each.name
+            for each in before.service
+            if leaving and each.name in kept and each.driver_class.offer(each.settings).is_database
+        ]
+        status = agent.status(run_dir, peers=True) if databases and applied.node else None
+        summaries = database_summaries(status, leaving[0]) if status else {}
+        for service in databases:
+            summary = summaries.get((name, service))
+            yield from _of_database(f"{name}/{service}", summary, leaving, status)
+
+
+def checked(run_dir: Path, diff: ConfigDiff, *, force: bool) -> ConfigDiff:
+    """Return the comparison of an edited file, as unusable if it changes the nodes unsafely."""
+    old, new = diff.applied.parsed.config, diff.proposed.config
+    if old is None or new is None or diff.errors:
+        return diff
+    try:
+        found = () if force else of_change(run_dir, diff.applied, old, new)
+        errors = (*_server_errors(old, new), *(f"{risk}, or use --force" for risk in found))
+    except (AgentDown, AgentRefused, ChangeRefused) as error:
+        errors = (f"cannot check the change of the nodes: {error}",)
+    return replace(diff, result="unusable", errors=errors) if errors else diff
+
+
+def _server_errors(old: Config, new: Config) -> Iterator[str]:
+    """Yield why an edited file would not describe the ZooKeeper servers that run on the nodes."""
+    if not (zookeeper.is_managed(old) and zookeeper.is_managed(new)):
+        return
+    for name in sorted(old.node.keys() & new.node.keys()):
+        if zookeeper.server_id(old, name) and not zookeeper.server_id(new, name):
+            yield f"node.{name}: would lose its ZooKeeper server; use `hamgr node readdress`"
+    hosts = {number: server.host for number, server in new.cluster.servers.items()}
+    if old.cluster.servers != new.cluster.servers and hosts != ensemble.read(new).newest.hosts:
+        yield (
+            "cluster.zookeeper: these are not the members of the ensemble; keep `zookeeper` and "
+            "`zookeeper_ids` as they are, and change the servers with `hamgr node`"
+        )
+
+
+def _of_database(
+    name: str, summary: Summary | None, leaving: Collection[NodeName], status: AgentStatus | None
+) -> Iterator[str]:
+    if summary is None or status is None:
+        yield f"the state of {name} is unknown; run this on a node whose agent reports it"
+        return
+    standby = nodes_in_standby(status)
+    if risk := copy_risk(name, summary, leaving) or commit_risk(name, summary, leaving, standby):
+        yield risk

@@ -1,0 +1,128 @@
+"""The rolling restart of a replicated database."""
+
+import time
+from functools import partial
+
+from hamgr.admin.operations.execution import Execution, OperationError
+from hamgr.admin.operations.procedure import Procedure, require_no_trial, started_group
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.database import SETTLE_S, Database, DatabaseError, describe
+from hamgr.model.database.state import State
+from hamgr.model.database.summary import OPERATION, RESTART_ORDERED, MemberSummary
+from hamgr.model.types import GroupName, NodeName
+from hamgr.ports import SERVER_START
+from hamgr.status.inputs import StatusInputs
+
+
+class RestartDatabase(Procedure, frozen=True):
+    """Restarts the replicas one at a time, and then the primary."""
+
+    name = "database restart"
+    group: str
+    """GROUP or GROUP/SERVICE."""
+    node: NodeName = ""
+    pending: bool = False
+    """Restart only the members whose parameters need it."""
+
+    def check(self, inputs: StatusInputs) -> str:
+        """Refuse a rolling restart unless every member works."""
+        group, service = self._find(inputs)
+        started_group(inputs, group)
+        require_no_trial(inputs)
+        if self.node and self.pending:
+            raise OperationError("a restart of one node cannot be limited to pending restarts")
+        if self.node and self.node not in self._members(inputs):
+            raise OperationError(f"{self.node} is not a node of {group}; see `hamgr status`")
+        if not self.node and (obstacle := self._obstacle(inputs)):
+            raise OperationError(
+                f"{obstacle}; a rolling restart needs every member, so repair it or restart single "
+                "nodes with --node"
+            )
+        return f"{group}/{service} will be restarted on {self.node or 'each node'}."
+
+    def run(self, run: Execution) -> str:
+        """Restart the members.
+
+        A replica cannot lower a limit before its primary has, so it may need a second restart.
+        """
+        if self.node:
+            self._restart(run, self.node, f"restarting {self.node}")
+            return f"restarted {self.node}"
+        restarted: list[NodeName] = []
+        for suffix, pending in (("", self.pending), (" again", True)):
+            done: list[NodeName] = []
+            choose = partial(self._next, run, done, pending)
+            while node := run.remember(f"member {len(done)}{suffix}", choose):
+                self._restart(run, node, f"restarting {node}{suffix}")
+                done.append(node)
+            restarted += done
+        return f"restarted {', '.join(restarted) or 'no member'}"
+
+    def undo(self, run: Execution) -> str:
+        """A member finishes its restart by itself, so nothing has to be undone."""
+        return "" if self.node else "no further member is restarted"
+
+    def _next(self, run: Execution, done: list[NodeName], pending: bool) -> NodeName:
+        run.require(self._obstacle)
+        inputs = run.inputs()
+        members = self._members(inputs).values()
+        for member in sorted(members, key=lambda each: each.state is State.PRIMARY):
+            if member.node not in done and (not pending or self._is_pending(inputs, member)):
+                return member.node
+        return ""
+
+    def _is_pending(self, inputs: StatusInputs, member: MemberSummary) -> bool:
+        (group, service), agent = self._find(inputs), inputs.agents.get(member.node)
+        own = agent.service_details.get(group, {}).get(service) if agent else None
+        return bool(member.parsed.pending_restart or (own and SERVER_START in own.untried))
+
+    def _restart(self, run: Execution, node: NodeName, text: str) -> None:
+        def last_order() -> str:
+            member = self._members(run.inputs()).get(node)
+            return member.details.get(RESTART_ORDERED, "0") if member and member.state else ""
+
+        def order() -> str:
+            member = self._members(run.inputs()).get(node)
+            if member is not None and member.details.get(OPERATION) == "restart":
+                return ""  # The previous leader has ordered it.
+            if not self.node:
+                run.require(self._obstacle)
+            if earlier_order and int(last_order() or 0) > int(earlier_order):
+                return ""  # The restart has ended while the leader changed.
+            try:
+                Database(run.run_dir, *self._find(run.inputs())).operate("restart", node)
+            except (DatabaseError, AgentDown, AgentRefused) as error:
+                raise OperationError(f"{text}: {error}") from None
+            return State.WAITING if member and member.state is State.WAITING else ""
+
+        def wait() -> None:
+            time.sleep(SETTLE_S)
+            run.require(partial(self._obstacle, node=node, tolerated=before))
+
+        earlier_order = run.remember(f"{text}: last order", last_order)
+        before = run.step(text, order)
+        run.remember(f"{text}: wait", wait)
+
+    def _obstacle(self, inputs: StatusInputs, node: NodeName = "", tolerated: str = "") -> str:
+        """Describe a member that does not work. With `node`, only that member counts."""
+        members = self._members(inputs)
+        for name, member in members.items():
+            works = member.state in (State.PRIMARY, State.STREAMING, tolerated)
+            if node in ("", name) and (not works or member.parsed.operation):
+                return f"{name} is {describe(member)}"
+        return "" if members else "the state of the members is not known"
+
+    def _members(self, inputs: StatusInputs) -> dict[NodeName, MemberSummary]:
+        assert inputs.agent is not None
+        group, service = self._find(inputs)
+        summary = inputs.agent.databases.get(group, {}).get(service)
+        return {each.node: each for each in summary.members} if summary else {}
+
+    def _find(self, inputs: StatusInputs) -> tuple[GroupName, str]:
+        known = inputs.expected.databases
+        matches = [each for each in known if self.group in (each[0], "/".join(each))]
+        if len(matches) != 1:
+            choices = ", ".join(map("/".join, matches or known))
+            hint = f"write one of {choices}" if choices else "the cluster has none"
+            raise OperationError(f"{self.group} does not name one replicated database; {hint}")
+        return matches[0]

@@ -1,0 +1,190 @@
+"""The restore of a replicated database from a backup."""
+
+import math
+import time
+from collections.abc import Callable
+
+from hamgr.admin import backups
+from hamgr.admin.operations.execution import Execution, Obstacle, OperationError
+from hamgr.admin.operations.procedure import Procedure, standby_nodes, started_group
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.database import Database, DatabaseError
+from hamgr.model.database.backups import (
+    BACKUP_JOB,
+    Task,
+    TaskKind,
+    TaskState,
+)
+from hamgr.model.database.details import Details
+from hamgr.model.database.state import NO_BALLOT, Ballot, State
+from hamgr.model.database.summary import MemberSummary
+from hamgr.model.jobs import Run, RunState
+from hamgr.model.types import GroupName, NodeName
+from hamgr.options.times import format_time
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.jobs import job_rows
+
+SILENCE_S = 60.0
+"""How long the restoring node may not answer."""
+_ASK_ORIGIN = Task(kind=TaskKind.POLL, id="")
+"""The reply about an unknown task has an error and the origin."""
+
+
+class RestoreDatabase(Procedure, frozen=True):
+    """Has one member restore the database, and waits for the replicas and for a new backup.
+
+    The members take these last steps by themselves, so they do not depend on the operation.
+    """
+
+    name = "database restore"
+    group: GroupName
+    service: str
+    node: NodeName
+    task: str
+    """The ID of the member's task. The following fields are those of `Task`."""
+    target: float | None = None
+    origin: Ballot = NO_BALLOT
+    is_old_site_down: bool = False
+    backup: str = ""
+
+    def check(self, inputs: StatusInputs) -> str:
+        """Refuse unless hamgr may start the database on the node."""
+        started_group(inputs, self.group)
+        if self.node in standby_nodes(inputs):
+            raise OperationError(f"{self.node} is in standby; run `hamgr resume {self.node}`")
+        return ""
+
+    def run(self, run: Execution) -> str:
+        """Restore the database."""
+        task = Task(
+            kind=TaskKind.RESTORE,
+            id=self.task,
+            target=self.target,
+            origin=self.origin,
+            is_old_site_down=self.is_old_site_down,
+            backup=self.backup,
+        )
+        run.remember("unchanged", lambda: self._require_unchanged(run))
+        run.step(
+            f"restoring on {self.node}, beside the present data", lambda: self._restore(run, task)
+        )
+        run.step("promoting the restored database", lambda: self._require_replaced(run))
+        run.step("rebuilding the replicas", lambda: self._wait(run, self._missing_replica))
+        run.step(
+            "taking a new backup",
+            lambda: self._wait(run, self._missing_backup, self._is_backing_up),
+        )
+        self._require_replaced(run)  # The first check may have asked an outdated primary.
+        point = "the last archived commit" if self.target is None else format_time(self.target)
+        text = f"{self.group}/{self.service} is at {point}; `hamgr doctor` lists the replaced data"
+        if absent := [
+            m.node for m in self._members(run.inputs()) if m.state in (None, State.STOPPED)
+        ]:
+            text += f"; {', '.join(absent)} will be rebuilt on return"
+        return text
+
+    def undo(self, run: Execution) -> str:
+        """Cancel the task unless it has begun to replace the data, and say which data is in use."""
+        try:
+            state = self._finish(run, Task(kind=TaskKind.CANCEL, id=self.task), silence_s=0)
+        except OperationError:
+            return "see `hamgr database status`, and repeat the command"
+        if state.origin != self.origin and "unchanged" in run.checkpoint.results:
+            return "the data has been replaced; hamgr keeps trying the remaining steps"
+        return "the restore has not taken effect"
+
+    def _require_unchanged(self, run: Execution) -> None:
+        """Later steps take any new origin for the result of this restore."""
+        if self._finish(run, _ASK_ORIGIN, SILENCE_S).origin != self.origin:
+            raise OperationError("another restore has replaced the data; repeat the command")
+
+    def _require_replaced(self, run: Execution) -> None:
+        """Wait for a primary. After an interruption, it may have the old data (rule R14)."""
+        database = Database(run.run_dir, self.group, self.service)
+
+        def obstacle(inputs: StatusInputs) -> str:
+            if (primary := self._primary(inputs)) is None:
+                return "the database has no primary"
+            try:
+                state = backups.send(database, primary.node, _ASK_ORIGIN)
+            except (DatabaseError, AgentDown, AgentRefused) as error:
+                return str(error)
+            if state.origin == self.origin:
+                raise OperationError(
+                    f"{primary.node} was promoted with the former data; repeat the command"
+                )
+            return ""
+
+        run.require(obstacle)
+
+    def _restore(self, run: Execution, task: Task) -> None:
+        state = self._finish(run, task, SILENCE_S)
+        if state.error and state.origin == self.origin:
+            raise OperationError(state.error)
+
+    def _finish(self, run: Execution, task: Task, silence_s: float) -> TaskState:
+        """Send a task until it has ended. A restarted member thus begins it again."""
+        database = Database(run.run_dir, self.group, self.service)
+        state, last_contact = TaskState(), time.monotonic()
+
+        def obstacle(_: StatusInputs) -> str:
+            nonlocal state, last_contact
+            try:
+                state, last_contact = backups.send(database, self.node, task), time.monotonic()
+            except (DatabaseError, AgentDown, AgentRefused) as error:
+                if time.monotonic() - last_contact >= silence_s:
+                    raise OperationError(str(error)) from None
+                return str(error)
+            return "" if state.error or state.result else state.progress or "reading the repository"
+
+        run.poll(obstacle, math.inf)
+        return state
+
+    def _wait(
+        self,
+        run: Execution,
+        obstacle: Obstacle,
+        is_working: Callable[[StatusInputs], bool] = lambda _: False,
+    ) -> None:
+        """Wait for work of any length. The operation's timeout limits the time without progress."""
+        seen: set[str] = set()
+        while remaining := run.poll(obstacle, run.timeout_s):
+            if remaining in seen and not is_working(run.inputs()):
+                raise OperationError(f"no progress for {run.timeout_s:g} s: {remaining}")
+            seen.add(remaining)
+
+    def _missing_replica(self, inputs: StatusInputs) -> str:
+        for member in self._members(inputs):
+            is_done = member.state in (None, State.PRIMARY, State.STREAMING)
+            if not is_done and member.node not in standby_nodes(inputs):
+                detail = member.parsed.copy_progress or member.problem
+                return f"{member.node} is {member.state}: {detail}".removesuffix(": ")
+        return ""
+
+    def _missing_backup(self, inputs: StatusInputs) -> str:
+        details = primary.parsed if (primary := self._primary(inputs)) else Details()
+        if details.recoverable_until and not details.backup_error:
+            return ""
+        for run in self._backup_runs(inputs)[-1:]:
+            if run.state is not RunState.SUCCEEDED and run.message:
+                return run.message
+        if details.backup_needed or not details.backup_error:
+            return "the backup is about to begin"
+        return details.backup_error
+
+    def _is_backing_up(self, inputs: StatusInputs) -> bool:
+        """A backup reports its progress only in large steps, and has a timeout of its own."""
+        nodes = [run.node for run in self._backup_runs(inputs) if run.state is RunState.RUNNING]
+        return (primary := self._primary(inputs)) is not None and primary.node in nodes
+
+    def _backup_runs(self, inputs: StatusInputs) -> tuple[Run, ...]:
+        key = self.group, BACKUP_JOB.format(self.service)
+        return next((job.runs for job in job_rows(inputs) if (job.group, job.name) == key), ())
+
+    def _primary(self, inputs: StatusInputs) -> MemberSummary | None:
+        return next((m for m in self._members(inputs) if m.state is State.PRIMARY), None)
+
+    def _members(self, inputs: StatusInputs) -> tuple[MemberSummary, ...]:
+        assert inputs.agent is not None
+        summary = inputs.agent.databases.get(self.group, {}).get(self.service)
+        return summary.members if summary else ()

@@ -1,0 +1,90 @@
+"""The program that runs an operation. Its arguments are the run directory and the ID."""
+
+import sys
+import time
+from pathlib import Path
+
+import msgspec
+
+from hamgr.admin.operations.execution import (
+    DETAIL_LENGTH_MAX,
+    Execution,
+    OperationCancelledError,
+    OperationError,
+    find_request,
+)
+from hamgr.admin.operations.procedure import Procedure
+from hamgr.admin.operations.registry import PROCEDURES
+from hamgr.client import agent
+from hamgr.model.operation import Operation, OperationState
+from hamgr.model.records import BEGIN_WITHIN_S
+from hamgr.status.inputs import StatusInputs
+
+CHECK_S = 2.0
+"""How long a check is repeated, because a busy node can miss one request for its status."""
+
+
+def execute(run_dir: Path, name: str) -> None:
+    """Run or continue an operation, and store its result. Raises AgentDown or AgentRefused."""
+    request = find_request(StatusInputs.from_agent(agent.status(run_dir)), name)
+    if request and request.operation and request.operation_state is OperationState.RUNNING:
+        run = Execution(run_dir, request)
+        state, detail = _outcome(run, request.operation, request.submitted_at)
+        run.save(state=state, detail=detail[:DETAIL_LENGTH_MAX])
+
+
+def _outcome(run: Execution, operation: Operation, submitted_at: int) -> tuple[OperationState, str]:
+    try:
+        procedure = _procedure(operation)
+        if not run.checkpoint.log:
+            _check_age(submitted_at)
+        run.remember("check", lambda: _check(run, procedure))
+    except OperationCancelledError as error:
+        return OperationState.CANCELLED, str(error)
+    except OperationError as error:
+        return OperationState.FAILED if run.checkpoint.log else OperationState.REFUSED, str(error)
+    if not run.checkpoint.failure:
+        try:
+            return OperationState.DONE, procedure.run(run)
+        except OperationError as error:
+            run.save(failure=str(error)[:DETAIL_LENGTH_MAX])
+    state = OperationState.CANCELLED if run.cancelled_by else OperationState.FAILED
+    try:
+        remainder = procedure.undo(run)
+    except OperationError as error:
+        state, remainder = OperationState.FAILED, f"it could not be undone: {error}"
+    return state, "; ".join(filter(None, (run.checkpoint.failure, remainder)))
+
+
+def _procedure(operation: Operation) -> Procedure:
+    for kind in PROCEDURES:
+        if kind.name == operation.name:
+            try:
+                return msgspec.convert(operation.arguments, kind)
+            except msgspec.ValidationError as error:
+                raise OperationError(f"the leader rejects the arguments: {error}") from None
+    raise OperationError("the leader does not know this operation; upgrade hamgr on all nodes")
+
+
+def _check_age(submitted_at: int) -> None:
+    if submitted_at and (age_s := time.time() - submitted_at) > BEGIN_WITHIN_S:
+        raise OperationError(
+            f"the request has expired after {age_s:.0f} s; repeat it if you still need it, and do "
+            "so on the leader if the nodes' clocks differ"
+        )
+
+
+def _check(run: Execution, procedure: Procedure) -> None:
+    def obstacle(inputs: StatusInputs) -> str:
+        try:
+            procedure.check(inputs)
+        except OperationError as error:
+            return str(error)
+        return ""
+
+    if refusal := run.poll(obstacle, CHECK_S):
+        raise OperationError(refusal)
+
+
+if __name__ == "__main__":
+    execute(Path(sys.argv[1]), sys.argv[2])

@@ -1,0 +1,175 @@
+"""The agent's side of one run: it starts the unit, renews the permit and reads the report.
+
+The files are in memory, so accessing them does not block the event loop.
+"""
+
+import asyncio
+import shutil
+import sys
+import time
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from hamgr.adapters.process import cgroup
+from hamgr.agent.jobs import supervisor
+from hamgr.agent.jobs.supervisor import PERMIT, REPORT, SPEC, STOP_S
+from hamgr.drivers.secrets import ServiceSecrets
+from hamgr.drivers.settings import JobConfig
+from hamgr.drivers.systemd.diagnostics import BOOTED
+from hamgr.drivers.units.definition import SLICE, Profile, Unit, UnitError
+from hamgr.model.jobs import Run, RunState, job_unit_name
+from hamgr.model.types import Epoch
+
+_REPORT_S = 1.0
+"""The time that the supervisor gets beyond STOP_S, before the agent kills the unit."""
+
+
+class Launcher:
+    """Starts runs on this node."""
+
+    def __init__(self, cluster: str, directory: Path) -> None:
+        self._cluster, self._directory = cluster, directory
+
+    def clean(self) -> None:
+        """Withdraw the permits of an earlier agent process."""
+        shutil.rmtree(self._directory, ignore_errors=True)
+
+    def control_group(self, job: JobConfig) -> str:
+        """Return the control group of a job relative to the mount point, or "" without systemd."""
+        with suppress(OSError):
+            return str(Path(self._systemd_root, SLICE, job_unit_name(job.group, job.name)))
+        return ""
+
+    def launch(
+        self, job: JobConfig, run: Run, arguments: tuple[str, ...], epoch: Epoch
+    ) -> "Execution":
+        """Begin a run. Its command starts only if `Execution.permit` is called."""
+        path = self.control_group(job)
+        unit = Unit(
+            name=job_unit_name(job.group, job.name),
+            kind="job",
+            profile=Profile(port=0),
+            cgroup=f"{self._mount}/{path}" if self._mount and path else "",
+            run_dir=str(self._directory / f"{job.group}:{job.name}:{run.id}"),
+        )
+        variables = {
+            "HAMGR_CLUSTER": self._cluster,
+            "HAMGR_NODE": run.node,
+            "HAMGR_GROUP": job.group,
+            "HAMGR_JOB": job.name,
+            "HAMGR_EPOCH": str(epoch),
+            "HAMGR_RUN": str(run.id),
+            "HAMGR_TRIGGER": run.trigger.value,
+        }
+        command, environment = (*job.command, *arguments), {**job.environment, **variables}
+        return Execution(replace(job, command=command, environment=environment), run, unit)
+
+    @cached_property
+    def _systemd_root(self) -> str:
+        return cgroup.systemd_root(BOOTED.parent)
+
+    @cached_property
+    def _mount(self) -> Path | None:
+        return cgroup.mount_point()
+
+
+class Execution:
+    """A run in progress."""
+
+    def __init__(self, job: JobConfig, run: Run, unit: Unit) -> None:
+        self._run, self._unit, self._directory = run, unit, Path(unit.run_dir)
+        self._stopped: tuple[RunState, str] | None = None
+        self._is_output_public = job.is_from_driver
+        self._kill_at = float("inf")
+        with suppress(OSError):  # `_start` then fails.
+            self._directory.mkdir(mode=0o700, parents=True)
+        self._starting = asyncio.create_task(self._start(job))
+
+    def permit(self, until: float) -> None:
+        """Let the command run until this value of `time.monotonic`, unless it has been stopped."""
+        if self._stopped is None:
+            try:
+                supervisor.write(self._directory / PERMIT, until)
+            except OSError as error:
+                self.stop(RunState.FAILED, f"cannot write to {self._directory}: {error.strerror}")
+
+    def stop(self, state: RunState, reason: str) -> None:
+        """End the run with this result, unless the command has already exited."""
+        if self._stopped is None:
+            self._stopped, self._kill_at = (state, reason), time.monotonic() + STOP_S + _REPORT_S
+            with suppress(OSError):  # The permit then expires.
+                (self._directory / PERMIT).unlink()
+
+    def poll(self) -> Run:
+        """Return the progress of the run, or its result once its processes can no longer run."""
+        directory = Path(self._unit.cgroup)
+        if time.monotonic() >= self._kill_at:
+            self._starting.cancel()
+            with suppress(OSError):
+                if self._unit.cgroup:
+                    cgroup.kill(directory)
+        elif not self._starting.done():
+            return self._run
+        elif self._unit.cgroup and cgroup.is_populated(directory):
+            run = self._reported()
+            if error := self._starting.result():
+                self.stop(RunState.FAILED, error)
+            elif run.is_finished:
+                self.stop(run.state, run.message)
+            return replace(run, state=RunState.RUNNING)
+        elif error := self._starting.result():
+            self.stop(RunState.FAILED, error)
+        result = self._result()
+        shutil.rmtree(self._directory, ignore_errors=True)
+        return result
+
+    def _reported(self) -> Run:
+        if (report := supervisor.read(self._directory / REPORT)) is None:
+            return self._run
+        run = replace(self._run, **report | {"state": RunState(report["state"])})
+        if self._is_output_public:
+            return replace(run, message=supervisor.shortened(run.text), output="")
+        return run
+
+    def _result(self) -> Run:
+        run = self._reported()
+        if run.state in (RunState.SUCCEEDED, RunState.FAILED):
+            return run
+        state, reason = self._stopped or (RunState.FAILED, "its unit was stopped or killed")
+        return replace(run, state=state, message=supervisor.shortened(reason), output="")
+
+    async def _start(self, job: JobConfig) -> str:
+        """Start the unit. Return the error, or ""."""
+        # The agent has preloaded dbus-fast, and its cleanup must start without it.
+        from hamgr.drivers.units import jobs as systemd_jobs
+
+        try:
+            secrets = await _read_secrets(job)
+            variables = {f"HAMGR_SECRET_{name.upper()}": value for name, value in secrets.items()}
+            spec = {
+                "command": job.command,
+                "user": job.user,
+                "stdin": job.stdin,
+                "environment": {**job.environment, **variables},
+                "secrets": list(secrets.values()),
+            }
+            supervisor.write(self._directory / SPEC, spec)
+            argv = (sys.executable, "-I", "-m", supervisor.__name__, str(self._directory))
+            await systemd_jobs.start(self._unit, argv)
+        except OSError as error:
+            return str(error) or repr(error)
+        return ""
+
+
+async def _read_secrets(job: JobConfig) -> dict[str, str]:
+    secrets = ServiceSecrets()
+    try:
+        await secrets.load([job])
+    finally:
+        secrets.close()
+    if error := secrets.error(job):
+        raise UnitError(error)
+    return secrets.values(job)

@@ -1,0 +1,36 @@
+"""Runs the parts of a configuration change that are too heavy for the agent's process."""
+
+import shutil
+from pathlib import Path
+
+from msgspec import json
+
+from hamgr.adapters.process.modules import run_module
+from hamgr.agent.reconfigure import config_test
+from hamgr.model.types import NodeName
+from hamgr.ports import CONFIG_TEST_TIMEOUT_S
+
+
+async def run_test(run_dir: Path, node: NodeName, old: str, new: str) -> config_test.Findings:
+    """Test the change of this node from one text to another. Raises OSError.
+
+    Calls must not overlap.
+    """
+    directory = run_dir / "test"  # The run directory is in memory.
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir(mode=0o700, exist_ok=True)
+    try:
+        (directory / config_test.REQUEST).write_bytes(json.encode([node, old, new]))
+        result = await run_module(
+            config_test.__name__, str(directory), timeout_s=CONFIG_TEST_TIMEOUT_S
+        )
+        if not result.ok:
+            return config_test.Findings([f"the test did not finish: {result.reason}"])
+        return json.decode((directory / config_test.RESULT).read_bytes(), type=config_test.Findings)
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+async def run_trial(run_dir: Path) -> str:
+    """Confirm or roll back the revision on trial, and return the outcome for the log."""
+    return (await run_module("hamgr.admin.changes.trial", str(run_dir))).reason

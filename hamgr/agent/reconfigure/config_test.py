@@ -1,0 +1,260 @@
+"""The program that tests a revision with this node's drivers and kernel (rule 36.1).
+
+It runs at normal priority, with the agent's privileges, and changes nothing that is in use. Its
+argument is a private directory with the file REQUEST, in which it creates the file RESULT.
+"""
+
+import errno
+import os
+import pwd
+import shutil
+import socket
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
+from functools import partial
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from msgspec import DecodeError, json
+from msgspec.structs import replace
+
+from hamgr.adapters.net.desired import resolve
+from hamgr.adapters.net.interfaces import NetworkState
+from hamgr.adapters.net.rtnetlink import Rtnetlink
+from hamgr.adapters.net.vip import GroupNetwork
+from hamgr.config.jobs import job_configs
+from hamgr.config.load import parse
+from hamgr.config.network import group_networks
+from hamgr.config.schema import Config
+from hamgr.config.specs import service_configs
+from hamgr.databases.runtime.system import change_user
+from hamgr.drivers import registry
+from hamgr.drivers.settings import Diagnosis, JobConfig, ServiceConfig
+from hamgr.model.types import NodeName
+from hamgr.options.secrets import SecretFileError, read_secret
+
+REQUEST = "request"
+"""A JSON list of the node's name, the text in use, and the new text."""
+RESULT = "result"
+"""The `Findings` as JSON."""
+_OUTPUT_BYTES_MAX = 1 << 20
+
+Service = ServiceConfig[Any]
+
+
+class Findings(NamedTuple):
+    """The result of a test."""
+
+    errors: list[str]
+    notes: Sequence[str] = ()
+    """What an adoption would change."""
+
+
+def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findings:
+    """Test what `new` changes on `node`. Errors that `old` has too are omitted."""
+    all_errors, notes = list(_network_errors(old, new, node)), list[str]()
+    before = {each.key: each for each in service_configs(old) if node in each.nodes}
+    offers = (registry.resolve(each.driver).offer(each.settings) for each in before.values())
+    ports = {port for each in offers for port in (each.port, *each.other_ports)}
+    for index, service in enumerate(service_configs(new)):
+        former = before.get(service.key)
+        if node not in service.nodes or (former and _tested(former) == _tested(service)):
+            continue
+        if former is not None and former.driver != service.driver:
+            former = None  # A placeholder stood in for the driver.
+        driver = registry.resolve(service.driver)
+        adopt = partial(driver.test_adoption, service, node, _secrets(service))
+        test = partial(_test_driver, service, former, directory / str(index), adopt)
+        found = _run_as(driver.test_user(service.settings), test)
+        errors = (
+            *_secret_errors(service, former),
+            *_listener_errors(service, new, ports),
+            *found.errors,
+        )
+        name = "/".join(service.key)
+        all_errors += (f"{name}: {error}" for error in errors)
+        notes += (f"{name}: {note}" for note in found.notes)
+    all_errors += sorted(_all_job_errors(new, node) - _all_job_errors(old, node))
+    return Findings(all_errors, notes)
+
+
+def _all_job_errors(config: Config, node: NodeName) -> set[str]:
+    jobs = (job for job in job_configs(config) if node in config.group[job.group].nodes)
+    return {
+        f"job {job.group}/{job.name}: {error}"
+        for job in jobs
+        if not job.is_from_driver
+        for error in _job_errors(job)
+    }
+
+
+def _job_errors(job: JobConfig) -> Iterator[str]:
+    def test() -> Findings:
+        error = f"{job.user} cannot execute {job.command[0]}; install it, or correct the command"
+        return Findings([] if shutil.which(job.command[0]) else [error])
+
+    yield from _run_as("" if job.user == "root" else job.user, test).errors
+    for key, file in job.secrets.items():
+        yield from _secret_error(f"secrets.{key}", file)
+
+
+def examine_adoption(config: Config, node: NodeName) -> Findings:
+    """Examine only the databases that a node's first configuration would adopt."""
+    errors, notes = list[str](), list[str]()
+    for service in service_configs(config):
+        driver = registry.resolve(service.driver)
+        if node not in service.nodes or not driver.offer(service.settings).is_database:
+            continue
+        if not any(driver.missing_prerequisites([service])):  # The agent reports those.
+            test = partial(_test_adoption, service, node, _secrets(service))
+            found = _run_as(driver.test_user(service.settings), test)
+            errors += (f"{'/'.join(service.key)}: {error}" for error in found.errors)
+            notes += (f"{'/'.join(service.key)}: {note}" for note in found.notes)
+    return Findings(errors, notes)
+
+
+def _test_adoption(service: Service, node: NodeName, secrets: dict[str, str]) -> Findings:
+    return _findings(list(registry.resolve(service.driver).test_adoption(service, node, secrets)))
+
+
+def _secrets(service: Service) -> dict[str, str]:
+    values = {}
+    for key, file in service.secrets.items():
+        with suppress(SecretFileError):
+            values[key] = read_secret(file)
+    return values
+
+
+def _tested(service: Service) -> object:
+    return service.settings, service.monitor, service.secrets
+
+
+def _network_errors(old: Config, new: Config, node: NodeName) -> Iterator[str]:
+    before, after = group_networks(old, node), group_networks(new, node)
+    vips = {vip.packed for each in (*before.values(), *after.values()) for vip in each.vips}
+    with closing(Rtnetlink()) as netlink:
+        state = NetworkState(netlink, vips)
+
+        def errors(network: GroupNetwork | None) -> set[str]:
+            if network is None or not network.is_member:
+                return set()
+            # The macvlan of a virtual MAC address does not exist before the commit.
+            desired = resolve("", replace(network, virtual_mac=b""), state, {})
+            return {desired.error, desired.missing_link} - {""}
+
+        for name, network in after.items():
+            for error in sorted(errors(network) - errors(before.get(name))):
+                yield f"{name}: {error}"
+
+
+def _secret_files(service: Service) -> dict[str, str]:
+    own = registry.resolve(service.driver).secret_files(service.settings)
+    return {**own, **{f"secrets.{key}": file for key, file in service.secrets.items()}}
+
+
+def _secret_errors(service: Service, former: Service | None) -> Iterator[str]:
+    for key, file in _secret_files(service).items():
+        if former is None or _secret_files(former).get(key) != file:
+            yield from _secret_error(key, file)
+
+
+def _secret_error(key: str, file: str) -> Iterator[str]:
+    if file.startswith("/"):  # Only the agent itself can see its systemd credentials.
+        try:
+            read_secret(file)
+        except SecretFileError as error:
+            yield f"{key}: {error}"
+
+
+def _listener_errors(service: Service, config: Config, own_ports: set[int]) -> Iterator[str]:
+    """Bind a new port, because an idle node would otherwise fail only in a failover."""
+    offer = registry.resolve(service.driver).offer(service.settings)
+    if not offer.port or offer.is_database:  # A running database is adopted.
+        return
+    address = ip_address(offer.address)
+    is_vip = any(vip.address.ip == address for each in config.group.values() for vip in each.vips)
+    family = socket.AF_INET if address.version == 4 else socket.AF_INET6
+    for port in (offer.port, *offer.other_ports):
+        try:
+            with socket.socket(family) as probe:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                probe.bind((offer.address, 0 if port in own_ports else port))
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                yield f"another program uses port {port}; stop it, or choose another port"
+            elif error.errno == errno.EADDRNOTAVAIL and not is_vip:
+                yield (
+                    f"cannot listen on {address}, which is neither a VIP nor an address of this "
+                    "node"
+                )
+                return
+
+
+def _test_driver(
+    service: Service,
+    former: Service | None,
+    directory: Path,
+    adopt: Callable[[], Iterable[Diagnosis]],
+) -> Findings:
+    driver = registry.resolve(service.driver)
+    found = list(driver.missing_prerequisites([service]))
+    if not found:
+        found = list(driver.test_settings(service, former.settings if former else None, directory))
+        found += adopt() if former is None else ()
+    elif former is not None:
+        known = list(driver.missing_prerequisites([former]))
+        found = [each for each in found if each not in known]
+    return _findings(found)
+
+
+def _findings(found: Sequence[Diagnosis]) -> Findings:
+    return Findings(
+        [f"{each.key}: {each.message}; {each.remedy}" for each in found if each.is_error],
+        [each.message for each in found if not each.is_error],
+    )
+
+
+def _run_as(user: str, test: Callable[[], Findings]) -> Findings:
+    """Run a test in a child, as `user` unless that is empty. The child's answer is not trusted."""
+    try:
+        user_entry = pwd.getpwnam(user) if user else None
+    except KeyError:
+        return Findings([f"user {user} does not exist; install its package, or set `user`"])
+    reader, writer = os.pipe()
+    if (child := os.fork()) == 0:
+        try:
+            with open(writer, "wb") as pipe:
+                pipe.write(json.encode(_guarded(user_entry, test)))
+        finally:
+            os._exit(0)
+    os.close(writer)
+    with open(reader, "rb") as answer:
+        output = answer.read(_OUTPUT_BYTES_MAX)
+    os.waitpid(child, 0)
+    try:
+        return json.decode(output, type=Findings)
+    except DecodeError:
+        return Findings(["the driver's test ended without a result"])
+
+
+def _guarded(user_entry: pwd.struct_passwd | None, test: Callable[[], Findings]) -> Findings:
+    try:
+        os.chdir("/")
+        if user_entry is not None:
+            change_user(user_entry)
+        return test()
+    except Exception as error:  # third-party code can raise anything
+        return Findings([f"the driver cannot test the settings: {error}"])
+
+
+def _main(directory: Path) -> None:
+    node, *texts = json.decode((directory / REQUEST).read_bytes(), type=list[str])
+    old, new = (parse(text, placeholders=True).config for text in texts)
+    assert old is not None and new is not None, "the agent has validated both"
+    (directory / RESULT).write_bytes(json.encode(examine(old, new, node, directory)))
+
+
+if __name__ == "__main__":
+    _main(Path(sys.argv[1]))

@@ -1,1 +1,0 @@
-"""`hamgr web`: the HTTP API and the dashboard, in an unprivileged process."""

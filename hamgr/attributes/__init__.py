@@ -1,1 +1,0 @@
-"""Node attributes: named values that drivers and operators set, replicated to all nodes."""

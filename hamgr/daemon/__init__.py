@@ -1,7 +1,0 @@
-"""The agent process: builds the adapters from the configuration and runs the agent."""
-
-from hamgr.adapters.runtime.imports import defer_package_init
-
-# The agent uses three message classes of pyroute2. The package's `__init__.py` imports all of the
-# library, with sqlite3 and unittest, which would add 9 MiB to the agent's locked memory.
-defer_package_init("pyroute2")

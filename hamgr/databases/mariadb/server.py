@@ -1,0 +1,513 @@
+"""Observes and changes one MariaDB server.
+
+Galera joins a cluster only while the server starts. A member outside the cluster therefore runs
+without Galera and without a network, read-only, and restarts to bootstrap or join.
+"""
+
+import asyncio
+import secrets
+import shutil
+import socket
+import time
+from collections import defaultdict
+from collections.abc import Hashable, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+from pymysql.constants import CR, ER
+
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.databases.bootstrap import transactions
+from hamgr.databases.bootstrap.data_record import Comparison, DataPosition, DataRecord
+from hamgr.databases.bootstrap.membership import WORKING, Observation, Phase, Report, Step
+from hamgr.databases.mariadb import adoption, checks, options, state
+from hamgr.databases.mariadb.directory import DataDirectory, Position, Usage
+from hamgr.databases.mariadb.rejoin_guard import RejoinGuard
+from hamgr.databases.mariadb.session import Session, StatementError
+from hamgr.databases.mariadb.settings import ARBITRATOR_NAME, MariadbSettings, parse
+from hamgr.databases.mariadb.state import State
+from hamgr.databases.mariadb.suspicion import Suspicion
+from hamgr.databases.mariadb.unreplicated import UnreplicatedTables
+from hamgr.databases.mariadb.writer import WriterRole
+from hamgr.databases.mysql.settings import arguments
+from hamgr.databases.runtime.identity import Identity, authority_secrets
+from hamgr.databases.runtime.inspection import Inspection
+from hamgr.databases.runtime.messages import Configure
+from hamgr.databases.runtime.system import ServerError, last_lines, run
+from hamgr.databases.runtime.unit_client import UnitClient
+from hamgr.databases.self_electing.evidence import CommitBlockedError
+from hamgr.databases.self_electing.server import Server
+from hamgr.files import write_file
+from hamgr.model.database.summary import CONNECTIONS_EXHAUSTED, TRANSACTIONS, WARNING
+
+NO_QUORUM_S = 10.0
+"""How long a member waits for its component to merge again, before it restarts."""
+TRANSFER_STALL_S = 60.0
+"""The time without progress after which a state transfer begins again."""
+APPLY_STALL_S = 3.0
+"""The time without progress after which a replica is ineligible (rule M20)."""
+_CAUGHT_UP = 16
+"""The length of the queue at which such a replica is eligible again."""
+_POLL_S = 0.05
+_COPY_RESERVE_MB = 64
+"""The room that a full copy needs in addition to the tables, the redo log and the cache."""
+_STANDALONE = "standalone-"
+_HAS_DATA = """
+SELECT schema_name FROM information_schema.schemata
+WHERE schema_name NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')
+  AND LEFT(schema_name, 9) <> '#mysql50#' -- other directories, such as lost+found
+UNION ALL SELECT 1 FROM mysql.global_priv
+WHERE user NOT IN ('root', 'mariadb.sys', 'debian-sys-maint', 'PUBLIC', '', %s)
+"""
+_APPLYING = """
+SELECT time FROM information_schema.processlist WHERE user = 'system user' AND info IS NOT NULL
+"""
+_CLIENT_SETTINGS = (
+    *("character_set_server", "have_ssl", "lower_case_table_names", "max_allowed_packet"),
+    *("require_secure_transport", "skip_name_resolve", "sql_mode", "time_zone"),
+)
+_IS_FULL = """
+SELECT 1 FROM information_schema.global_status
+WHERE variable_name = 'threads_connected' AND variable_value >= @@max_connections
+"""
+_HEARTBEAT = "INSERT hamgr.heartbeat VALUES (1, 1) ON DUPLICATE KEY UPDATE beats = beats + 1"
+
+
+class MariadbServer(Server):
+    """A member of a Galera cluster."""
+
+    settings: MariadbSettings
+    lock_file = "aria_log_control"
+    log_name = ""
+    pauses_for_schema_changes = True
+
+    def __init__(self, configure: Configure, unit: UnitClient) -> None:
+        super().__init__(configure, unit)
+        self.guard = RejoinGuard(self.settings.run_directory)
+        self.role = WriterRole(self.settings, configure.node, self.guard)
+        self.suspicion = Suspicion(self.settings)
+        self.state = State()
+        """The last observation of a member."""
+        self.is_stalled = False
+        """The replica has stopped applying, and has not caught up since."""
+        self._directory = DataDirectory(self.data)
+        self._unreplicated = UnreplicatedTables(self.data)
+        self._identity = Identity(self.settings.run_directory / "tls")
+        self._cache_marker = self.settings.run_directory / "cache-intact"
+        """Exists if the last member has worked, and the machine has not been restarted since."""
+        self._observer, self._maintainer = Session(self.settings), Session(self.settings)
+        self._committer = Session(self.settings, None, is_local=False)
+        self._seen = Observation()
+        self._position = self._durable = Position()
+        """The end of the data, and a position that this member has flushed as the writer."""
+        self._refused_at = Position()
+        """The end of the data when a test commit last failed."""
+        self._ancestors: defaultdict[str, str] = defaultdict(str)
+        self._certificate = ""
+        self._source_mb = self._pid_with_data = 0
+        self._client_settings: dict[str, int] = {}
+        self._binary_log = ""
+        self._space_error = ""
+        """Why the present join cannot make a full copy."""
+        self._needs_copy = False
+        """Galera has begun a full copy since the member last worked."""
+        self._usage, self._scanned_at = Usage(), -float("inf")
+        self._progress: tuple[Hashable, float] = None, 0.0
+
+    def configure(self, configure: Configure) -> None:
+        """Use a new configuration."""
+        super().configure(configure)
+        self.settings = parse(configure.settings)
+
+    @staticmethod
+    def error_in(line: str) -> str:
+        """Return the error that a line of the log reports, or ""."""
+        return line.partition("[ERROR] ")[2]
+
+    def outside_pid(self) -> int:
+        """Return the ID of a server that neither hamgr nor its installer has started, or 0."""
+        pid = super().outside_pid()
+        return 0 if pid and self.has_argument("--bootstrap") else pid
+
+    def _check_supported(self) -> None:
+        for _, message, remedy in adoption.unsupported(self.settings):
+            raise ServerError(f"{message}; {remedy}")
+
+    def volumes(self) -> list[Path]:
+        """Return the data directory, and that of the binary log."""
+        return [self.data, *([(self.data / self._binary_log).parent] if self._binary_log else [])]
+
+    async def inspect(self) -> Inspection:
+        """Describe a server that hamgr did not start."""
+        with closing(Session(self.settings, adoption.QUERY_S)) as session:
+            return adoption.inspect(self.settings, session.query)
+
+    def observe(self) -> Observation:
+        """Return the state of the running server."""
+        seen, member = Observation(), State()
+        try:
+            if self.outside_pid():
+                seen = self._observe_standalone()
+            elif self.has_argument(options.RECOVER):
+                seen = Observation(problem="recovering the data")
+            elif self.has_argument(options.READ_ONLY_DATA):
+                seen = self._observe_outside()
+            elif self.has_argument("--wsrep_on=ON"):
+                member = state.read(self._observer)
+                seen = replace(self._observe_member(member), is_writable=member.is_writable)
+        except StatementError as error:
+            if error.number != CR.CR_CONN_HOST_ERROR:
+                raise
+            if self.has_argument("--wsrep_on=ON"):
+                seen = self._observe_transfer()
+        finally:
+            self._seen, self.state = seen, member
+        return replace(seen, unreplicated=self._unreplicated.marks)
+
+    def _observe_standalone(self) -> Observation:
+        if (pid := self.pid()) != self._pid_with_data:  # Each query can add a line to its log.
+            with suppress(StatementError):
+                if not self._observer.query(_HAS_DATA, self.settings.user):
+                    return Observation(phase=Phase.FAILED)
+                self._pid_with_data = pid
+        return Observation(phase=Phase.FAILED, transactions=f"{_STANDALONE}{self.config.node}:1")
+
+    def _observe_outside(self) -> Observation:
+        session = self._observer
+        [(text, token)] = session.query("SELECT @@wsrep_node_name, @@wsrep_cluster_name")
+        self._position = Position.find("{}:{}", text) or Position()
+        known = self._transactions()
+        self._unreplicated.load()
+        if known:
+            is_standalone = self._directory.has_run_standalone()
+        else:
+            is_standalone = bool(session.query(_HAS_DATA, self.settings.user))
+        if is_standalone:
+            known = transactions.union((known, f"{_STANDALONE}{token}:1"))
+        names = () if is_standalone else self._last_component()
+        return Observation(phase=Phase.OUTSIDE, transactions=known, component=names)
+
+    def _last_component(self) -> tuple[str, ...]:
+        """Return the members for rule M17, or none if a dump has replaced Galera's tables."""
+        start, names = state.stored_component(self._observer)
+        history = self._position.history
+        if start.history != history or start.number < self._directory.newest_component(history):
+            return ()
+        return tuple(sorted(names - {ARBITRATOR_NAME}))
+
+    def _observe_member(self, member: State) -> Observation:
+        if not (member.has_quorum or member.is_joining):
+            is_over = self._unchanged_s("no quorum", member.committed) > NO_QUORUM_S
+            phase = Phase.FAILED if is_over else Phase.RECOVERING
+            return Observation(phase=phase, problem="the member is not in a primary component")
+        if not member.is_ready:
+            return self._observe_transfer(member.committed, *self._observer.query(_APPLYING))
+        if self._seen.phase not in WORKING:
+            self._directory.finish()
+            self._cache_marker.touch()
+            self._unreplicated.load()
+            self._space_error, self._needs_copy = "", False
+        self._position = Position(member.history, member.committed)
+        idle_s = self._unchanged_s(member.committed, member.queued > 0)
+        has_stopped = member.queued > 0 and idle_s > APPLY_STALL_S
+        is_catching_up = self.is_stalled and member.queued > _CAUGHT_UP
+        self.is_stalled = not member.is_writable and (has_stopped or is_catching_up)
+        is_writer = member.is_writable and not member.is_other(member.claim.member)
+        seen = Observation(
+            phase=Phase.PRIMARY if is_writer else Phase.REPLICA,
+            transactions=self._transactions(),
+            system=member.cluster,
+            term=max(member.claim.term, 1),
+            has_arbitrator=ARBITRATOR_NAME in member.component.values(),
+            size_mb=self._usage.table_bytes >> 20,
+            is_only_vote=member.votes == 1,
+            client_settings=self._client_settings,
+        )
+        if self.is_stalled or (self.role.is_blocked and not is_writer):
+            problem = "applying has stalled; check the node's disk, table locks and schema changes"
+            return replace(seen, phase=Phase.RECOVERING, problem=problem)
+        return seen
+
+    def _observe_transfer(self, *progress: Hashable) -> Observation:
+        usage = self._scan(every_s=2)
+        if self._unchanged_s(usage, *progress) > TRANSFER_STALL_S:
+            first, last = self.settings.ports[1], self.settings.ports[-1]
+            problem = f"the state transfer makes no progress; check the TCP ports {first} to {last}"
+            return Observation(phase=Phase.FAILED, problem=problem)
+        if progress or not self._directory.is_incomplete():
+            return Observation(problem="catching up with the cluster" if progress else "")
+        if self._space_error:
+            return Observation(phase=Phase.FAILED, problem=self._space_error)
+        total = f" of about {self._source_mb}" if self._source_mb else ""
+        return Observation(is_copying=True, problem=f"copied {usage.table_bytes >> 20}{total} MB")
+
+    def _unchanged_s(self, *values: Hashable) -> float:
+        """Return for how long all observations of this process have passed the same values."""
+        if (key := (self.pid(), *values)) != self._progress[0]:
+            self._progress = key, time.monotonic()
+        return time.monotonic() - self._progress[1]
+
+    def _scan(self, every_s: float) -> Usage:
+        if time.monotonic() - self._scanned_at > every_s:
+            self._usage, self._scanned_at = self._directory.usage(), time.monotonic()
+        return self._usage
+
+    def _transactions(self) -> str:
+        history = self._position.history
+        if not self._ancestors[history] and (stored := state.ancestors(self._observer, history)):
+            self._ancestors[history] = stored
+        return transactions.union((self._position.transactions, self._ancestors[history]))
+
+    def compare(self, seen: Observation, record: DataRecord) -> Comparison:
+        """Compare the sets of transactions, whose histories also identify the database."""
+        own, known = self._position, seen.transactions
+        missing = transactions.subtract(record.position.text, known)
+        if seen.phase in WORKING:  # A primary component delivers its history to all members.
+            missing = transactions.subtract(missing, Position(own.history, 2**63).transactions)
+        position = DataPosition((transactions.count(known),), known)
+        if seen.phase is Phase.PRIMARY:
+            durable = self._durable if self._durable.history == own.history else Position()
+            count = transactions.count(self._ancestors[own.history]) + durable.number
+            position = DataPosition((count,), durable.transactions)
+        return Comparison(record, not missing, position)
+
+    def prove_commit(self) -> None:
+        """Commit a write. That also flushes all transactions that were visible before it."""
+        before = self._position
+        try:
+            state.write(self._committer, _HEARTBEAT)
+        except StatementError as error:
+            # Clients can still commit if only hamgr's table is locked.
+            is_unchanged, self._refused_at = before == self._refused_at, before
+            if is_unchanged and error.number == ER.LOCK_WAIT_TIMEOUT:
+                raise CommitBlockedError(str(error)) from None
+            raise
+        self._durable = before
+
+    async def start(self) -> None:
+        """Create or recover the data, and start the server outside the cluster."""
+        await run_blocking(self._check_supported)
+        await self._initialize()
+        position = await self._recover()
+        # The two names are unused without Galera, and let a later worker read these values.
+        values = f"--wsrep_node_name={position}", f"--wsrep_cluster_name={secrets.token_hex(8)}"
+        outside = "--wsrep_on=OFF", "--skip_log_bin", options.READ_ONLY_DATA, *values
+        await self.launch([*await run_blocking(lambda: options.offline(self.settings)), *outside])
+
+    def is_initialized(self) -> bool:
+        """Return whether the directory has a database. A restored backup can lack `lock_file`."""
+        return (self.data / "mysql/global_priv.frm").exists() or super().is_initialized()
+
+    def set_aside(self) -> None:
+        """Keep the previous data instead of an incomplete copy."""
+        self._roll_back()
+        super().set_aside()
+
+    def _roll_back(self) -> None:
+        self._directory.roll_back(self.entries())
+
+    async def _initialize(self) -> None:
+        await run_blocking(self._roll_back)
+        directory, settings = self._directory, self.settings
+        if await run_blocking(lambda: directory.is_incomplete() or not self.is_initialized()):
+            await run_blocking(lambda: directory.begin_creation(self.entries()))
+            await run(
+                checks.INSTALLER,
+                f"--defaults-file={settings.config_file}",
+                *arguments(settings.parameters),
+                *(f"--datadir={self.data}", f"--auth-root-socket-user={settings.user}"),
+                *("--cross-bootstrap", "--skip-test-db", "--skip-log-bin", "--wsrep_on=OFF"),
+            )
+        await run_blocking(directory.finish)
+
+    async def _recover(self) -> Position:
+        """Run the crash recovery, and return the position of the data."""
+        log = self.settings.run_directory / "recovery.log"
+        log.unlink(missing_ok=True)
+        recovery = await run_blocking(lambda: options.recovery(self.settings, self.config))
+        await self._unit.start([self.settings.program, *recovery, f"--log_error={log}"])
+        while await run_blocking(self.pid):  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        text = log.read_text(errors="replace") if log.exists() else await self._unit.journal()
+        if (position := Position.find("Recovered position: {}:{}", text)) is None:
+            errors = [error for line in text.splitlines() if (error := self.error_in(line))]
+            cause = last_lines("\n".join(errors[:3]) or text)
+            raise ServerError(f"the server cannot open its data: {cause} (see {log})")
+        saved = await run_blocking(self._directory.saved_position)
+        if saved.history == position.history and saved.number >= max(position.number, 0):
+            return saved
+        if not self._cache_marker.exists():  # The kernel keeps the cache of a crashed process.
+            await run_blocking(self._directory.discard_cache)
+        return position
+
+    async def enter(self, step: Step) -> None:
+        """Restart the server as a member, and wait until it works."""
+        if step.source is None:
+            await self._bootstrap(step)
+        else:
+            await self._join(step.source)
+
+    async def _bootstrap(self, step: Step) -> None:
+        known, position = self._seen.transactions, self._position
+        await run_blocking(lambda: self._check_absent(step))
+        # Galera would take other data with the same transaction numbers for the same (rule M18).
+        is_new = step.is_forced or _STANDALONE in transactions.subtract(
+            known, self._ancestors[position.history]
+        )
+        await self.stop()
+        if is_new:
+            position = Position()
+            await run_blocking(self._directory.discard_cache)
+        await run_blocking(lambda: self._directory.permit_bootstrap(position))
+        # With a new name, no leftover of the former cluster can connect, such as its arbitrator.
+        await self._run_member(f"hamgr-{secrets.token_hex(8)}", position, ["--wsrep_new_cluster"])
+        if is_new:
+            self._ancestors[self._position.history] = known
+            await run_blocking(self._save_ancestors)
+        await run_blocking(self._directory.forget_standalone)
+
+    def _check_absent(self, step: Step) -> None:
+        for node in step.absent:
+            address = self.config.addresses[node][0], self.settings.group_port
+            with suppress(OSError), socket.create_connection(address, timeout=1):
+                raise ServerError(
+                    f"not bootstrapping, because the server on {node} may be in a cluster; stop "
+                    "it, or start hamgr there"
+                )
+
+    def _save_ancestors(self) -> None:
+        history = self._position.history
+        with closing(Session(self.settings, None, is_local=False)) as session:
+            statement = "REPLACE hamgr.history VALUES (%s, %s)"
+            state.write(session, statement, history, self._ancestors[history])
+
+    async def _join(self, source: Report) -> None:
+        position, self._source_mb = self._position, source.server.size_mb
+        has_data = bool(self._seen.transactions)
+        # Only the donor knows whether a member with data needs a full copy, and thus any space.
+        self._space_error = await run_blocking(self._lack_of_space)
+        if self._space_error and (self._needs_copy or not has_data):
+            raise ServerError(self._space_error)
+        await self.stop()
+        await run_blocking(lambda: self._directory.begin_join(self.entries() if has_data else ()))
+        try:
+            # The comma lets Galera use another donor if this one is busy.
+            await self._run_member(
+                source.server.system,
+                position,
+                [f"--wsrep_sst_donor={source.node},"],
+                votes=not source.server.is_only_vote,  # Rule M22
+            )
+        except ServerError:
+            if await run_blocking(self._directory.is_incomplete):
+                self._needs_copy = True
+                self.kill()
+                await self.stop()
+                await run_blocking(self._roll_back)  # No start would follow on a full disk.
+            raise
+
+    def _lack_of_space(self) -> str:
+        """Return why a full copy does not fit beside the present data, or ""."""
+        needed = self._source_mb + _COPY_RESERVE_MB
+        needed += sum(path.stat().st_size for path in self.data.glob("ib_logfile0")) >> 20
+        if not (self.data / "galera.cache").exists():
+            size = str(self.settings.provider_options.get("gcache.size", "128M"))
+            needed += int(size[:-1]) * (1024 if size.endswith("G") else 1)
+        if (free := shutil.disk_usage(self.data).free >> 20) >= needed:
+            return ""
+        return (
+            f"a full copy needs about {needed} MB beside the old data, but {self.data} has "
+            f"{free} MB free; free some space, or put the node in standby and empty the directory"
+        )
+
+    async def _run_member(
+        self, cluster: str, position: Position, extra: Sequence[str], *, votes: bool = True
+    ) -> None:
+        settings, files = self.settings, (self._identity.ca_file, self._identity.pem_file)
+        self._certificate = self._identity.renew(self.config, authority_secrets(self.config))
+        file = settings.run_directory / "member.cnf"
+        write_file(file, options.option_file(settings, *files).encode(), durable=False)
+        self._cache_marker.unlink(missing_ok=True)
+        await self.launch(
+            [
+                f"--defaults-file={file}",
+                *await run_blocking(lambda: options.common(settings)),
+                *options.member(settings, self.config, *files, votes=votes),
+                f"--wsrep_cluster_name={cluster}",
+                f"--wsrep_cluster_address={options.cluster_address(settings, self.config)}",
+                f"--wsrep_start_position={position}",
+                self.guard.install(),
+                *extra,
+            ]
+        )
+        while self._seen.phase not in (*WORKING, Phase.FAILED):
+            if not await run_blocking(self.pid):
+                raise ServerError(await self.exit_error())
+            await asyncio.sleep(_POLL_S)
+        if self._seen.phase not in WORKING:
+            raise ServerError(self._seen.problem)
+        await run_blocking(self._take_vote)
+        await run_blocking(lambda: self._scan(every_s=0))
+
+    def _take_vote(self) -> None:
+        with closing(Session(self.settings)) as session:
+            if session.query("SELECT 1 WHERE INSTR(@@wsrep_provider_options, 'pc.weight = 0')"):
+                state.set_provider_option(session, "pc.weight=1")
+
+    async def leave(self) -> None:
+        """Stop the server."""
+        await self.stop()
+
+    def switch_over(self) -> None:
+        """Make this member the writer."""
+        self.role.take()
+
+    def maintain(self) -> None:
+        """Restore the settings and the history if someone has changed them."""
+        session, history = self._maintainer, self._position.history
+        for name, value in options.DURABLE.items():
+            if session.query(f"SELECT @@{name}") != [(value,)]:
+                session.query(f"SET GLOBAL {name} = %s", value)
+        if self.state.votes < len(self.state.component):
+            self._take_vote()
+        has_ancestors = self._seen.phase is Phase.PRIMARY and self._ancestors[history]
+        if has_ancestors and not state.ancestors(session, history):
+            self._save_ancestors()
+
+    def renew_certificates(self) -> None:
+        """Have Galera load the certificates of the current cluster keys."""
+        if self.state.cluster:
+            version = self._identity.renew(self.config, authority_secrets(self.config))
+            if version != self._certificate:
+                state.set_provider_option(self._maintainer, "socket.ssl_reload=1")
+                self._certificate = version
+
+    def measure(self) -> dict[str, str]:
+        """Return the lag, the transactions and a warning. Also take note of changes."""
+        start, _ = state.stored_component(self._maintainer)
+        if start.history == self.state.history:
+            self._directory.record_component(start)
+        self._scan(every_s=30)
+        checksums = ", ".join(f"CRC32(@@global.{name})" for name in _CLIENT_SETTINGS)
+        [(log, *values)] = self._maintainer.query(f"SELECT @@log_bin_basename, {checksums}")
+        self._binary_log = log or ""
+        self._client_settings = dict(zip(_CLIENT_SETTINGS, values, strict=True))
+        member = self.state
+        details = {"lag_transactions": str(member.queued), TRANSACTIONS: str(member.local_commits)}
+        self._unreplicated.poll(member.member if member.is_writable else "")
+        if member.is_writable and (table := self._unreplicated.table):
+            details[WARNING] = (
+                f"the table {table} does not use InnoDB, so the replicas can lack its rows; "
+                "convert the tables that `hamgr doctor` lists, and then run "
+                "`hamgr database reinit` for each replica"
+            )
+        if member.is_unlisted:
+            details[WARNING] = state.UNLISTED
+        if member.is_writable and member.votes < len(member.component):
+            details[WARNING] = (
+                "a member has no vote yet; if none is joining, run `hamgr database restart`"
+            )
+        if self._maintainer.query(_IS_FULL):
+            details[WARNING] = CONNECTIONS_EXHAUSTED
+        return details

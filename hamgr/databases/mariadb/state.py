@@ -1,0 +1,154 @@
+"""The state of a member: Galera's status, and hamgr's tables. Functions raise StatementError."""
+
+import threading
+from typing import NamedTuple
+
+from pymysql.constants import ER
+
+from hamgr.databases.mariadb.directory import Position
+from hamgr.databases.mariadb.session import Rows, Session, StatementError
+
+MISSING = (ER.NO_SUCH_TABLE, ER.BAD_DB_ERROR)
+UNLISTED = "the server does not know the cluster's members; run `hamgr database restart`"
+_TABLES = {
+    "writer": "id int PRIMARY KEY, term bigint, node text, member text, successor text",
+    "heartbeat": "id int PRIMARY KEY, beats bigint",
+    "history": "id char(36) PRIMARY KEY, ancestors text",
+}
+_STATUS = (
+    *("wsrep_cluster_state_uuid", "wsrep_cluster_status", "wsrep_gcomm_uuid", "wsrep_ready"),
+    *("wsrep_last_committed", "wsrep_local_commits", "wsrep_local_recv_queue"),
+    *("wsrep_local_state", "wsrep_flow_control_requested", "wsrep_cluster_weight"),
+)
+_VIEW = "SELECT cluster_status, cluster_conf_id FROM information_schema.wsrep_status"
+_MEMBERS = "SELECT uuid, name FROM information_schema.wsrep_membership"
+_JOINING = "1"
+_PROVIDER_LOCK = threading.Lock()
+
+
+class Claim(NamedTuple):
+    """The row of hamgr.writer. Members are named by UUIDs, which change with every start."""
+
+    term: int = 0
+    member: str = ""
+    """The only member that may be writable, or "" after it has given up the role."""
+    successor: str = ""
+    """The member that has asked for the role."""
+
+
+class State(NamedTuple):
+    """A server that was started as a member."""
+
+    cluster: str = ""
+    """The name that the cluster got at its bootstrap."""
+    member: str = ""
+    history: str = ""
+    """The UUID of the sequence of transactions."""
+    committed: int = 0
+    """The number of the last transaction that this server has committed."""
+    queued: int = 0
+    local_commits: int = 0
+    votes: int = 0
+    """The votes in the primary component."""
+    has_quorum: bool = False
+    is_ready: bool = False
+    """The server has a quorum, and has caught up since it joined."""
+    is_writable: bool = False
+    is_joining: bool = False
+    """The server receives missed transactions. It reports no quorum until it has them."""
+    holds_back: bool = False
+    """The server's queue is so long that flow control stops the writer."""
+    component: dict[str, str] = {}
+    """The names, by UUID, of the members of the primary component."""
+    claim: Claim = Claim()
+
+    @property
+    def is_unlisted(self) -> bool:
+        """Whether `component` is wrong, as it can be if a dump was loaded during a full copy."""
+        return self.is_ready and self.member not in self.component
+
+    def is_other(self, member: str) -> bool:
+        """Return whether a UUID is that of another member of the component."""
+        return member != self.member and member in self.component
+
+
+def read(session: Session) -> State:
+    """Return the state of a member."""
+    [(cluster, replicates, is_writable)] = session.query(
+        "SELECT @@wsrep_cluster_name, @@global.wsrep_on, CONCAT(@@read_only) IN ('0', 'OFF')"
+    )
+    status: dict[str, str] = dict(
+        session.query("SHOW GLOBAL STATUS WHERE variable_name IN %s", _STATUS)
+    )
+    # The claim is read first, so that its members are not newer than the component.
+    claims = _optional(session, "SELECT term, member, successor FROM hamgr.writer WHERE id = 1")
+    has_quorum = bool(replicates) and status.get("wsrep_cluster_status") == "Primary"
+    return State(
+        cluster=cluster,
+        member=status.get("wsrep_gcomm_uuid", ""),
+        history=status.get("wsrep_cluster_state_uuid", ""),
+        committed=int(status.get("wsrep_last_committed", 0)),
+        queued=int(status.get("wsrep_local_recv_queue", 0)),
+        local_commits=int(status.get("wsrep_local_commits", 0)),
+        votes=int(status.get("wsrep_cluster_weight", 0)),
+        has_quorum=has_quorum,
+        is_ready=has_quorum and status.get("wsrep_ready") == "ON",
+        is_writable=bool(is_writable),
+        is_joining=status.get("wsrep_local_state") == _JOINING,
+        holds_back=status.get("wsrep_flow_control_requested") == "true",
+        component=_component(session),
+        claim=Claim(*claims[0]) if claims else Claim(),
+    )
+
+
+def _component(session: Session) -> dict[str, str]:
+    """Read the members from the server's memory, because a dump can replace Galera's tables."""
+    while True:
+        view, members = session.query(_VIEW), session.query(_MEMBERS)
+        if session.query(_VIEW) == view:
+            return dict(members) if view[0][0].lower() == "primary" else {}
+
+
+def stored_component(session: Session) -> tuple[Position, set[str]]:
+    """Return where the last primary component in Galera's tables began, and its members' names."""
+    rows = _optional(
+        session,
+        "SELECT c.cluster_uuid, view_seqno, node_name "
+        "FROM mysql.wsrep_cluster c, mysql.wsrep_cluster_members",
+    )
+    return Position(*rows[0][:2]) if rows else Position(), {row[2] for row in rows}
+
+
+def ancestors(session: Session, history: str) -> str:
+    """Return the transactions that the data had when a history began (rule M18)."""
+    rows = _optional(session, "SELECT ancestors FROM hamgr.history WHERE id = %s", history)
+    return str(rows[0][0]) if rows else ""
+
+
+def write(session: Session, statement: str, *values: object) -> None:
+    """Change one of hamgr's tables, and create them if they are missing."""
+    try:
+        session.query(statement, *values)
+    except StatementError as error:
+        if error.number not in MISSING:
+            raise
+        session.query("CREATE DATABASE IF NOT EXISTS hamgr")
+        for name, columns in _TABLES.items():
+            session.query(f"CREATE TABLE IF NOT EXISTS hamgr.{name} ({columns}) ENGINE InnoDB")
+        session.query(statement, *values)
+
+
+def set_provider_option(session: Session, option: str) -> None:
+    """Change an option of Galera. All share one variable, so the changes do not overlap."""
+    with _PROVIDER_LOCK:
+        session.query("SET GLOBAL wsrep_provider_options = %s", option)
+
+
+def _optional(session: Session, statement: str, *values: object) -> Rows:
+    """Return no rows if the table is missing or locked, as it is while a dump is loaded."""
+    try:
+        return session.query(statement, *values)
+    except StatementError as error:
+        if error.number not in (*MISSING, ER.LOCK_WAIT_TIMEOUT, ER.TABLE_DEF_CHANGED):
+            raise
+    return []

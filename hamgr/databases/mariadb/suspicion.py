@@ -1,0 +1,49 @@
+"""Extends Galera's timeout while the other members are known to work (rule M23).
+
+Galera's connections use TCP, on which three lost packets in a row cause 1.4 seconds of silence. The
+workers' reports use UDP, so they continue meanwhile.
+"""
+
+import time
+
+from hamgr.databases.mariadb import options, state
+from hamgr.databases.mariadb.session import Session
+from hamgr.databases.mariadb.settings import MariadbSettings
+from hamgr.databases.mariadb.state import State
+from hamgr.model.types import NodeName
+
+_REPORTED_WITHIN_S = 1.1
+"""This permits the loss of one report."""
+
+
+class Suspicion:
+    """Chooses `evs.suspect_timeout` for one member."""
+
+    def __init__(self, settings: MariadbSettings) -> None:
+        self._session = Session(settings)
+        self._within_s = min(_REPORTED_WITHIN_S, settings.suspect_timeout_s(has_arbitrator=False))
+        self._worked_at: dict[NodeName, float] = {}
+        self._applied = "", False
+        """The server's UUID, and whether its timeout is extended."""
+
+    def reported(self, node: NodeName, *, is_working: bool) -> None:
+        """Take note of a peer's report."""
+        self._worked_at[node] = time.monotonic() if is_working else 0.0
+
+    def is_due(self, seen: State) -> bool:
+        """Return whether `adjust` has anything to do."""
+        return seen.is_ready and self._applied != (seen.member, self._others_work(seen))
+
+    def adjust(self, seen: State) -> None:
+        """Set the timeout. This blocks, and raises StatementError."""
+        is_extended, self._applied = self._others_work(seen), ("", False)
+        [(running,)] = self._session.query("SELECT @@wsrep_provider_options")
+        if option := options.suspect_timeout(running or "", is_extended=is_extended):
+            state.set_provider_option(self._session, option)
+        self._applied = seen.member, is_extended
+
+    def _others_work(self, seen: State) -> bool:
+        """An arbitrator never counts as working, because its own timeout cannot be changed."""
+        since = time.monotonic() - self._within_s
+        others = [name for member, name in seen.component.items() if member != seen.member]
+        return bool(others) and all(self._worked_at.get(name, 0.0) > since for name in others)

@@ -1,0 +1,97 @@
+"""Marks data that can have rows which Galera has not replicated (rule M25).
+
+The server cannot prevent such rows safely. In a cluster, `enforce_storage_engine` refuses even
+temporary tables, and lets a dump drop the tables of privileges without creating them again.
+"""
+
+import ctypes
+import os
+import re
+import struct
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from hamgr.databases.bootstrap import transactions
+from hamgr.files import write_file
+
+_OTHER_ENGINE_FILE = re.compile(r"([^#]+)(#P#.*)?\.(MYD|MAD|CSV|ARZ)")
+"""The rows of a MyISAM, Aria, CSV or ARCHIVE table. Temporary names begin with "#"."""
+_EVENT = struct.Struct("iIII")
+_MOVED_CREATED_OR_DELETED = 0x3C0
+"""See inotify(7), also for `_EVENT`."""
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+class UnreplicatedTables:
+    """Watches the files, because a query would open every table. Methods raise OSError."""
+
+    def __init__(self, data: Path) -> None:
+        self._data = data
+        # mariadb-backup copies files with this suffix, and no dump can replace a file.
+        self._file = data / "mysql/hamgr-unreplicated.opt"
+        self._inotify: int | None = None
+        self._schemas: dict[int, Path] = {}
+        self._is_due, self._count = False, 0
+        self.table = ""
+        """The first of the users' tables that does not use InnoDB, or ""."""
+        self.marks = ""
+        """The marks of the data, in the notation of a set of transactions."""
+
+    def load(self) -> None:
+        """Read the marks of data that may have been replaced."""
+        self.marks = self._file.read_text() if self._file.exists() else ""
+
+    def poll(self, writer: str) -> None:
+        """Add a mark if such a table has existed since the last call.
+
+        `writer` is the server's UUID if it is writable, or else "", which adds no mark.
+        """
+        if self._inotify is None:
+            self._inotify = _checked(_libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
+        schemas, changed = self._watch(self._inotify), list(_changed_files(self._inotify))
+        self._is_due |= bool(self.table) or any(map(_OTHER_ENGINE_FILE.fullmatch, changed))
+        if changed or schemas != self._schemas:
+            self._schemas = schemas
+            self.table = min(self._tables(), default="")
+        if writer and (self._is_due or self.table):
+            # The process ID keeps a later worker from repeating the numbers.
+            self._count += 1
+            marks = transactions.union((self.marks, f"{writer[:8]}-{os.getpid()}:1-{self._count}"))
+            write_file(self._file, marks.encode())
+            self.marks = marks
+        self._is_due = False
+
+    def _watch(self, inotify: int) -> dict[int, Path]:
+        schemas = {}
+        for path in self._data.glob("[!.]*"):
+            with suppress(FileNotFoundError, PermissionError):
+                if path.name not in ("mysql", "sys") and path.is_dir():
+                    watch = _libc.inotify_add_watch(inotify, bytes(path), _MOVED_CREATED_OR_DELETED)
+                    schemas[_checked(watch)] = path
+        for watch in self._schemas.keys() - schemas.keys():  # The directory may have been kept.
+            _libc.inotify_rm_watch(inotify, watch)
+        return schemas
+
+    def _tables(self) -> Iterator[str]:
+        for schema in self._schemas.values():
+            with suppress(FileNotFoundError):
+                matches = map(_OTHER_ENGINE_FILE.fullmatch, os.listdir(schema))
+                yield from (f"{schema.name}.{match[1]}" for match in matches if match)
+
+
+def _changed_files(inotify: int) -> Iterator[str]:
+    with suppress(BlockingIOError):
+        while events := os.read(inotify, 4096):
+            while events:
+                end = _EVENT.size + _EVENT.unpack_from(events)[-1]
+                yield os.fsdecode(events[_EVENT.size : end].rstrip(b"\0"))
+                events = events[end:]
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        number = ctypes.get_errno()
+        cause = os.strerror(number)
+        raise OSError(number, f"cannot watch the tables: {cause}; raise the limits in fs.inotify")
+    return result

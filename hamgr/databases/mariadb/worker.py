@@ -1,0 +1,123 @@
+"""The driver's worker process, which adds the writer's role and the arbitrator to the runtime."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, cast
+
+from msgspec.structs import replace
+
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.databases.bootstrap.membership import WORKING, Phase, Report
+from hamgr.databases.mariadb.arbitrator import Arbitrator
+from hamgr.databases.mariadb.settings import MariadbSettings, arbitrator_node, parse
+from hamgr.databases.runtime.messages import Configure, Status
+from hamgr.databases.runtime.system import ServerError
+from hamgr.databases.self_electing.server import Server
+from hamgr.databases.self_electing.worker import POLL_S, Runtime, SelfElectingHandler
+from hamgr.model.database.summary import ERROR, WARNING
+from hamgr.model.types import NodeName
+
+if TYPE_CHECKING:
+    from hamgr.databases.mariadb.server import MariadbServer
+
+log = logging.getLogger(__name__)
+
+
+class MariadbHandler(SelfElectingHandler):
+    """Serves the requests of one service."""
+
+    preload = ("hamgr.databases.mariadb.server",)
+
+    def load(self, configure: Configure) -> tuple[MariadbSettings, type[Server]]:
+        """Return the settings and the class of the server. Raises ImportError."""
+        from hamgr.databases.mariadb.server import MariadbServer
+
+        return parse(configure.settings), MariadbServer
+
+    def open_runtime(self, configure: Configure) -> Runtime:
+        """Return the runtime of the member or the witness."""
+        return GaleraRuntime(configure, self)
+
+
+class GaleraRuntime(Runtime):
+    """Runs one member, or the arbitrator."""
+
+    def __init__(self, configure: Configure, handler: SelfElectingHandler) -> None:
+        super().__init__(configure, handler)
+        self._member.joins_in_turn = True
+        self._reporting: Mapping[NodeName, Report] = {}
+        """A copy of the peers' reports for other threads."""
+        self._arbitrator = Arbitrator(lambda: self._config, self._member)
+        self._spawn(self._arbitrator.supervise())
+
+    def configure(self, configure: Configure) -> None:
+        """Apply a configuration, and tell the server's guard about maintenance."""
+        super().configure(configure)
+        if server := cast("MariadbServer | None", self._server):
+            server.guard.set_paused(configure.paused)
+
+    def _open_server(self) -> Server | None:
+        if (server := cast("MariadbServer | None", super()._open_server())) is None:
+            return None
+
+        def stops_writer() -> bool:
+            return server.is_stalled and server.state.holds_back
+
+        def has_wrong_timeout() -> bool:
+            return not self._member.report.action and server.suspicion.is_due(server.state)
+
+        server.role.is_reporting = lambda node: node in self._reporting
+        self._spawn(self._correct(lambda: server.role.is_due(server.state), server.role.correct))
+        self._spawn(self._correct(stops_writer, server.role.unblock_applier))
+        self._spawn(self._correct(has_wrong_timeout, lambda: server.suspicion.adjust(server.state)))
+        return server
+
+    def _on_report(self, report: Report, before: Report | None, key: bytes) -> None:
+        if server := cast("MariadbServer | None", self._server):
+            server.suspicion.reported(report.node, is_working=report.server.phase in WORKING)
+            server.role.reported(report.node, report.server)
+        super()._on_report(report, before, key)
+
+    async def _correct(self, is_due: Callable[[], bool], correct: Callable[[], None]) -> None:
+        """Call a blocking function after each observation that needs it, except in maintenance."""
+        member, logged = self._member, ""
+
+        def may_correct() -> bool:
+            return not member.paused and member.report.server.phase is not Phase.STOPPED
+
+        while True:
+            await self._until(lambda: (may_correct() and is_due()) or None)
+            try:
+                await run_blocking(correct)
+                logged = ""
+            except (ServerError, OSError) as error:
+                if str(error) != logged:
+                    log.warning("%s: cannot adjust the server: %s", self._config.name, error)
+                logged = str(error)
+            await asyncio.sleep(POLL_S)
+
+    def _current_status(self, now: int) -> Status:
+        status, policy = super()._current_status(now), self._config.policy
+        self._reporting = peers = self._member.peers(now)
+        summary = replace(
+            status.summary,
+            arbitrator=arbitrator_node(policy.members, policy.voters),
+            has_arbitrator=any(
+                r.server.has_arbitrator for r in (self._member.report, *peers.values())
+            ),
+        )
+        return replace(status, summary=summary)
+
+    def _details(self) -> dict[str, str]:
+        details, policy, own = super()._details(), self._config.policy, self._member.report.server
+        node = arbitrator_node(policy.members, policy.voters)
+        if node == self._config.node:
+            details[ERROR] = self._arbitrator.error
+        elif node and own.phase is Phase.PRIMARY and not own.has_arbitrator:
+            cause = self._envelopes[node].details.get(ERROR) if node in self._envelopes else ""
+            details[WARNING] = (
+                f"the arbitrator on {node} is not in the cluster, so the failure of a member can "
+                f"stop the database: {cause or 'check that node'}"
+            )
+        return details

@@ -1,0 +1,18 @@
+"""The entry point of the driver's worker process."""
+
+from hamgr.databases.mysql.settings import MysqlSettings
+from hamgr.databases.runtime.messages import Configure
+from hamgr.databases.self_electing.server import Server
+from hamgr.databases.self_electing.worker import SelfElectingHandler
+
+
+class MysqlHandler(SelfElectingHandler):
+    """Serves the requests of one service."""
+
+    preload = ("hamgr.databases.mysql.server",)
+
+    def load(self, configure: Configure) -> tuple[MysqlSettings, type[Server]]:
+        """Return the settings and the class of the server. Raises ImportError."""
+        from hamgr.databases.mysql.server import MysqlServer, read_settings
+
+        return read_settings(configure), MysqlServer

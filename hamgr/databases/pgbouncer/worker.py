@@ -1,0 +1,157 @@
+"""The entry point of a pooler's worker process, which decides when the pooler is paused."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from msgspec import Struct
+
+from hamgr.adapters.process.worker_server import Handler
+from hamgr.databases.pgbouncer.configuration import Configuration
+from hamgr.databases.pgbouncer.messages import Request
+from hamgr.databases.pgbouncer.server import Server
+from hamgr.model.types import SECOND, Epoch
+from hamgr.ports import DetailValue, ServiceDetails
+
+log = logging.getLogger(__name__)
+
+REPORT_INTERVAL_S = 1.0
+LOGIN_INTERVAL_S = 5.0
+WAIT_MAX_S = 5
+"""A client that waits for a server connection for longer makes the cluster degraded."""
+_UNCHECKED = "no login through the pooler has been tested yet"
+
+
+class PgbouncerHandler(Handler):
+    """Pauses a pooler on request and while the database is down, and reports its state."""
+
+    request_type = Request
+    _server: Server
+
+    def __init__(self, push: Callable[[Struct], None]) -> None:
+        super().__init__(push)
+        self._reporter: asyncio.Task[None] | None = None
+        self._pause_lock, self._files_lock = asyncio.Lock(), asyncio.Lock()
+        self._epoch: Epoch | None = None
+        self._paused_at = 0.0
+        self._deadline: asyncio.TimerHandle | None = None
+        """Exists while the pooler is paused."""
+        self._login_problem, self._login_due = _UNCHECKED, 0.0
+
+    async def handle(self, request: Request) -> str:
+        """Follow the database, and perform the action. Raises OSError."""
+        if self._reporter is None:
+            self._server = Server(Configuration(request.setup))
+            self._server.resume()  # The previous worker may have left a pause.
+            self._reporter = asyncio.create_task(self._keep_reporting())
+        elif request.setup != self._server.configuration.setup:
+            self._server.configuration, self._login_due = Configuration(request.setup), 0.0
+        async with self._pause_lock:
+            await self._follow(request.epoch)
+            if request.action == "pause":
+                await self._pause(is_planned=True)
+            elif request.action in ("resume", "start"):
+                self._resume()
+        if request.action == "start":
+            async with self._files_lock, self._pause_lock:
+                self._login_problem, self._login_due = _UNCHECKED, 0.0
+                self.push(ServiceDetails(warning=_UNCHECKED))
+                await self._server.start()
+        elif request.action == "monitor":
+            await self._server.command("SHOW VERSION")
+        elif request.action == "pause" and (
+            count := await self._server.wait_drained(request.within_s)
+        ):
+            return f"{count} of its transactions have not ended; end them, or raise drain_timeout"
+        return ""
+
+    async def _follow(self, epoch: Epoch | None) -> None:
+        if epoch is None or epoch == self._epoch:
+            return
+        before, self._epoch = self._epoch, epoch
+        if before is None or not self._server.processes:
+            return
+        try:
+            if self._deadline is not None:
+                if epoch:
+                    self._resume()
+            elif not epoch:
+                await self._pause(is_planned=False)
+            elif before:  # No pause has closed the connections to the former primary.
+                await self._server.command("RECONNECT")
+        except OSError as error:
+            log.warning("the pooler cannot follow the failover, so queries may fail: %r", error)
+
+    async def _pause(self, *, is_planned: bool) -> None:
+        limit_s = self._server.configuration.settings.pause_timeout / SECOND
+        try:
+            await self._server.pause(limit_s, awaits_logins=is_planned)
+        except BaseException:
+            self._resume()  # An earlier pause may have lost the unit that ends it.
+            raise
+        if self._deadline is not None:
+            self._deadline.cancel()
+        self._paused_at = time.monotonic()
+        self._deadline = asyncio.get_running_loop().call_later(limit_s, self._resume)
+
+    def _resume(self) -> None:
+        if self._deadline is not None:
+            self._server.resume()
+            self._deadline.cancel()
+            self._deadline = None
+            log.info("the pooler was paused for %.3f s", time.monotonic() - self._paused_at)
+
+    async def _keep_reporting(self) -> None:
+        while True:
+            try:
+                if self._server.processes:
+                    self.push(await self._examine())
+            except Exception as error:  # The last report must not remain in place.
+                self.push(ServiceDetails(problem=f"cannot examine the pooler: {error}"))
+            await asyncio.sleep(REPORT_INTERVAL_S)
+
+    async def _examine(self) -> ServiceDetails:
+        server, warning = self._server, ""
+        try:
+            async with self._files_lock:
+                if self._deadline is None and not server.configuration.setup.in_maintenance:
+                    await server.reconfigure()
+        except OSError as error:
+            warning = f"the former settings remain in use: {error}"
+        if self._deadline is None and time.monotonic() >= self._login_due:
+            await self._check_logins()
+        pools = [
+            row for row in await server.command("SHOW POOLS") if row["database"] != "pgbouncer"
+        ]
+        if any(int(row["maxwait"]) >= WAIT_MAX_S for row in pools):
+            warning = warning or (
+                f"clients have waited for the database for over {WAIT_MAX_S} s; if it is up, end "
+                "long transactions or raise pool_size"
+            )
+        values: dict[str, DetailValue] = {
+            "paused": self._deadline is not None,
+            "clients": sum(int(row["cl_active"]) + int(row["cl_waiting"]) for row in pools),
+            "waiting": sum(int(row["cl_waiting"]) for row in pools),
+        }
+        return ServiceDetails(values=values, problem=self._login_problem, warning=warning)
+
+    async def _check_logins(self) -> None:
+        began, problem, files = time.monotonic(), "", self._server.configuration
+        for role, password in files.setup.passwords.items():
+            with suppress(OSError):  # A single failure can result from a move.
+                await self._server.check_login(role, password)
+                continue
+            await asyncio.sleep(REPORT_INTERVAL_S)
+            try:
+                await self._server.check_login(role, password)
+            except OSError as error:
+                problem = (
+                    f"the pooler cannot log in to database {files.settings.check_database} as role "
+                    f"{role}: {error}; check its password, pg_hba and check_database"
+                )
+                break
+        if not problem or self._paused_at < began:
+            self._login_problem = problem
+        self._login_due = 0.0 if problem else began + LOGIN_INTERVAL_S

@@ -1,0 +1,49 @@
+"""Finds why a working server refuses clients. hamgr's own sessions are exempt from these causes."""
+
+from typing import NamedTuple
+
+from hamgr.databases.postgresql.session import Session
+from hamgr.model.database.summary import CONNECTIONS_EXHAUSTED
+
+# The setting of a role overrides that of a database, which overrides the server's. One read-only
+# database among others is usually intended, and so is a default from which a role is exempt.
+_QUERY = """
+WITH overrides AS (
+    SELECT setrole, setdatabase, split_part(item, '=', 2) ~* '^(on|[ty1])' AS is_on
+    FROM pg_db_role_setting, unnest(setconfig) AS item
+    WHERE starts_with(item, 'default_transaction_read_only=')
+), server AS (
+    SELECT current_setting('default_transaction_read_only')::bool AND NOT EXISTS (
+        SELECT FROM overrides LEFT JOIN pg_database ON oid = setdatabase
+        WHERE pg_get_userbyid(setrole) = session_user OR (setrole = 0 AND datname = 'postgres')
+    ) AS is_on
+)
+SELECT NOT pg_is_in_recovery() AND NOT EXISTS (SELECT FROM overrides WHERE NOT is_on) AND (
+        server.is_on OR (
+            SELECT bool_and(oid IN (SELECT setdatabase FROM overrides WHERE setrole = 0))
+            FROM pg_database WHERE NOT datistemplate AND datname <> 'postgres'
+        ) IS TRUE
+    ),
+    (SELECT count(*) FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend')
+        >= current_setting('max_connections')::int
+        - current_setting('superuser_reserved_connections')::int
+        - coalesce(current_setting('reserved_connections', true)::int, 0)
+FROM server
+"""
+_READ_ONLY = (
+    "default_transaction_read_only is on; remove it from `parameters` or postgresql.conf, or "
+    "reset it with ALTER SYSTEM or ALTER DATABASE"
+)
+
+
+class Refusals(NamedTuple):
+    """Why the server refuses the writes and the new connections of ordinary roles, or ""."""
+
+    writes: str = ""
+    connections: str = ""
+
+
+async def find_refusals(session: Session) -> Refusals:
+    """Ask the server through a session without the option READ_WRITE. Raises ServerError."""
+    [(is_read_only, is_full)] = await session.query(_QUERY)
+    return Refusals(_READ_ONLY if is_read_only else "", CONNECTIONS_EXHAUSTED if is_full else "")

@@ -1,0 +1,164 @@
+"""The commands of the backup job and of the restore drill. They run on the primary, as its user.
+
+Usage: python -m hamgr.databases.postgresql.backup.jobs DIRECTORY (backup [full] [repeated] | drill)
+"""
+
+import asyncio
+import math
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+
+from hamgr.databases.postgresql.archive_state import GAP, ArchiveState
+from hamgr.databases.postgresql.backup import host, scratch
+from hamgr.databases.postgresql.backup.catalog import Catalog
+from hamgr.databases.postgresql.backup.monitor import FINISHED_FILE, archive_commit
+from hamgr.databases.postgresql.backup.recovery import Recovery
+from hamgr.databases.postgresql.configuration import Configuration
+from hamgr.databases.postgresql.layout import LayoutError
+from hamgr.databases.postgresql.pgbackrest.repository import (
+    WRONG_HOST,
+    BackupInfo,
+    ProgramError,
+    Progress,
+    execute,
+    percentage,
+)
+from hamgr.databases.postgresql.pgbackrest.settings import PERMIT_FILE
+from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.timelines import Lineage, timeline_of
+from hamgr.databases.postgresql.volumes import WAL
+from hamgr.databases.runtime.system import ServerError
+from hamgr.files import write_file
+from hamgr.model.database.backups import REPEATED
+from hamgr.model.types import SECOND
+from hamgr.options.times import format_time
+
+WORKER_WAIT_S = 60.0
+ARCHIVE_WAIT_S = 300.0
+FULL_MARGIN_S = 600
+"""A full backup is due this much early, so that the jitter of a schedule does not postpone it."""
+
+
+async def back_up(
+    files: Configuration, state: ArchiveState, arguments: Sequence[str], progress: Progress
+) -> str:
+    """Take a backup, and return a line that describes it. Raises ServerError or OSError."""
+    repository, gap = files.repository(), state[GAP]
+    stanza = await repository.read_stanza()
+    if stanza is None:
+        # An empty mount point must not silently become the repository.
+        if os.environ.get("HAMGR_TRIGGER") != "request" or REPEATED in arguments:
+            raise ServerError("the repository is empty; mount it, or run `hamgr database backup`")
+        await repository.create_stanza()
+    if not await _wait((files.directory / PERMIT_FILE).exists):
+        raise ServerError("the primary does not archive its WAL; see `hamgr status`")
+    fulls = [each for each in (stanza.backup if stanza else ()) if each.type == "full"]
+    damaged = await repository.incomplete_backups(fulls) if fulls else set()
+    has_base = bool(fulls) and fulls[-1].label not in damaged and "full" not in arguments
+    kind = "diff" if has_base and not await _is_outdated(files, fulls[-1]) else "full"
+    # pgBackRest expires only after a backup, for which a full repository has no room. It would
+    # also remove an intact backup in favour of a damaged one.
+    expire_first = len(fulls) > 1 and not damaged and not any(each.error for each in fulls)
+    if expire_first:
+        with suppress(ProgramError):
+            await execute(*repository.command, "expire", timeout_s=None)
+    try:
+        await execute(
+            # File times differ between the members, so only checksums show what has changed.
+            *(*repository.command, "backup", f"--type={kind}", "--start-fast", "--delta"),
+            "--log-level-console=detail",
+            timeout_s=None,
+            on_line=percentage(f"taking a {kind} backup", progress),
+        )
+    except ProgramError as error:
+        if error.status != WRONG_HOST:
+            raise
+        await host.request_backup(files, kind, progress, expire_first=expire_first)
+    stanza = await repository.read_stanza()
+    if stanza is None or not stanza.backup:
+        raise ServerError("the repository has lost the new backup; check its storage")
+    await asyncio.sleep(1 - time.time() % 1)  # The backup's period begins at a whole second.
+    finished = files.directory / FINISHED_FILE
+    write_file(finished, str(gap).encode(), durable=False)
+    await _wait(lambda: not finished.exists())
+    return f"backup {stanza.backup[-1].label} is complete"
+
+
+async def _is_outdated(files: Configuration, full: BackupInfo) -> bool:
+    """Return whether a full backup has page errors, is too old, or precedes the last restore."""
+    with closing(Session(files.local_conninfo)) as session:
+        [(name,)] = await session.query("SELECT pg_walfile_name(pg_current_wal_lsn())")
+    restored = Lineage.read(files.layout.data / WAL, timeline_of(name)).last_restore
+    due = full.timestamp.start + files.repository().settings.full_interval / SECOND - FULL_MARGIN_S
+    return time.time() > due or bool(full.error) or timeline_of(full.archive.stop or "0") < restored
+
+
+async def drill(files: Configuration, state: ArchiveState, progress: Progress) -> str:
+    """Commit, restore that commit, and return a line that says so. Raises like `back_up`."""
+    layout, began = files.layout, time.monotonic()
+    progress("archiving a new commit")
+    with closing(Session(files.local_conninfo)) as session:
+        [(transaction,)] = await session.query("SELECT pg_current_xact_id()::text")
+        target = math.ceil(time.time())
+        await asyncio.sleep(target - time.time() + 0.01)
+        if not await archive_commit(session, layout.data / WAL, ARCHIVE_WAIT_S):
+            raise ServerError("a new commit does not reach the repository; see `hamgr status`")
+
+    async def examine(restored: Session) -> None:
+        rows = await restored.query("SELECT pg_xact_status(%s::xid8)", [transaction], 60)
+        if rows != [("committed",)]:
+            raise ServerError("the restored database lacks a new commit; take a full backup")
+
+    catalog = await Catalog.read(files.repository(), layout.bin)
+    chain = await catalog.choose(state, target)
+    with scratch.directory(files) as directory:
+        await Recovery(files, catalog, chain, target).run_within(directory, progress, examine)
+    return (
+        f"restored the commit of {format_time(target)} from backup {chain.backup.label} in "
+        f"{time.monotonic() - began:.0f} s"
+    )
+
+
+async def _wait(condition: Callable[[], bool]) -> bool:
+    deadline = time.monotonic() + WORKER_WAIT_S
+    while not condition():
+        if time.monotonic() > deadline:
+            return False
+        await asyncio.sleep(0.1)
+    return True
+
+
+async def main(directory: str, command: str, *arguments: str) -> int:
+    """Run a job, and return its exit status. The last line of the output is the result."""
+    shown, task = "", asyncio.current_task()
+    assert task is not None
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    os.nice(10)
+
+    def show(line: str) -> None:
+        nonlocal shown
+        if line != shown:
+            os.write(1, f"{line}\n".encode())
+            shown = line
+
+    try:
+        files = Configuration.load(Path(directory))
+        state = ArchiveState(files.layout, files.service.name)
+        state.load()
+        if command == "drill":
+            show(await drill(files, state, show))
+        else:
+            show(await back_up(files, state, arguments, show))
+    except (ServerError, OSError, LayoutError, asyncio.CancelledError) as error:
+        show(str(error) or "the job was interrupted")
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(asyncio.run(main(*sys.argv[1:])))

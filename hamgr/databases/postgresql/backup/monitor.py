@@ -1,0 +1,304 @@
+"""Keeps the primary's latest commits restorable, and reports if they are not.
+
+Each round commits, has that WAL file archived, and checks in the repository that a backup reaches
+it. Missing files are replaced from pg_wal. If that is impossible, a new backup is requested.
+"""
+
+import asyncio
+import logging
+import math
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.databases.postgresql import archive_state as keys
+from hamgr.databases.postgresql import segments
+from hamgr.databases.postgresql.archive import Archiver
+from hamgr.databases.postgresql.backup.catalog import Catalog, Chain, merge_periods
+from hamgr.databases.postgresql.backup.tablespaces import TablespaceWatch
+from hamgr.databases.postgresql.configuration import Configuration
+from hamgr.databases.postgresql.pgbackrest.repository import OTHER_CONTENT, ProgramError, Repository
+from hamgr.databases.postgresql.pgbackrest.settings import PERMIT_FILE
+from hamgr.databases.postgresql.programs import WAL_FILE, wal_file_offset
+from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline_of
+from hamgr.databases.runtime.system import ServerError
+from hamgr.files import write_file
+from hamgr.model.database import backups
+from hamgr.model.database.backups import Period
+from hamgr.model.types import SECOND
+from hamgr.options.times import format_time
+
+log = logging.getLogger(__name__)
+
+FINISHED_FILE = "backup-finished"
+"""A backup writes the number of the gap that it closes into this file. The monitor removes it."""
+RETRY_S = 10.0
+ARCHIVE_WAIT_S = 20.0
+FULL_LISTING_S = 900.0
+REPLICA_WAIT_S = 20.0
+"""How long a new timeline is not archived while another promotion could reuse its number."""
+DELAY_MAX_S = 90.0
+"""By how much the period's end may be older than `archive_interval` before that is reported."""
+_POLL_S = 0.1
+
+
+class Primary(NamedTuple):
+    """The state of the server at the beginning of a round."""
+
+    system: int
+    lineage: Lineage
+    offset: int
+    segment_bytes: int
+
+
+async def archive_commit(session: Session, wal: Path, within_s: float) -> bool:
+    """Commit an empty transaction, complete its WAL file, and wait for the archiver.
+
+    Return whether it is archived. Raises ServerError or OSError.
+    """
+    await session.query("SELECT pg_current_xact_id()::text")
+    [(name,)] = await session.query("SELECT pg_walfile_name(pg_switch_wal() - 1)", timeout_s=60)
+    deadline = time.monotonic() + within_s
+    while (wal / f"archive_status/{name}.ready").exists():
+        if time.monotonic() > deadline:
+            return False
+        await asyncio.sleep(_POLL_S)
+    return True
+
+
+class BackupMonitor:
+    """Runs while the server is the primary."""
+
+    def __init__(self, files: Configuration, archiver: Archiver) -> None:
+        self._files, self._spool, self._state = files, archiver.spool, archiver.state
+        self._wal = files.layout.data / "pg_wal"
+        self._task: asyncio.Task[None] | None = None
+        self._settings = files.settings.backup
+        self._reset()
+
+    def _reset(self) -> None:
+        self._catalog: Catalog | None = None
+        self._period: Period | None = None
+        self.tablespaces = TablespaceWatch(self._files.layout.data, self._state)
+        self._error, self._needs_backup, self._last_backup = "", False, 0
+        self._verified_file, self._listed_at = "", 0.0
+        self._began = self._advanced_at = time.monotonic()
+        self._state.own.pop(keys.HAS_COPIED, None)
+
+    def update(self, *, is_primary: bool) -> None:
+        """Start or stop the rounds. This never waits for the repository."""
+        wanted = self._files.settings.backup if is_primary else None
+        if self._task is not None and wanted != self._settings:
+            self._task.cancel()
+            self._task = None
+            self._reset()
+        if self._task is None and wanted is not None:
+            self._reset()
+            self._settings, self._task = wanted, asyncio.create_task(self._run())
+
+    def forbid_archiving(self) -> None:
+        """Make `archive_command` wait for the next successful round."""
+        with suppress(OSError):
+            (self._files.directory / PERMIT_FILE).unlink()
+
+    def details(self) -> dict[str, str]:
+        """Return the values for `hamgr status`. Another thread calls this."""
+        period, error, settings = self._period, self._error, self._settings
+        if self._task is None or settings is None:
+            return {}
+        limit_s = settings.archive_interval / SECOND + DELAY_MAX_S
+        is_late = period is not None and time.time() - period.end > limit_s
+        if not error and (is_late or time.monotonic() - self._advanced_at > limit_s):
+            error = f"no commit of the last {limit_s:g} s is in the repository; check it"
+        return {
+            backups.RECOVERABLE_FROM: format_time(period.start) if period else "",
+            backups.RECOVERABLE_UNTIL: format_time(period.end) if period else "",
+            backups.LAST_BACKUP: format_time(self._last_backup) if self._last_backup else "",
+            backups.BACKUP_ERROR: error,
+            backups.BACKUP_NEEDED: "yes" if self._needs_backup else "",
+        }
+
+    async def _run(self) -> None:
+        finished, settings = self._files.directory / FINISHED_FILE, self._settings
+        assert settings is not None
+        while self._task is asyncio.current_task():  # A library may ignore the cancellation.
+            pause_s, began = settings.archive_interval / SECOND, time.monotonic()
+            has_finished, before = finished.exists(), self._error
+            try:
+                if has_finished:
+                    self._state.merge({keys.CLOSED_GAP: int(finished.read_text())})
+                with closing(Session(self._files.local_conninfo)) as session:
+                    await self._round(session)
+            except Exception as error:  # Nothing in a repository may end the worker of a primary.
+                self._error, self._needs_backup = str(error) or repr(error), False
+                self._verified_file, pause_s = "", min(pause_s, RETRY_S)
+                self._state.own.pop(keys.HAS_COPIED, None)
+            if self._error and self._error != before:
+                log.warning("%s: %s", self._files.service.name, self._error)
+            if has_finished:
+                finished.unlink(missing_ok=True)
+            gap = self._state[keys.GAP]
+            while time.monotonic() - began < pause_s and gap == self._state[keys.GAP]:
+                if finished.exists():
+                    break
+                await asyncio.sleep(5 * _POLL_S)
+
+    async def _round(self, session: Session) -> None:
+        files, repository = self._files, self._files.repository()
+        await self._wait_for_replica(session)
+        primary = await self.read_primary(session)
+        await self.tablespaces.check(session)
+        catalog = await self._read_catalog(repository)
+        if await self.is_foreign(catalog, primary):
+            self.forbid_archiving()
+            raise ServerError(
+                "the repository has the backups of another cluster, so nothing is archived; run "
+                "`hamgr database restore` to take them over, or set another backup.stanza"
+            )
+        self._state.merge({f"{keys.REPOSITORY}:{repository.settings.checksum}": 1})
+        if await session.query("SHOW archive_mode") != [("on",)]:
+            raise ServerError("archiving needs a restart; run `hamgr database restart GROUP`")
+        permit = f"{repository.settings.checksum}\n".encode()
+        write_file(files.directory / PERMIT_FILE, permit, durable=False)
+        has_copied = await self._copy_missing(catalog, primary)
+        self._state.own[keys.HAS_COPIED] = 1
+        await self._unblock_archiver(session, repository, primary)
+        await repository.save_archive_info()
+        await catalog.store_creations(self._state)
+        await archive_commit(session, self._wal, ARCHIVE_WAIT_S)
+        size = primary.segment_bytes
+        waiting = filter(WAL_FILE.fullmatch, await run_blocking(self._spool.ready))
+        archived = min((primary.offset, *(wal_file_offset(name, size) for name in waiting)))
+        await catalog.refresh("" if has_copied else self._verified_file)
+        await self.tablespaces.check(session)
+        self._conclude(await catalog.chains(self._state), primary, archived)
+
+    def _conclude(self, chains: list[Chain], primary: Primary, archived: int) -> None:
+        """Decide whether a backup reaches the offset up to which the server has archived."""
+        current = [c for c in chains if c.lineage == primary.lineage and c.end >= archived]
+        periods = merge_periods(current or chains)
+        period = periods[-1] if periods else None
+        if period != self._period:
+            self._period, self._advanced_at = period, time.monotonic()
+        self._last_backup = chains[-1].backup.timestamp.stop if chains else 0
+        self._needs_backup = all(c.limit < math.inf for c in current) or self._state.has_gap
+        self._error = self._verified_file = ""
+        if not chains:
+            self._error = "the repository has no usable backup yet; hamgr takes one"
+        elif self._needs_backup:
+            self._error = (
+                "no backup reaches the latest commits, because of a gap in the WAL archive, a "
+                "restore or a new tablespace; hamgr takes a new backup"
+            )
+        else:
+            self._verified_file = primary.lineage.file_at(archived, primary.segment_bytes)
+            if current[-1].backup.error:
+                self._error = (
+                    f"backup {current[-1].backup.label} has found pages with wrong checksums; "
+                    "switch over, run `hamgr database reinit` for this node, and back up again"
+                )
+
+    async def _wait_for_replica(self, session: Session) -> None:
+        while time.monotonic() - self._began < REPLICA_WAIT_S:
+            if await session.query(
+                "SELECT 1 WHERE current_setting('synchronous_standby_names') = '' OR EXISTS "
+                "(SELECT FROM pg_stat_replication WHERE state = 'streaming')"
+            ):
+                return
+            await asyncio.sleep(5 * _POLL_S)
+
+    async def read_primary(self, session: Session) -> Primary:
+        """Return the state of the primary. Raises ServerError or OSError."""
+        [(system, name, offset, size)] = await session.query(
+            "SELECT system_identifier, pg_walfile_name(pg_current_wal_lsn()), "
+            "pg_current_wal_flush_lsn() - '0/0', bytes_per_wal_segment "
+            "FROM pg_control_system(), pg_control_init()"
+        )
+        lineage = await run_blocking(lambda: Lineage.read(self._wal, timeline_of(name)))
+        return Primary(system % 2**64, lineage, int(offset), size)
+
+    async def _read_catalog(self, repository: Repository) -> Catalog:
+        with suppress(ProgramError):  # The next command explains the failure better.
+            if self._error and await repository.restore_archive_info():
+                log.warning("restored the deleted archive.info; check the lifecycle rules")
+        stanza, catalog = await repository.read_stanza(), self._catalog
+        if stanza is None:
+            self._period, self._last_backup = None, 0
+            if self.has_used(repository):
+                raise ServerError(
+                    f"the backups in {repository.settings.repository} have disappeared; mount the "
+                    "repository, or run `hamgr database backup` to begin a new one"
+                )
+            await repository.create_stanza()
+        if stanza is None or catalog is None:
+            self._catalog = await Catalog.read(repository, self._files.layout.bin)
+            self._listed_at = time.monotonic()
+            return self._catalog
+        if stanza != catalog.stanza or time.monotonic() - self._listed_at > FULL_LISTING_S:
+            catalog.stanza, self._verified_file, self._listed_at = stanza, "", time.monotonic()
+        await catalog.refresh(self._verified_file)
+        return catalog
+
+    def has_used(self, repository: Repository) -> bool:
+        """Return whether this cluster has archived to the repository."""
+        return bool(self._state[f"{keys.REPOSITORY}:{repository.settings.checksum}"])
+
+    async def is_foreign(self, catalog: Catalog, primary: Primary) -> bool:
+        """Return whether another cluster has written the repository. Raises like `Catalog`."""
+        if catalog.stanza.db[-1].system != primary.system:
+            return True
+        own, archived = primary.lineage, await catalog.lineage(max(catalog.timelines))
+        if archived.last_restore != own.last_restore:
+            return archived.last_restore > own.last_restore
+        if self.has_used(catalog.repository) or not catalog.segments:
+            return False
+        # Machines from one image can share a system identifier.
+        newest, size = max(catalog.segments), primary.segment_bytes
+        offset = wal_file_offset(newest, size)
+        return offset + size > primary.offset or own.file_at(offset, size) != newest
+
+    async def _copy_missing(self, catalog: Catalog, primary: Primary) -> bool:
+        """Archive the files that only pg_wal has. Return whether there were any."""
+        lineage, size = primary.lineage, primary.segment_bytes
+        names = [history_name(t) for t in lineage.timelines if t not in catalog.timelines]
+        if not names and await catalog.lineage(lineage.timeline) != lineage:
+            names.append(history_name(lineage.timeline))
+        oldest = min((each.archive.start or "~" for each in catalog.backups), default="~")
+        for name in await run_blocking(lambda: segments.written(self._wal)):
+            offset = wal_file_offset(name, size)
+            is_complete = offset + size <= primary.offset and lineage.file_at(offset, size) == name
+            if is_complete and name >= oldest and name not in catalog.segments:
+                names.append(name)
+        waiting = await run_blocking(self._spool.ready)
+        files = [self._wal / name for name in names if name not in waiting]
+        for file in filter(Path.exists, files):
+            await catalog.repository.push(file)
+            log.info("archived %s, which was missing from the repository", file.name)
+        return any(map(Path.exists, files))
+
+    async def _unblock_archiver(
+        self, session: Session, repository: Repository, primary: Primary
+    ) -> None:
+        """Raise the error of a failing archiver. Skip the files that it could never archive."""
+        if not await session.query(
+            "SELECT 1 FROM pg_stat_archiver "
+            "WHERE last_failed_time > coalesce(last_archived_time, '-infinity')"
+        ):
+            return
+        for name in sorted(await run_blocking(self._spool.ready)):
+            try:
+                await repository.push(self._wal / name)
+                return
+            except ProgramError as error:
+                if error.status != OTHER_CONTENT:
+                    raise ServerError(f"cannot archive {name}: {error}") from None
+            if WAL_FILE.fullmatch(name):
+                end = wal_file_offset(name, primary.segment_bytes) + primary.segment_bytes
+                self._state.note_gap()
+                if timeline_of(name) == primary.lineage.timeline:
+                    self._state.merge({f"{keys.CONFLICT}:{timeline_of(name)}": end})
+                await run_blocking(self._state.save)
+            self._spool.mark_done([name])

@@ -1,0 +1,189 @@
+"""Lists, checks and restores backups for `replicated.backup_tasks`."""
+
+import asyncio
+import os
+import time
+from contextlib import AbstractContextManager, closing, suppress
+from pathlib import Path
+
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.databases.postgresql import programs, rebuild, volumes
+from hamgr.databases.postgresql.archive_state import HAS_COPIED, ArchiveState
+from hamgr.databases.postgresql.backup import recovery as recoveries
+from hamgr.databases.postgresql.backup.catalog import Catalog, describe, merge_periods
+from hamgr.databases.postgresql.backup.monitor import ARCHIVE_WAIT_S, BackupMonitor, archive_commit
+from hamgr.databases.postgresql.backup.recovery import AUTO_FILE, SAVED_AUTO_FILE, Recovery
+from hamgr.databases.postgresql.configuration import Configuration
+from hamgr.databases.postgresql.pgbackrest.repository import Progress
+from hamgr.databases.postgresql.repairs import Repairs
+from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.timelines import Lineage, timeline_of
+from hamgr.databases.postgresql.volumes import WAL, Inventory
+from hamgr.databases.runtime.server_thread import ServerThread
+from hamgr.databases.runtime.system import ServerError
+from hamgr.files import make_directory, sync_directory, write_file
+from hamgr.model.database.backups import Task, TaskKind, TaskResult
+
+LISTED_MAX = 200
+"""The number of backups or periods that fit into a reply."""
+_CONFIG_FILES = ("postgresql.conf", "pg_hba.conf", "pg_ident.conf", AUTO_FILE)
+
+
+class PostgresBackups:
+    """Implements `replicated.backup_tasks.Backups`."""
+
+    def __init__(
+        self, files: Configuration, state: ArchiveState, monitor: BackupMonitor, repairs: Repairs
+    ) -> None:
+        self._files, self._layout, self._state = files, files.layout, state
+        self._monitor, self._repairs = monitor, repairs
+        self._copy_thread: ServerThread | None = None
+
+    def staging_reserved(self) -> AbstractContextManager[None]:
+        """Keep repairs from using the staging area."""
+        return self._repairs.staging_reserved()
+
+    async def execute(self, task: Task, progress: Progress) -> TaskResult:
+        """Execute a task that leaves the database alone. Raises ServerError or OSError."""
+        if task.kind is TaskKind.COPY:
+            # The copy's disk may hang, which must not delay the observation of the database.
+            self._copy_thread = self._copy_thread or ServerThread()
+            return await self._copy_thread.run(self._copy(task, progress))
+        if task.kind is TaskKind.CHECK:
+            recovery = await self._prepare(task)
+            await self._plan(recovery)
+            catalog, chains, listed = recovery.catalog, [recovery.chain], [recovery.chain.backup]
+        else:
+            catalog = await self._read_catalog(task)
+            chains = await catalog.chains(self._state)
+            listed = catalog.backups[-LISTED_MAX:]
+        return TaskResult(
+            backups=tuple(map(describe, listed)),
+            periods=merge_periods(chains)[-LISTED_MAX:],
+            is_foreign=await self._is_foreign(catalog),
+        )
+
+    async def stage(self, task: Task, used_timeline: int, progress: Progress) -> int:
+        """Prepare data for `Install`, and return its timeline. Raises ServerError or OSError."""
+        layout, recovery = self._layout, await self._prepare(task)
+        catalog, is_foreign = recovery.catalog, await self._is_foreign(recovery.catalog)
+        if is_foreign and not task.is_old_site_down:
+            raise ServerError("another cluster has written these backups; see --old-site-down")
+        async with self._repairs.lock:
+            locations = await self._plan(recovery)
+            links = {link: path / rebuild.STAGED for link, path in locations.items()}
+            used_timeline = max(used_timeline, catalog.newest_timeline)
+            await run_blocking(lambda: rebuild.discard_staging(layout, locations.values()))
+            try:
+                await run_blocking(lambda: make_directory(layout.staging))
+                await recovery.run(layout.staging, links, progress, used_timeline=used_timeline)
+                await run_blocking(lambda: self._complete_staging(is_foreign))
+                if is_foreign:
+                    await self._require_unchanged(catalog)
+                await self._archive_latest()  # A later restore can then undo this one.
+                return (await programs.ControlData.read(layout.bin, layout.staging)).timeline
+            except BaseException:
+                with suppress(OSError):
+                    await run_blocking(lambda: rebuild.discard_staging(layout, locations.values()))
+                raise
+
+    async def _archive_latest(self) -> None:
+        if self._state.own.get(HAS_COPIED):
+            with suppress(ServerError), closing(Session(self._files.local_conninfo)) as session:
+                await archive_commit(session, self._layout.data / WAL, ARCHIVE_WAIT_S)
+                await self._monitor.tablespaces.check(session)
+
+    async def _read_catalog(self, task: Task) -> Catalog:
+        repository = self._files.repository()
+        if task.target is not None and 0 < (early_s := int(task.target) + 1 - time.time()) <= 1:
+            await asyncio.sleep(early_s)  # A period ends at a whole second.
+        if task.kind in (TaskKind.LIST, TaskKind.CHECK):
+            await self._archive_latest()
+        return await Catalog.read(repository, self._layout.bin)
+
+    async def _prepare(self, task: Task) -> Recovery:
+        catalog = await self._read_catalog(task)
+        restored = await run_blocking(self._last_restore)
+        chain = await catalog.choose(self._state, task.target, task.backup, restored)
+        return Recovery(self._files, catalog, chain, task.target)
+
+    def _last_restore(self) -> int:
+        """The local data may come from a restore that has not reached the repository yet."""
+        wal = self._layout.data / WAL
+        with suppress(OSError, ValueError):
+            return Lineage.read(wal, timeline_of(max(wal.glob("*.history")).name)).last_restore
+        return 0
+
+    async def _is_foreign(self, catalog: Catalog) -> bool:
+        try:
+            with closing(Session(self._files.local_conninfo)) as session:
+                primary = await self._monitor.read_primary(session)
+        except ServerError:
+            return not self._monitor.has_used(catalog.repository)
+        return await self._monitor.is_foreign(catalog, primary)
+
+    async def _require_unchanged(self, catalog: Catalog) -> None:
+        before = catalog.segments
+        await catalog.refresh()
+        if catalog.segments.keys() - before.keys():
+            raise ServerError("the old site still archives to the repository; shut it down")
+
+    async def _plan(self, recovery: Recovery) -> dict[str, Path]:
+        """Return the location of each link, and check the space."""
+        layout, tablespaces = self._layout, await recovery.tablespaces()
+        version = int(recovery.catalog.stanza.db[-1].version)
+
+        def plan() -> dict[str, Path]:
+            # pgBackRest reports only the total, so the present sizes of tablespaces stand in.
+            own = volumes.linked(layout.data)
+            sizes = {link: volumes.size(own[link]) for link in tablespaces if link in own}
+            is_known = len(sizes) == len(tablespaces)
+            sizes[""] = recovery.needed_bytes - sum(sizes.values()) if is_known else 0
+            inventory = Inventory(sizes, tablespaces, version)
+            return rebuild.plan(layout, inventory, keep=True, purpose="the restore")
+
+        return await run_blocking(plan)
+
+    def _complete_staging(self, is_foreign: bool) -> None:
+        """Give the staged data the present configuration, and mark it as a replica's."""
+        data, staging = self._layout.data, self._layout.staging
+        (staging / SAVED_AUTO_FILE).rename(staging / AUTO_FILE)
+        for name in _CONFIG_FILES:
+            if (data / name).exists() and not (is_foreign and (staging / name).exists()):
+                write_file(staging / name, (data / name).read_bytes())
+        write_file(staging / "standby.signal", b"")
+        for directory in (WAL, "pg_tblspc"):
+            sync_directory((staging / directory).resolve())
+
+    async def _copy(self, task: Task, progress: Progress) -> TaskResult:
+        files, layout = self._files, self._layout
+        directory = await run_blocking(Path(task.directory).resolve)
+        user = files.settings.user
+        if task.port == files.settings.port:
+            raise ServerError(f"the database itself uses port {task.port}; choose another")
+        used = (layout.data, *volumes.linked(layout.data).values())
+        if any(map(directory.is_relative_to, used)) or str(directory).startswith(f"{layout.data}."):
+            raise ServerError(f"{directory} belongs to the database; choose another directory")
+        recovery = await self._prepare(task)
+        try:
+            directory.mkdir(0o700, exist_ok=True)
+            if os.listdir(directory):
+                raise ServerError(f"{directory} is not empty; choose a new directory")
+            directory.chmod(0o700)
+        except OSError as error:
+            raise ServerError(f"{error}; run `install -d -o {user} {directory}`") from None
+        try:
+            data = await recovery.run_within(directory, progress)
+        except BaseException:
+            await run_blocking(lambda: recoveries.remove_tree(directory))
+            raise
+        with suppress(FileNotFoundError):  # With this file, a start by hand might archive.
+            (data / "postgresql.conf").rename(data / "postgresql.conf.restored")
+        address = {"port": task.port, "unix_socket_directories": layout.sockets}
+        return TaskResult(
+            start_command=recoveries.configure_server(
+                files, directory, data, {**recovery.parameters, **address}
+            ),
+            ready_command=("grep", "-q", "^ready", str(data / "postmaster.pid")),
+            client_command=("psql", "-h", str(layout.sockets), "-p", str(task.port)),
+        )

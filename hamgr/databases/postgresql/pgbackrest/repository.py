@@ -1,0 +1,348 @@
+"""Runs pgBackRest. All coroutines raise ServerError or OSError."""
+
+import asyncio
+import os
+import re
+import shutil
+import signal
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import DecodeError, Struct, field, json
+
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.databases.postgresql.pgbackrest import settings
+from hamgr.databases.postgresql.pgbackrest.settings import BackupSettings
+from hamgr.databases.runtime.system import ServerError, last_lines
+
+Progress = Callable[[str], None]
+TIMEOUT_S = 300.0
+"""The limit of every command but a backup and a restore."""
+INFO_TIMEOUT_S = 45.0
+"""The limit of the first command of any work, which is how soon an outage is reported."""
+OUTPUT_BYTES_MAX = 512 << 20
+"""The limit of a program's output. It suffices for a list of five million WAL files."""
+FILE_BYTES_MAX = 1100 << 20
+"""The largest WAL file that PostgreSQL supports, with a margin for its compressed form."""
+_INFO_FILES = ("archive.info", "archive.info.copy")
+_TO_FILE, _FROM_FILE = ("sh", "-c", 'exec "$@" >"$0"'), ("sh", "-c", 'exec "$@" <"$0"')
+"""These are followed by a file and a command."""
+# Exit statuses (src/build/error/error.yaml in pgBackRest).
+OTHER_DATABASE, OTHER_CONTENT, WRONG_HOST = 44, 45, 72
+_UNDECRYPTABLE = 95
+_NO_STANZA, _UNREADABLE = (1, 3), 99
+"""Status codes of `pgbackrest info`."""
+DECOMPRESSORS = {".zst": "zstd -dc", ".gz": "gzip -dc", ".lz4": "lz4 -dc", ".bz2": "bzip2 -dc"}
+_CONTROL = re.compile(r"[\x00-\x1f]")
+"""With a wrong passphrase, pgBackRest quotes random bytes, and does not escape them in JSON."""
+_QUIET = ("--log-level-console=off", "--log-level-stderr=error")
+_SUPERVISED = ("setpriv", "--pdeathsig", "INT", "--")
+"""Ends a program with its parent. For PostgreSQL, the signal means a fast shutdown."""
+
+
+class ProgramError(ServerError):
+    """A program has failed."""
+
+    def __init__(self, output: str, status: int) -> None:
+        super().__init__(first_error(output))
+        self.output, self.status = output, status
+
+
+async def execute(
+    *argv: object,
+    timeout_s: float | None = TIMEOUT_S,
+    on_line: Callable[[str], None] | None = None,
+    stdin: bytes = b"",
+) -> str:
+    """Run a program, and return all of its standard output, unless `on_line` takes the output.
+
+    A cancellation kills it without waiting, because it may be hung on a network file system.
+    """
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(
+        *_SUPERVISED,
+        *map(str, argv),
+        stdin=pipe,
+        stdout=pipe,
+        stderr=asyncio.subprocess.STDOUT if on_line else pipe,
+        env={"PATH": os.environ.get("PATH", os.defpath), "LC_ALL": "C", "TZ": "UTC"},
+        cwd="/",
+        start_new_session=True,
+        limit=1 << 24,
+    )
+    assert process.stdin is not None and process.stdout is not None
+    process.stdin.write(stdin)
+    process.stdin.close()
+    tail = b""
+    try:
+        async with asyncio.timeout(timeout_s):
+            while on_line and (line := await process.stdout.readline()):
+                tail = (tail + line)[-16384:]
+                on_line(line.decode(errors="replace"))
+            output, errors = await asyncio.gather(_read(process.stdout), _read(process.stderr))
+            await process.wait()
+    except TimeoutError:
+        raise ServerError(f"the repository did not answer in {timeout_s:g} s") from None
+    finally:
+        if process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+    if process.returncode:
+        text = (tail + output[-8192:] + errors).decode(errors="replace")
+        raise ProgramError(text, process.returncode)
+    if len(output) > OUTPUT_BYTES_MAX:
+        raise ServerError(
+            f"the repository's answer exceeds {OUTPUT_BYTES_MAX >> 20} MB; remove the files that "
+            "pgBackRest did not write"
+        )
+    return output.decode(errors="replace")
+
+
+async def _read(stream: asyncio.StreamReader | None) -> bytearray:
+    """Read to the end, so that the pipe closes, but keep little more than OUTPUT_BYTES_MAX."""
+    content = bytearray()
+    while stream and (part := await stream.read(1 << 20)):
+        if len(content) <= OUTPUT_BYTES_MAX:
+            content += part
+    return content
+
+
+def _size_limit(directory: Path) -> tuple[str, ...]:
+    """Return a prefix with which a command cannot fill a directory. A change of role needs room."""
+    blocks = min(FILE_BYTES_MAX, shutil.disk_usage(directory).free * 3 // 4) // 512
+    return "sh", "-c", 'trap "" XFSZ; ulimit -f "$0" && exec "$@"', str(blocks)
+
+
+def first_error(output: str) -> str:
+    """Return the first error of pgBackRest or PostgreSQL as one line. Later ones result from it."""
+    match = re.search(r"(?:ERROR|FATAL|PANIC): +(?:\[\d+\]: )?(.*(?:\n +\S.*)?)", output)
+    return _readable(match[1] if match else last_lines(output))
+
+
+def _readable(error: str) -> str:
+    if re.search("(?s)info file.*(CryptoError|FormatError)", error):
+        return "the repository cannot be decrypted, or is damaged; check backup.encryption_key_file"
+    return " ".join(_CONTROL.sub(" ", error).split())[:400]
+
+
+def percentage(activity: str, progress: Progress) -> Callable[[str], None]:
+    """Return an `on_line` that reports how far a backup or a restore has come."""
+
+    def on_line(line: str) -> None:
+        if match := re.search(r"B, (\d+)(\.\d+)?%\)", line):
+            progress(f"{activity}: {int(match[1]) // 5 * 5}%")
+
+    return on_line
+
+
+class _Span(Struct):
+    start: str | None = None
+    stop: str | None = None
+
+
+class _Times(Struct):
+    start: int
+    stop: int
+
+
+class _Stored(Struct):
+    delta: int
+
+
+class _Sizes(Struct):
+    size: int
+    repository: _Stored
+
+
+class _Database(Struct):
+    id: int
+    system: int = field(name="system-id", default=0)
+    version: str = ""
+
+
+class _Tablespace(Struct):
+    oid: int
+    destination: str
+
+
+class _Status(Struct):
+    code: int
+    message: str
+
+
+class _Repository(Struct):
+    status: _Status
+
+
+class BackupInfo(Struct):
+    """A backup in the output of `pgbackrest info`."""
+
+    label: str
+    type: str
+    database: _Database
+    archive: _Span
+    timestamp: _Times
+    info: _Sizes
+    lsn: _Span = field(default_factory=_Span)
+    error: bool | None = None
+    reference: list[str] | None = None
+    """The labels of the backups that this one needs."""
+    tablespace: list[_Tablespace] | None = None
+
+
+class Stanza(Struct):
+    """The output of `pgbackrest info`. The last entry of `db` is the current major version."""
+
+    status: _Status
+    db: list[_Database] = []
+    backup: list[BackupInfo] = []
+    repo: list[_Repository] = []
+
+
+class _File(Struct):
+    size: int = 0
+
+
+def _backup_sizes(listing: str) -> dict[str, int]:
+    """Return the bytes of data in each directory that has a manifest. Raises ServerError."""
+    try:
+        files = json.decode(listing, type=dict[str, _File])
+    except DecodeError as error:
+        raise ServerError(f"pgBackRest lists the backups wrongly: {error}") from None
+    sizes: Counter[str] = Counter()
+    labels = set()
+    for path, file in files.items():
+        label, _, name = path.partition("/")
+        if "/" in name:
+            sizes[label] += file.size
+        elif name == "backup.manifest" and file.size:
+            labels.add(label)
+    return {label: sizes[label] for label in labels}
+
+
+class Repository:
+    """One stanza, as the generated configuration in `directory` describes it."""
+
+    def __init__(self, backup: BackupSettings, directory: Path, stanza: str) -> None:
+        self.settings, self.directory, self.stanza = backup, directory, stanza
+        self.command = settings.command(directory, stanza)
+        self._saved_info = directory / f"archive.info-{backup.checksum}"
+
+    async def read_stanza(self, label: str = "") -> Stanza | None:
+        """Return the stanza, or None if it is missing. Only `label` gives tablespaces."""
+        only = [f"--set={label}"] if label else []
+        try:
+            output = await self._query("info", "--output=json", *only, timeout_s=INFO_TIMEOUT_S)
+            [stanza] = json.decode(_CONTROL.sub(" ", output), type=tuple[Stanza])
+        except DecodeError as error:
+            raise ServerError(f"pgBackRest describes the repository wrongly: {error}") from None
+        if stanza.status.code in _NO_STANZA:
+            return None
+        if stanza.status.code == _UNREADABLE or not stanza.db:
+            cause = _readable((stanza.repo[0] if stanza.repo else stanza).status.message)
+            raise ServerError(f"cannot read {self.settings.repository}: {cause}")
+        return stanza
+
+    async def create_stanza(self) -> None:
+        """Create the stanza for the running primary."""
+        url = self.settings.url
+        try:
+            if not url.scheme:
+                await execute("test", "-d", url.path)
+        except ProgramError:
+            raise ServerError(f"the repository {url.path} does not exist; mount it") from None
+        await execute(*self.command, "stanza-create")
+
+    async def save_archive_info(self) -> None:
+        """Keep a copy of archive.info, which has the key of the WAL files, in its encrypted form.
+
+        pgBackRest cannot recreate the file and never rewrites it, so lifecycle rules delete it.
+        """
+        with suppress(ProgramError), tempfile.TemporaryDirectory(dir=self.directory) as directory:
+            file = Path(directory, _INFO_FILES[0])
+            await self._download(file, "--raw", f"archive/{self.stanza}/{file.name}")
+            os.replace(file, self._saved_info)
+
+    async def restore_archive_info(self) -> bool:
+        """Put the saved archive.info back into a stanza that has lost it. Return whether it had."""
+
+        async def has_info(kind: str) -> bool:
+            names = await self._query("repo-ls", f"{kind}/{self.stanza}", timeout_s=INFO_TIMEOUT_S)
+            return f"{kind}.info" in names
+
+        if (
+            not self._saved_info.exists()
+            or await has_info("archive")
+            or not await has_info("backup")
+        ):
+            return False
+        for name in _INFO_FILES:
+            put = (*self.command, "repo-put", "--raw", f"archive/{self.stanza}/{name}")
+            await execute(*_FROM_FILE, self._saved_info, *put)
+        return True
+
+    async def list_archive(self, stanza: Stanza, directory: str = "", *, recurse: bool) -> str:
+        """Return the paths in a directory of the WAL archive, one on each line."""
+        path = self.archive_path(stanza, directory)
+        return await self._query("repo-ls", *(["--recurse"] if recurse else []), path)
+
+    async def incomplete_backups(self, backups: Iterable[BackupInfo]) -> set[str]:
+        """Return the labels of the backups that have lost their manifest or any stored byte."""
+        text = await self._query("repo-ls", "--recurse", "--output=json", f"backup/{self.stanza}")
+        sizes = await run_blocking(lambda: _backup_sizes(text))
+        return {b.label for b in backups if sizes.get(b.label, -1) < b.info.repository.delta}
+
+    async def read_history(self, stanza: Stanza, name: str) -> str:
+        """Return the text of an archived history file."""
+        return await self._query("repo-get", self.archive_path(stanza, name))
+
+    async def read_plain(self, path: str) -> str:
+        """Return the text of a file that is not encrypted, or "" if it is missing."""
+        try:
+            return await self._query("repo-get", "--raw", "--ignore-missing", path)
+        except ProgramError as error:
+            if error.status != 1:
+                raise
+            return ""
+
+    async def write_plain(self, path: str, content: bytes) -> None:
+        """Store a file without encryption."""
+        await execute(*self.command, "repo-put", "--raw", path, stdin=content)
+
+    def archive_path(self, stanza: Stanza, path: str) -> str:
+        """Return the location in the repository of a path within the WAL archive."""
+        current = stanza.db[-1]
+        return f"archive/{self.stanza}/{current.version}-{current.id}/{path}".rstrip("/")
+
+    async def fetch(self, stanza: Stanza, stored_name: str, target: Path) -> bool:
+        """Copy a WAL file from the archive. Return False if it is damaged.
+
+        Unlike archive-get, this needs no data directory.
+        """
+        program = DECOMPRESSORS.get(Path(stored_name).suffix, "cat")
+        packed = target.with_suffix(".packed")
+        path = self.archive_path(stanza, f"{stored_name[:16]}/{stored_name}")
+        try:
+            await self._download(packed, path)
+        except ProgramError as error:
+            if error.status != _UNDECRYPTABLE or "info file" in error.output:
+                raise
+            return False
+        # A missing program or a full disk fails the script. Only damage changes the checksum.
+        script = f'hash {program.split()[0]} && {program} <"$0" | cat >"$1" && sha1sum <"$1"'
+        checksum = await execute(*_size_limit(target.parent), "sh", "-c", script, packed, target)
+        return checksum[:40] in stored_name
+
+    async def push(self, file: Path) -> None:
+        """Archive a file. This succeeds if the archive has an identical one."""
+        await execute(*settings.push_command(self.directory, self.stanza), file)
+
+    async def _download(self, target: Path, *arguments: str) -> None:
+        get = (*self.command, *_QUIET, "repo-get", *arguments)
+        await execute(*_size_limit(target.parent), *_TO_FILE, target, *get)
+
+    async def _query(self, *arguments: str, timeout_s: float = TIMEOUT_S) -> str:
+        return await execute(*self.command, *_QUIET, *arguments, timeout_s=timeout_s)

@@ -1,0 +1,89 @@
+"""Replaces the database with data that the driver has restored from a backup (rule R14)."""
+
+from hamgr.databases.promotion import election
+from hamgr.databases.promotion.local import LocalState
+from hamgr.databases.promotion.model import (
+    Action,
+    Branch,
+    Data,
+    History,
+    Install,
+    Loss,
+    Stop,
+    SyncSet,
+)
+from hamgr.model.database.state import Ballot, State
+from hamgr.model.types import SECOND, Duration, Instant
+
+WAIT_MAX: Duration = 10 * SECOND
+"""How long a restore waits for the voters after the server has stopped."""
+
+
+def obstacle(local: LocalState, timeline: int, now: Instant) -> str:
+    """Return why this node cannot install restored data with this timeline now, or ""."""
+    reports = [local.report(State.WAITING), *local.peers(now)]
+    record = election.newest_sync_set(reports)
+    if primary := local.primary(now):
+        return f"{primary.node} has become the primary"
+    if record is None:
+        return "the database has not been set up; start all of its nodes"
+    if not election.has_majority(record, reports):
+        return f"most of {', '.join(record.voters)} do not answer; start them"
+    if timeline <= newest_timeline(local, now):
+        return "a promotion has used the timeline of the restored data"
+    return ""
+
+
+def newest_timeline(local: LocalState, now: Instant) -> int:
+    """Return the highest timeline number that a reachable member knows of."""
+    own = (branch.timeline for branch in local.stored.history)
+    return max((local.seen.timeline, *own, *(peer.timeline for peer in local.peers(now))))
+
+
+def restored_history(ballot: Ballot, timeline: int) -> History:
+    """Attribute the whole log to the restore, which puts it above every remembered position."""
+    return (Branch(ballot, 0, timeline, Loss.ACCEPTED),)
+
+
+class Restore:
+    """One attempt to install the staged data. An ordinary promotion follows it."""
+
+    def __init__(self, local: LocalState, ballot: Ballot) -> None:
+        self.failure = ""
+        self.is_installed = False
+        self.is_complete = False
+        """The record names the restored data."""
+        self._local, self._ballot = local, ballot
+        self._previous: SyncSet | None = None
+        self._stopped_at: Instant | None = None
+
+    def decide(self, now: Instant) -> Action | None:
+        """Return the next action."""
+        local, ballot, seen = self._local, self._ballot, self._local.seen
+        if seen.running:
+            return Stop(clean=True)
+        if self.is_installed and self._previous is not None:
+            node, voters = local.node, self._previous.voters
+            if not (seen.system and seen.timeline):
+                self.failure = seen.problem or "the restored data has disappeared"
+                return None
+            local.store(
+                sync_set=SyncSet(ballot, 0, node, seen.system, (node,), voters, ballot),
+                history=restored_history(ballot, seen.timeline),
+                data=Data.VALID,
+                origin=ballot,
+                is_protected=False,
+            )
+            self.is_complete = True
+            return None
+        self._stopped_at = self._stopped_at or now
+        reports = [local.report(State.PROMOTING)]
+        reports += [peer for peer in local.peers(now) if peer.promised == ballot]
+        self._previous = election.newest_sync_set(reports)
+        if self._previous is None or not election.has_majority(self._previous, reports):
+            if now - self._stopped_at > WAIT_MAX:
+                self.failure = "most voters do not answer, so the data was not replaced"
+            return None
+        local.final = False
+        local.store(data=Data.REBUILDING, before_rewind=None)
+        return Install(keep=True)

@@ -1,0 +1,208 @@
+"""Changes the sync set on the primary as replicas fail and return (rule R7)."""
+
+from collections.abc import Collection, Iterable, Mapping
+
+from msgspec.structs import replace
+
+from hamgr.databases.promotion.model import (
+    Mode,
+    Observation,
+    Policy,
+    Report,
+    SetSyncReplicas,
+    SyncReplicas,
+    SyncSet,
+)
+from hamgr.model.database.state import State
+from hamgr.model.types import SECOND, Duration, Instant, NodeName, majority
+
+JOIN_LAG: Duration = 2 * SECOND
+"""A replica joins the sync set when it has flushed what the primary had this long ago."""
+
+
+def is_committed(record: SyncSet, reports: Iterable[Report]) -> bool:
+    """Return whether a majority of the record's voters has stored it."""
+    stored = sum(report.node in record.voters and report.sync_set == record for report in reports)
+    return stored >= majority(record.voters)
+
+
+def sync_replicas_for(
+    policy: Policy, primary: NodeName, members: Collection[NodeName]
+) -> SyncReplicas:
+    """Return the primary's setting for a sync set with these members."""
+    names = tuple(sorted(member for member in members if member != primary))
+    return SyncReplicas(names, required=bool(names) or policy.mode is Mode.STRICT)
+
+
+def needs_barrier(current: Collection[NodeName], target: Collection[NodeName]) -> bool:
+    """Return whether the setting must change, and a barrier pass, before the record changes.
+
+    The new record then promises more than the old one: that fewer members suffice to find every
+    commit, or that commits are on a second member. Otherwise the record changes first.
+    """
+    return len(target) > 1 and (len(current) == 1 or len(target) < len(current))
+
+
+class _Progress:
+    """Tracks whether one replica keeps up with the primary."""
+
+    def __init__(self, now: Instant) -> None:
+        self.working_at = now
+        self.has_caught_up = False
+        self._flushed = 0
+        self._goal: tuple[int, Instant] | None = None
+
+    def update(self, flushed: int | None, offset: int, now: Instant) -> None:
+        if flushed is None:
+            self.has_caught_up, self._goal = False, None
+            return
+        if flushed > self._flushed or flushed >= offset:
+            self.working_at = now
+        self._flushed = flushed
+        goal, since = self._goal or (offset, now)
+        self.has_caught_up = flushed >= goal and now - since <= JOIN_LAG
+        self._goal = (offset, now) if flushed >= goal else (goal, since)
+
+
+class SyncSetManager:
+    """The primary's part in the protocol, for one ballot."""
+
+    def __init__(self, sync_replicas: SyncReplicas | None) -> None:
+        self.sync_replicas = sync_replicas
+        """The setting in effect, or None if it is unknown."""
+        self._progress: dict[NodeName, _Progress] = {}
+        self._joining: set[NodeName] = set()
+        self._barrier: int | None = None
+        self._committed: SyncSet | None = None
+        self._waiting_since: Instant | None = None
+        """Since when no replica that commits wait for has been streaming."""
+        self._replaying: list[NodeName] = []
+        """The members that must finish their replay before they can stream."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether commits wait, because no synchronous replica is streaming."""
+        return self._waiting_since is not None
+
+    def problem(self, policy: Policy, record: SyncSet, now: Instant) -> str:
+        """Return a message if commits have waited for longer than the sync set takes to shrink."""
+        if self._waiting_since is None or now - self._waiting_since < (
+            policy.replica_timeout + JOIN_LAG
+        ):
+            return ""
+        replicas = [node for node in policy.members if node not in policy.never_promote]
+        replicas = [node for node in replicas if node != record.primary]
+        remedy = (
+            'set replication = "synchronous"'
+            if policy.mode is Mode.STRICT
+            else f"if most voters are lost, run `hamgr database accept-loss` for {record.primary}"
+        )
+        if replaying := " or ".join(node for node in replicas if node in self._replaying):
+            return f"commits wait until {replaying} has replayed its log; wait, or {remedy}"
+        return (
+            "commits wait because no synchronous replica is streaming; bring back "
+            f"{' or '.join(replicas)}, or {remedy}"
+        )
+
+    def decide(
+        self,
+        policy: Policy,
+        record: SyncSet,
+        seen: Observation,
+        reports: Mapping[NodeName, Report],
+        now: Instant,
+    ) -> SyncSet | SetSyncReplicas | None:
+        """Return the next record to store or the next change of the setting, if one is due.
+
+        `reports` are the current reports of all nodes, including the primary's own.
+        """
+        target = self._target(policy, record, seen, reports, now)
+        self._replaying = [node for node, report in reports.items() if report.is_replaying]
+        setting = self.sync_replicas or sync_replicas_for(policy, record.primary, record.members)
+        if not setting.required or any(name in seen.flushed for name in setting.names):
+            self._waiting_since = None
+        elif self._waiting_since is None:
+            self._waiting_since = now
+        if record != self._committed and not is_committed(record, reports.values()):
+            return None
+        self._committed = record
+        current = set(record.members)
+        if len(current) > 1 and target - current:
+            target |= current  # Members are added before others are removed.
+        with_barrier = needs_barrier(current, target)
+        wanted = sync_replicas_for(policy, record.primary, target if with_barrier else current)
+        if wanted != self.sync_replicas:
+            self.sync_replicas = self._barrier = None
+            return SetSyncReplicas(wanted)
+        # The voters come first. After a setup, only this node would store the change (rule R4).
+        if changed := _change_voters(policy, record, reports):
+            return changed
+        if target == current:
+            self._barrier = None
+            return None
+        if with_barrier and not self._has_passed_barrier(wanted, seen):
+            return None
+        return replace(record, version=record.version + 1, members=tuple(sorted(target)))
+
+    def _has_passed_barrier(self, sync_replicas: SyncReplicas, seen: Observation) -> bool:
+        """Return whether a replica has all that was committed before the setting took effect."""
+        if self._barrier is None:
+            self._barrier = seen.offset
+        return any(seen.flushed.get(name, -1) >= self._barrier for name in sync_replicas.names)
+
+    def _target(
+        self,
+        policy: Policy,
+        record: SyncSet,
+        seen: Observation,
+        reports: Mapping[NodeName, Report],
+        now: Instant,
+    ) -> set[NodeName]:
+        """Return the members that the sync set should have."""
+        if policy.mode is Mode.ASYNCHRONOUS:
+            return {record.primary}
+        working = set()
+        replicas = {*policy.members} - {record.primary, *policy.never_promote}
+        for node in sorted(replicas):
+            report = reports.get(node)
+            # Several replicas stay, so that a stopped cluster can start without this node.
+            if report is not None and report.is_leaving and len(replicas) == 1:
+                continue
+            follows = report is not None and report.state is State.STREAMING and report.position
+            if node not in self._progress:
+                self._progress[node] = _Progress(now)
+            progress = self._progress[node]
+            progress.update(seen.flushed.get(node) if follows else None, seen.offset, now)
+            is_listed = node in record.members or node in self._joining
+            if progress.has_caught_up or (
+                is_listed and now - progress.working_at < policy.replica_timeout
+            ):
+                working.add(node)
+        self._joining = working
+        if not working and policy.mode is Mode.STRICT:
+            return set(record.members)
+        # A failover needs the positions of the members, so it must not depend on an impaired one.
+        impaired = {node for node, report in reports.items() if report.is_impaired}
+        return {record.primary, *(working - impaired or working)}
+
+
+def _change_voters(
+    policy: Policy, record: SyncSet, reports: Mapping[NodeName, Report]
+) -> SyncSet | None:
+    """Return a record whose voters are one node closer to the configured ones, or None.
+
+    Majorities of two sets that differ by one node always overlap.
+    """
+    # A node without a record might not store the new one (rule R4).
+    present = [node for node, report in reports.items() if report.sync_set is not None]
+    added = [node for node in policy.voters if node not in record.voters and node in present]
+    removed = [node for node in record.voters if node not in policy.voters]
+    if added:
+        voters = (*record.voters, added[0])
+    elif removed:
+        voters = tuple(node for node in record.voters if node != removed[0])
+    else:
+        return None
+    if sum(node in present for node in voters) < majority(voters):
+        return None
+    return replace(record, version=record.version + 1, voters=voters)

@@ -1,0 +1,60 @@
+"""The certificates with which the members of one database verify each other.
+
+The key of the database's certificate authority (CA) is derived from a secret that all members have.
+Each member therefore issues its own certificate, also after the previous one has expired. No other
+database and no ZooKeeper server trusts this CA.
+"""
+
+import hashlib
+import hmac
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+from hamgr.adapters import certificates
+from hamgr.databases.runtime.messages import Configure
+from hamgr.files import make_directory, write_file
+
+_VALID_FROM = datetime.fromtimestamp(1, UTC)
+"""A wrong clock must not stop replication. MongoDB rejects the time 0."""
+_LIFETIME = certificates.AUTHORITY_LIFETIME
+"""A shorter lifetime would protect nothing, because every member can derive the CA's key."""
+
+
+def authority_secrets(configure: Configure) -> list[bytes]:
+    """Return the secret of a CA for each cluster key. It does not reveal the service's key."""
+    return [hmac.digest(key, b"certificate authority", "sha256") for key in configure.keys]
+
+
+class Identity:
+    """The certificate files of one member."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.ca_file = directory / "ca.pem"
+        self.pem_file = directory / "member.pem"
+        """The private key and the certificate. One file lets a renewal replace both atomically."""
+
+    def renew(self, configure: Configure, secrets: Sequence[bytes]) -> str:
+        """Make the files trust the CAs of all `secrets`, with a certificate from the first.
+
+        They are replaced when the secrets, the node's addresses or the calendar year change.
+        Returns a version that changes with them. Raises OSError.
+        """
+        node, addresses = configure.node, configure.addresses[configure.node]
+        inputs = repr((*secrets, node, *addresses, datetime.now(UTC).year))
+        version = hashlib.sha256(inputs.encode()).hexdigest()[:32]
+        header = f"# Issued by hamgr: {version}\n".encode()  # RFC 7468, section 5.2
+        with suppress(FileNotFoundError):
+            if all(file.read_bytes().startswith(header) for file in (self.ca_file, self.pem_file)):
+                return version
+        issuers = [
+            certificates.authority(certificates.derive_key(secret), _LIFETIME, _VALID_FROM)
+            for secret in secrets
+        ]
+        own = certificates.issue(issuers[0], node, addresses, _LIFETIME, _VALID_FROM)
+        make_directory(self.directory)
+        write_file(self.ca_file, header + "".join(each.certificate for each in issuers).encode())
+        write_file(self.pem_file, header + own.combined.encode())
+        return version

@@ -1,0 +1,394 @@
+"""The worker process of a replicated service: connects a `Member` to its server, disk and peers."""
+
+import asyncio
+import contextlib
+import logging
+import time
+from pathlib import Path
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from hamgr.adapters.process.worker_server import abandonable, run_blocking
+from hamgr.databases.promotion import actions
+from hamgr.databases.promotion.actions import Result
+from hamgr.databases.promotion.election import is_superseded
+from hamgr.databases.promotion.local import REPORT_INTERVAL, without_offsets
+from hamgr.databases.promotion.member import SAVE_INTERVAL, Member
+from hamgr.databases.promotion.model import (
+    Action,
+    Data,
+    Observation,
+    Report,
+    Stop,
+    Stored,
+    describe,
+)
+from hamgr.databases.promotion.summarize import summarize
+from hamgr.databases.runtime.backup_tasks import Backups, BackupTasks
+from hamgr.databases.runtime.disk_check import DiskCheck
+from hamgr.databases.runtime.messages import Configure, Operation, Status
+from hamgr.databases.runtime.runtime import BaseRuntime, RuntimeHandler, exit_worker
+from hamgr.databases.runtime.server_thread import ServerThread
+from hamgr.databases.runtime.store import PositionFile, StateFile
+from hamgr.databases.runtime.system import ServerError
+from hamgr.model.database.state import State
+from hamgr.model.database.summary import OPERATION
+from hamgr.model.effects import RunService
+from hamgr.model.types import HANDOVER_ACTIONS, SECOND, NodeName, ObservedState, ServiceAction
+
+log = logging.getLogger(__name__)
+
+POLL_MIN_S, POLL_MAX_S = 0.004, REPORT_INTERVAL / SECOND
+"""Bounds of the time between observations, which is a tenth of the time since the last change."""
+REPEAT_MIN_S = 0.03
+"""The time after which a changed report is first repeated, in case it was lost."""
+
+COPY_CHECK_S = 5.0
+REOPEN_S = 30.0
+"""The time after which a worker without its state file exits. Only root can open the file."""
+_UNSAVED = (
+    "%s: cannot save the log position, so a restore of older data may go unnoticed: %s; check the "
+    "disk of the state directory"
+)
+
+
+class Server(Protocol):
+    """A database server. Calls of `observe` and `perform` never overlap.
+
+    The coroutines run in the `ServerThread`. The other methods run in the worker's event loop, and
+    must not touch the data disk.
+    """
+
+    disk_check: DiskCheck
+
+    def kill(self) -> bool:
+        """Kill the server without waiting. Return whether it is certain never to run again."""
+
+    def avoid(self, addresses: frozenset[str]) -> None:
+        """Move replication away from these addresses of peers, because their ring has failed."""
+
+    def configure(self, configure: Configure) -> None:
+        """Use a new configuration."""
+
+    def receive(self, report: Report, key: bytes) -> None:
+        """Take note of a peer's report, and of the key with which the peer signs."""
+
+    async def observe(self) -> Observation:
+        """Return the current state within a few seconds, even if the server hangs."""
+
+    async def perform(self, action: Action) -> None:
+        """Perform an action. Raises ServerError or OSError. May be cancelled."""
+
+    async def prepare_handover(self, target: NodeName, within_s: float, leaving: bool) -> None:
+        """Make the primary's move to `target` quick. Raises ServerError if it would not be."""
+
+    async def check_copy(self, source: NodeName) -> None:
+        """Raise ServerError or OSError if a copy of `source` cannot replace the data."""
+
+    def details(self) -> dict[str, str]:
+        """Return further values for `hamgr status`."""
+
+    def certificates(self) -> dict[str, str]:
+        """Return the value for `ServiceDetails.certificates`."""
+
+
+class ReplicatedHandler(RuntimeHandler[Server]):
+    """Serves the requests of one replicated service."""
+
+    backups: Backups | None = None
+    """Set by `open_server` if the driver supports backups."""
+
+    def open_runtime(self, configure: Configure) -> "Runtime":
+        """Return the runtime of the replication protocol."""
+        return Runtime(configure, self)
+
+
+class Runtime(BaseRuntime[Report, Server]):
+    """Runs one member. Every change goes through `_publish`, which first writes it to disk."""
+
+    def __init__(self, configure: Configure, handler: ReplicatedHandler) -> None:
+        self._file: StateFile | None = None
+        stored, disk_error = Stored(data=Data.VALID), ""
+        try:
+            self._file = StateFile(Path(configure.state_file))
+            stored = self._file.stored
+        except BlockingIOError:
+            raise
+        except OSError as error:  # A stop must work without the state disk.
+            disk_error = f"cannot use {configure.state_file}: {error}"
+            asyncio.get_running_loop().call_later(REOPEN_S, exit_worker, disk_error)
+        super().__init__(configure, Report, handler)
+        self._member = Member(configure.node, configure.policy, stored)
+        self._member.disk_error = disk_error
+        self._last_published: object = None
+        self._logged: tuple[object, ...] = (None, "", None)
+        self._changed_at = time.monotonic()
+        self._wake = asyncio.Event()
+        """Set when the next observation is due."""
+        self._thread = ServerThread()
+        self._last_flush = 0
+        self._opener = handler
+        self._spawn(self._report_periodically())
+        try:
+            positions = PositionFile(Path(f"{configure.state_file}.position"))
+        except OSError as error:
+            log.warning(_UNSAVED, configure.name, error)
+        else:
+            self._member.local.recall(positions.reached)
+            self._spawn(self._save_positions(positions))
+
+    def configure(self, configure: Configure) -> None:
+        """Apply a configuration, and open the server if that is possible."""
+        member = self._member
+        member.local.policy, member.paused = configure.policy, configure.paused
+        super().configure(configure)
+        if self._server is not None:
+            self._server.configure(configure)
+        elif configure.node in configure.policy.members or member.stored.history:
+            if (server := self._open_server()) is None:
+                member.error = self._unavailable
+            else:
+                member.error = ""
+                if (backups := self._opener.backups) is not None:
+                    tasks = BackupTasks(backups, member, self._thread, self._note_command)
+                    self._handle_task = tasks.handle
+                self._spawn(self._control(server))
+                self._spawn(self._check_disk(server.disk_check))
+                self._spawn(self._supervise(server))
+
+    async def act(self, run: RunService) -> Result:
+        """Perform a service action."""
+        if run.action in HANDOVER_ACTIONS:
+            return await self._prepare_handover(run)
+        member = self._member
+        if self._server is None:
+            # A server that hamgr has never started needs no stop.
+            is_harmless = not member.stored.history
+            if is_harmless and run.action not in (ServiceAction.START, ServiceAction.PROMOTE):
+                return Result(run.action is not ServiceAction.MONITOR, ObservedState.STOPPED)
+            return Result(False, ObservedState.ABSENT, self._unavailable)
+        actions.begin(member, run, time.monotonic_ns())
+        if run.action not in (ServiceAction.PROBE, ServiceAction.MONITOR):
+            self._observe_soon()
+        try:
+            self._publish()
+            return await self._until(lambda: actions.poll(member, run, time.monotonic_ns()))
+        except asyncio.CancelledError:
+            actions.abort(member, run)
+            self._observe_soon()
+            raise
+        finally:
+            self._publish()
+
+    async def _prepare_handover(self, run: RunService) -> Result:
+        # An operator must be able to move a primary that cannot commit.
+        is_serving = self._member.is_primary and not self._member.flush.is_stalled
+        if run.action is ServiceAction.PREPARE and self._server and is_serving:
+            try:
+                # The obstacle must reach the agent before the action times out.
+                within_s = 0.9 * run.timeout / SECOND
+                await self._thread.run(
+                    self._server.prepare_handover(run.target, within_s, run.leaving)
+                )
+            except ServerError as error:
+                return Result(False, ObservedState.UNKNOWN, str(error))
+        return Result(True, ObservedState.UNKNOWN)
+
+    def _is_reachable(self, node: NodeName) -> bool:
+        return any(peer.node == node for peer in self._member.local.peers(time.monotonic_ns()))
+
+    async def _execute(self, operation: Operation) -> str:
+        member, now, refusal = self._member, time.monotonic_ns(), ""
+        if self._server is None:
+            return self._unavailable
+        if member.paused:
+            return "the group is in maintenance"
+        match operation:
+            case Operation.ACCEPT_LOSS:
+                refusal = member.accept_loss(now)
+            case Operation.REINITIALIZE:
+                refusal = await self._reinitialize(self._server)
+            case Operation.RESTART:
+                refusal = member.restart()
+        if not refusal:
+            log.info("%s: an operator requested %s", self._config.name, operation)
+        self._observe_soon()
+        self._publish()
+        return refusal
+
+    async def _reinitialize(self, server: Server) -> str:
+        """Request a copy, unless it is certain to fail. Return the refusal, or ""."""
+        primary = self._member.local.primary(time.monotonic_ns())
+        if primary is not None and primary.serves_copies:
+            try:
+                async with asyncio.timeout(COPY_CHECK_S):
+                    await abandonable(self._thread.run(server.check_copy(primary.node)))
+            except TimeoutError:
+                pass  # The copy repeats the check.
+            except (ServerError, OSError) as error:
+                return str(error)
+        return self._member.reinitialize(time.monotonic_ns())
+
+    def _note_command(self) -> None:
+        self._observe_soon()
+        self._publish()
+
+    def _observe_soon(self) -> None:
+        self._changed_at = time.monotonic()
+        self._wake.set()
+
+    def _pause_s(self, minimum_s: float) -> float:
+        return min(max((time.monotonic() - self._changed_at) / 10, minimum_s), POLL_MAX_S)
+
+    async def _control(self, server: Server) -> None:
+        """Observe the server and perform the member's actions, one at a time."""
+        while True:
+            self._wake.clear()
+            seen = await self._thread.run(server.observe())
+            action = self._member.decide(seen, time.monotonic_ns())
+            self._publish()
+            if action is None:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._wake.wait(), self._pause_s(POLL_MIN_S))
+                continue
+            began = time.monotonic()
+            error = await self._perform(server, action)
+            took = f"{self._config.name}: {describe(action)} took {time.monotonic() - began:.3f} s"
+            if not error or error != self._member.error:
+                log.info("%s", f"{took} and failed: {error}" if error else took)
+            self._member.completed(error, time.monotonic_ns())
+            self._observe_soon()
+            self._publish()
+
+    async def _perform(self, server: Server, action: Action) -> str:
+        """Perform an action unless it becomes obsolete. Return its error, or ""."""
+        if self._member.disk_error and not isinstance(action, Stop):
+            return self._member.disk_error
+        task = asyncio.create_task(self._thread.run(server.perform(action)))
+        task.add_done_callback(lambda _: self._wake_waiters())
+        while not task.done() and not self._member.is_obsolete(action, time.monotonic_ns()):
+            await self._published.wait()
+        task.cancel()
+        await asyncio.wait([task])
+        try:
+            task.result()
+        except asyncio.CancelledError:
+            return "interrupted"
+        except (ServerError, OSError) as error:
+            return str(error) or repr(error)
+        return ""
+
+    async def _check_disk(self, check: DiskCheck) -> None:
+        """Run one disk check at a time. It also hangs if the server's thread is blocked."""
+        member = self._member
+        await check.repeat(member.flush, lambda: member.local.seen.running, self._thread.run)
+
+    async def _supervise(self, server: Server) -> None:
+        """Do the work that must not wait for an observation or an action."""
+        member = self._member
+        while True:
+            if member.can_commit:
+                self._last_flush = int(time.time())
+            if member.supervise(time.monotonic_ns()) and server.kill():
+                log.warning("%s: killed the server, because it did not stop", self._config.name)
+                member.killed()
+                self._publish()
+            server.avoid(self._transport.unreachable_addresses())
+            await asyncio.sleep(self._pause_s(REPEAT_MIN_S))
+
+    async def _report_periodically(self) -> None:
+        while True:
+            await asyncio.sleep(self._pause_s(REPEAT_MIN_S))
+            self._publish(periodic=True)
+
+    async def _save_positions(self, file: PositionFile) -> None:
+        """Save positions in a thread, so that a slow or failing disk does not stop a primary."""
+        local, has_failed = self._member.local, False
+        while True:
+            try:
+                if local.reached != file.reached:
+                    await run_blocking(lambda: file.write(local.reached))
+                has_failed = False
+            except OSError as error:
+                if not has_failed:
+                    log.warning(_UNSAVED, self._config.name, error)
+                has_failed = True
+            await asyncio.sleep(SAVE_INTERVAL / SECOND)
+
+    def _on_report(self, report: Report, before: Report | None, key: bytes) -> None:
+        self._member.receive(report, time.monotonic_ns())
+        if self._server is not None and not is_superseded(report, self._member.stored.promised):
+            self._server.receive(report, key)
+        if before is None or without_offsets(before) != without_offsets(report):
+            self._observe_soon()
+        self._publish()
+
+    def _publish(self, periodic: bool = False) -> None:
+        """Store the member's state, and then let the peers, the agent and waiters know of it."""
+        member, now = self._member, time.monotonic_ns()
+        try:
+            if self._file is not None:
+                self._file.write(member.stored)
+                member.disk_error = ""
+        except OSError as error:
+            member.disk_error = f"cannot write {self._config.state_file}: {error}"
+        report = member.report(now)
+        is_changed = without_offsets(report) != self._last_published
+        if is_changed:
+            self._last_published, self._changed_at = without_offsets(report), time.monotonic()
+            self._log_changes(report)
+        if is_changed or periodic:
+            self._send()
+        score = member.score(now)
+        status = Status(
+            score=score.value,
+            score_reason=score.reason,
+            is_primary=member.is_primary,
+            failure=member.failure,
+            is_suspended=member.is_suspended,
+            admits_clients=member.admits_clients,
+            replica_connections=member.local.seen.replica_connections,
+            progress=member.progress,
+            is_settled=member.local.final,
+            observed=actions.observed_state(member),
+            serves_reads=actions.serves_reads(member, now),
+            last_flush=self._last_flush,
+            certificates=self._server.certificates() if self._server is not None else {},
+            summary=self._status.summary
+            if self._status
+            else summarize(member.local.policy, {}, {}),
+        )
+        if is_changed or periodic:
+            reports = {each.node: each for each in (*member.local.peers(now), report)}
+            details = {node: envelope.details for node, envelope in self._envelopes.items()}
+            details[report.node] = self._details()
+            summary = summarize(member.local.policy, reports, details)
+            status = replace(status, summary=summary.with_traffic(self._transport.traffic()))
+        self._push_status(status)
+        self._wake_waiters()
+
+    def _details(self) -> dict[str, str]:
+        details = self._server.details() if self._server is not None else {}
+        if self._member.is_restarting or self._member.is_reinitializing:
+            details[OPERATION] = "restart" if self._member.is_restarting else "reinit"
+        return details | self._order_details
+
+    def _send(self) -> None:
+        if self._file is None or self._file.stored != self._member.stored:
+            return  # A report must not promise what a restart would forget.
+        self._send_report(self._member.report(time.monotonic_ns()), self._details())
+
+    def _log_changes(self, report: Report) -> None:
+        name, members = self._config.name, report.sync_set.members if report.sync_set else ()
+        state, problem, logged_members = self._logged
+        self._logged = report.state, report.problem, members
+        if report.state != state and report.state is not State.WITNESS:
+            log.info("%s: the database is %s (timeline %d)", name, report.state, report.timeline)
+        if report.problem and report.problem != problem:
+            log.error("%s: %s", name, report.problem)
+        if reason := self._member.suspension_failure:
+            self._member.suspension_failure = ""
+            log.warning("%s: the primary stops instead of resuming: %s", name, reason)
+        if members and members != logged_members:
+            log.info("%s: the sync set is %s", name, ", ".join(members))

@@ -1,0 +1,128 @@
+"""The part of a self-electing database's driver that runs in the agent."""
+
+from collections.abc import Hashable, Iterable, Sequence
+from importlib.util import find_spec
+from typing import Any, ClassVar
+
+from msgspec import to_builtins
+from msgspec.structs import replace
+
+from hamgr.databases.promotion.model import Policy
+from hamgr.databases.runtime.driver import ReplicatedDriver, member_details
+from hamgr.databases.runtime.messages import Configure, Status
+from hamgr.databases.self_electing import settings as shared
+from hamgr.drivers.base import ActionResult, DriverContext
+from hamgr.drivers.settings import Diagnosis, ServiceConfig, ServiceKey, SettingsT
+from hamgr.drivers.units.definition import missing_systemd
+from hamgr.model.effects import RunService
+from hamgr.model.types import Duration, GroupName, ServiceAction
+from hamgr.ports import SERVER_START
+
+
+class SelfElectingDriver(ReplicatedDriver[SettingsT]):
+    """Reports the database's election to the engine. Its settings are `shared.ServerSettings`."""
+
+    self_electing = True
+    reports_lag = False  # The databases do not measure it in bytes.
+    accepts_secrets = True
+    change_notice = (
+        "the servers are not restarted; run `hamgr database restart` to apply the change"
+    )
+    library: ClassVar[str]
+    """The module of the client library, which only the worker imports."""
+    vendor_unit: ClassVar[str]
+    """The systemd unit of the vendor's package."""
+
+    @classmethod
+    def identity(cls, settings: Any) -> Hashable:
+        """Return a value that identifies the data directory."""
+        return cls.library, settings.data_directory
+
+    @classmethod
+    def deferred_settings(cls, settings: Any) -> dict[str, object]:
+        """Return the options and files that the server reads only when it starts."""
+        return {
+            SERVER_START: (settings.program, settings.parameters, settings.files, settings.limits)
+        }
+
+    @classmethod
+    def stop_time(cls, settings: SettingsT) -> Duration:
+        """Return 0, because the database itself keeps a former primary from committing."""
+        return 0
+
+    @classmethod
+    def missing_prerequisites(cls, services: Sequence[ServiceConfig[Any]]) -> Iterable[Diagnosis]:
+        """Yield what keeps the services from running on this machine."""
+        yield from missing_systemd(services)
+        for service in services:
+            if find_spec(cls.library) is None:
+                remedy = f"install hamgr with the extra `{service.driver}`"
+                yield Diagnosis(service.key, "driver", f"{cls.library} is not installed", remedy)
+            for problem in shared.prerequisites(service.settings):
+                yield Diagnosis(service.key, *problem)
+
+    @classmethod
+    def diagnose(cls, services: Sequence[ServiceConfig[Any]]) -> Iterable[Diagnosis]:
+        """Yield the findings for `hamgr doctor`."""
+        yield from cls.missing_prerequisites(services)
+        for service in services:
+            yield from shared.diagnose(service, cls.vendor_unit)
+
+    @classmethod
+    def policy(cls, service: ServiceConfig[Any]) -> Policy:
+        """Return the members and the voters, which only remember the position of the data."""
+        return Policy(
+            members=service.nodes,
+            voters=service.voters,
+            flush_timeout=int(service.settings.flush_timeout),
+            commit_timeout=int(service.settings.commit_timeout),
+        )
+
+    @classmethod
+    def report_port(cls, settings: Any) -> int:
+        """Return the number of the server's TCP port."""
+        return int(settings.port)
+
+    @classmethod
+    def worker_settings(cls, settings: SettingsT) -> dict[str, Any]:
+        """Return the settings as plain values."""
+        values: dict[str, Any] = to_builtins(settings, enc_hook=int)
+        return values
+
+    def __init__(self, context: DriverContext) -> None:
+        super().__init__(context)
+        self._running: set[ServiceKey] = set()
+        """The services that should run. A worker that replaces a lost one must learn that."""
+
+    async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
+        """Pass an action to the worker."""
+        if effect.action is ServiceAction.STOP:
+            self._running.discard(service.key)
+        elif effect.action not in (ServiceAction.PROBE, ServiceAction.DEMOTE):
+            self._running.add(service.key)
+        return await super().execute(service, effect)
+
+    def control_groups(self, group: GroupName) -> list[str]:
+        """Return nothing, because the loss of the lease must not kill the server (rule 30.8)."""
+        return []
+
+    def _configuration(self, service: ServiceConfig[SettingsT], *, may_pause: bool) -> Configure:
+        configure = super()._configuration(service, may_pause=may_pause)
+        return replace(configure, should_run=service.key in self._running)
+
+    def _former_cgroup(self, service: ServiceConfig[SettingsT]) -> str:
+        return f"{super()._former_cgroup(service)}@{service.name}"
+
+    def _on_status(self, key: ServiceKey, status: Status) -> None:
+        if key not in self.services:
+            return
+        before, self._statuses[key] = self._statuses.get(key), status
+        for member in status.summary.members:
+            if member.node == self.context.node:
+                self.report_details(key, member_details(member, status))
+        if before is None or _score(before) != _score(status):
+            self.report_score(key, *_score(status))
+
+
+def _score(status: Status) -> tuple[int, str, int]:
+    return status.score, status.score_reason, status.primary_term

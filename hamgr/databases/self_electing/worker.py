@@ -1,0 +1,537 @@
+"""The worker process of a self-electing database: connects a `Member` to its server and peers."""
+
+import asyncio
+import contextlib
+import logging
+import pwd
+import secrets
+import shutil
+import time
+from abc import abstractmethod
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from hamgr.adapters.process.worker_server import abandonable, run_blocking
+from hamgr.databases.bootstrap.data_record import Comparison, DataRecord
+from hamgr.databases.bootstrap.membership import (
+    WORKING,
+    Action,
+    Member,
+    Observation,
+    Phase,
+    Report,
+    Step,
+    display_state,
+    summarize,
+)
+from hamgr.databases.promotion.actions import Result
+from hamgr.databases.promotion.member import SAVE_INTERVAL
+from hamgr.databases.runtime.adoption import examine
+from hamgr.databases.runtime.disk_check import DiskCheck
+from hamgr.databases.runtime.inspection import Assessment
+from hamgr.databases.runtime.messages import Configure, Operation, Status
+from hamgr.databases.runtime.runtime import BaseRuntime, RuntimeHandler, exit_if_failed
+from hamgr.databases.runtime.store import SlotFile
+from hamgr.databases.runtime.system import ServerError, change_user
+from hamgr.databases.self_electing.evidence import Evidence
+from hamgr.databases.self_electing.server import QUERY_S, Server
+from hamgr.databases.self_electing.settings import ServerSettings, prerequisites
+from hamgr.model.database.summary import ERROR, OPERATION, WARNING
+from hamgr.model.effects import RunService
+from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
+
+log = logging.getLogger(__name__)
+
+POLL_S = 0.1
+"""The time between observations. It adds to the time until the VIP follows an election."""
+REPORT_S = 0.5
+MAINTAIN_S = 1.0
+ADOPTION_CHECK_S = 15.0
+SILENT_S = 1.5
+"""An observation that fails after this time has timed out. A refusal comes at once."""
+DISK_CHECK_FILE = ".hamgr-disk-check"
+FREE_BYTES_MIN = 1 << 20
+FREE_BYTES_TO_START = 32 << 20
+"""The free space needed to start a server. A server frees its temporary files when it stops, so a
+lower limit would restart it on a disk that is still full."""
+HANDOVER_S = 4.0
+"""How long the stop of a primary waits for the next holder to take the role over."""
+PROMOTION_S = 5.0
+"""How long a member may take to become writable after the database has switched over."""
+RECORD_BYTES = 32768
+"""The space for the record. A report has two transaction sets, so a larger one cannot be sent."""
+
+
+class SelfElectingHandler(RuntimeHandler[Server]):
+    """Runs as root until it opens the server, and as the database's user from then on."""
+
+    @abstractmethod
+    def load(self, configure: Configure) -> tuple[ServerSettings, type[Server]]:
+        """Return the settings, and import the class of the server. Raises ImportError."""
+
+    def open_runtime(self, configure: Configure) -> "Runtime":
+        """Return the runtime of the member."""
+        return Runtime(configure, self)
+
+    def open_server(self, configure: Configure) -> Server:
+        """Change to the database's user and return the server. Raises ServerError or OSError."""
+        try:
+            settings, server_type = self.load(configure)
+        except ImportError as error:
+            raise ServerError(f"{error}; install hamgr with the extra of this driver") from None
+        # Under hamgr.service, root cannot read files that are private to the database's user.
+        with contextlib.suppress(KeyError):
+            change_user(pwd.getpwnam(settings.user))
+        for _, message, remedy in prerequisites(settings):
+            raise ServerError(f"{message}; {remedy}")
+        return server_type(configure, self.unit)
+
+
+class Runtime(BaseRuntime[Report, Server]):
+    """Runs one member."""
+
+    def __init__(self, configure: Configure, handler: SelfElectingHandler) -> None:
+        file, open_error = None, None
+        try:
+            file = SlotFile(Path(configure.state_file), DataRecord(), RECORD_BYTES)
+        except BlockingIOError:
+            raise
+        except OSError as error:  # The other nodes also have the record.
+            open_error = error
+        super().__init__(configure, Report, handler)
+        members = configure.policy.members
+        self._member = Member(configure.node, members, secrets.token_hex(8), time.monotonic_ns())
+        self._observing = asyncio.Lock()
+        """Keeps an earlier observation from replacing a later one."""
+        self._is_observed = False
+        self._action: asyncio.Task[str] | None = None
+        """The step in progress, unless it has been interrupted."""
+        self._acting = asyncio.Lock()
+        """Held by a step until its last blocking call has returned, even after an interruption."""
+        self._measured: dict[str, str] = {}
+        """The latest result of `Server.measure`, and the error of the background work."""
+        self._evidence = Evidence()
+        self._sent: Report | None = None
+        self._logged: tuple[object, str] = (None, "")
+        self._save_error = self._adoption_error = ""
+        self._spawn(self._report_periodically())
+        if file is None:
+            self._note_unsaved(f"{open_error}; repair the state directory, and restart hamgr")
+        else:
+            self._member.keeper.recall(file.stored)
+            self._spawn(self._save_record(file))
+
+    def configure(self, configure: Configure) -> None:
+        """Apply a configuration, and open the server if that is possible."""
+        self._member.members, self._member.paused = configure.policy.members, configure.paused
+        self._member.voters = configure.policy.voters
+        self._member.stall.timeout = configure.policy.flush_timeout
+        self._member.stall.commit_timeout = configure.policy.commit_timeout
+        if configure.should_run and self._member.wanted is None:
+            self._member.wanted = True
+        super().configure(configure)
+        is_member = configure.node in configure.policy.members
+        if self._server is not None:
+            self._server.configure(configure)
+        elif is_member and (server := self._open_server()) is not None:
+            self._is_observed = False
+            self._spawn(self._watch(server))
+            self._spawn(self._maintain(server))
+            self._spawn(self._evidence.prove_commits(server.prove_commit, self._may_write))
+            self._spawn(self._supervise(server))
+            self._spawn(self._check_adoption(server))
+        else:
+            self._is_observed, problem = True, self._unavailable if is_member else ""
+            self._member.observe(Observation(phase=Phase.STOPPED, problem=problem))
+
+    async def act(self, run: RunService) -> Result:
+        """Perform a service action. The member repairs its server, so a monitor does not fail."""
+        member, server = self._member, self._server
+        if server is None:
+            if run.action is ServiceAction.STOP:
+                member.wanted = False  # The server may be installed later.
+            if run.action in (ServiceAction.PROBE, ServiceAction.DEMOTE, ServiceAction.STOP):
+                return Result(True, ObservedState.STOPPED)
+            return Result(False, ObservedState.ABSENT, self._unavailable)
+        if run.action is ServiceAction.STOP:
+            return await self._stop(server)
+        if run.action is ServiceAction.DEMOTE:
+            return Result(True, ObservedState.STARTED)
+        await self._until(lambda: self._is_observed or None)  # The score must precede the result.
+        if run.action is ServiceAction.PROBE:
+            pid = await run_blocking(server.pid)
+            return Result(True, ObservedState.STARTED if pid else ObservedState.STOPPED)
+        member.wanted = True
+        self._publish()
+        if run.action is ServiceAction.PROMOTE:
+            return await self._promote(server, run.switchover)
+        return Result(True, ObservedState.STARTED)
+
+    def _is_primary(self) -> bool:
+        return self._member.report.is_valid_primary
+
+    def _may_write(self) -> bool:
+        return self._member.score(time.monotonic_ns())[0] > 0
+
+    async def _promote(self, server: Server, switchover: bool) -> Result:
+        error = ""
+        if switchover and not self._is_primary():
+            error = await self._switch_over(server)
+        if self._is_primary():
+            return Result(True, ObservedState.PROMOTED)
+        return Result(False, ObservedState.STARTED, error or "the member is not the primary")
+
+    async def _switch_over(self, server: Server) -> str:
+        """Request the primary role. Return the error, or "", as soon as any member is elected."""
+
+        def primaries() -> set[NodeName]:
+            reports = (self._member.report, *self._member.peers(time.monotonic_ns()).values())
+            return {report.node for report in reports if report.server.phase is Phase.PRIMARY}
+
+        async def request() -> str:
+            try:
+                await run_blocking(server.switch_over)
+            except (ServerError, OSError) as error:
+                return str(error)
+            await self._observe(server)
+            await asyncio.sleep(PROMOTION_S)
+            return ""
+
+        before, task = primaries(), asyncio.create_task(request())
+        task.add_done_callback(lambda _: self._wake_waiters())
+        try:
+            await self._until(lambda: task.done() or primaries() - before or None)
+            return task.result() if task.done() else "the database has elected another member"
+        finally:
+            task.cancel()
+
+    async def _stop(self, server: Server) -> Result:
+        member = self._member
+        peers = member.peers(time.monotonic_ns()).values()
+        if any(peer.server.phase is Phase.REPLICA for peer in peers):
+            await self._wait(lambda: not self._is_primary(), HANDOVER_S)
+        member.wanted = False
+        self._publish()
+        try:
+            await server.stop()
+        except OSError as error:
+            return Result(False, ObservedState.FAILED, f"cannot stop the server: {error}")
+        return Result(True, ObservedState.STOPPED)
+
+    async def _wait(self, condition: Callable[[], bool], within_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._until(lambda: condition() or None), within_s)
+
+    async def _execute(self, operation: Operation) -> str:
+        member, now, refusal = self._member, time.monotonic_ns(), ""
+        if self._server is None:
+            return self._unavailable
+        if member.paused:
+            return "the group is in maintenance"
+        if operation is Operation.ACCEPT_LOSS:
+            refusal = member.accept_loss(now)
+        elif operation is Operation.REINITIALIZE:
+            refusal = await _lack_of_space(self._server) or member.reinitialize(time.monotonic_ns())
+        elif not member.report.may_restart:
+            refusal = self._adoption_error or "the adoption check is running; try again"
+        else:
+            member.operation = member.operation or Action.STOP
+        if not refusal:
+            log.info("%s: an operator requested %s", self._config.name, operation)
+        self._publish()
+        return refusal
+
+    async def _watch(self, server: Server) -> None:
+        member = self._member
+        while True:
+            await self._observe(server)
+            seen, must_abstain = member.report.server, None
+            if seen.phase in (*WORKING, Phase.RECOVERING):
+                must_abstain = member.must_abstain(time.monotonic_ns())
+            elif seen.phase is Phase.OUTSIDE:
+                must_abstain = True
+            with contextlib.suppress(ServerError, OSError):  # The next round tries again.
+                if must_abstain is not None:
+                    await server.abstain(must_abstain)
+                elif seen.is_outside_unit or (
+                    seen.phase is Phase.STOPPED and not member.report.action
+                ):
+                    await server.unblock_peers()
+            await asyncio.sleep(POLL_S)
+
+    async def _supervise(self, server: Server) -> None:
+        """Kill a hung server. This waits for no observation, action or disk.
+
+        A commit does not prove the local disk, because the replicas alone can be its majority.
+        """
+        stall = self._member.stall
+        check = DiskCheck(lambda: [path / DISK_CHECK_FILE for path in server.volumes()])
+        self._spawn(check.repeat(stall.flush, lambda: stall.is_in_group))
+        while True:
+            is_waiting = self._evidence.is_waiting()
+            stall.is_blocked = (
+                not server.pauses_for_schema_changes if is_waiting else self._evidence.was_blocked
+            )
+            if reason := self._member.supervise(time.monotonic_ns()):
+                log.warning("%s: killing the server, because %s", self._config.name, reason)
+                server.kill()
+                self._publish()
+            await asyncio.sleep(REPORT_S / 2)
+
+    async def _check_adoption(self, server: Server) -> None:
+        """Repeat the check of `config apply`, which may be outdated or may have been skipped."""
+        member = self._member
+
+        def is_due() -> bool:
+            return member.report.server.is_outside_unit and not member.paused
+
+        while True:
+            if not is_due():
+                member.is_adoptable, self._adoption_error = False, ""
+                await self._until(lambda: is_due() or None)
+            # A vendor's unit that starts a member's data at boot must not keep it from its group.
+            assessment = Assessment()
+            member.is_adopted = await run_blocking(server.is_adopted)
+            if not member.is_adopted:
+                assessment = await run_blocking(partial(examine, server, server.settings.port))
+            member.is_adoptable = not assessment.obstacles
+            causes = (f"{each.message}; {each.remedy}" for each in assessment.obstacles)
+            self._adoption_error = "hamgr has not started this server, and " + next(
+                (f"cannot restart it: {cause}" for cause in causes),
+                "restarts it when the other members are ready",
+            )
+            await self._wait(lambda: not is_due(), ADOPTION_CHECK_S)
+
+    async def _save_record(self, file: SlotFile[DataRecord]) -> None:
+        """Save the record in a thread, so that a slow or failing disk does not stop a primary."""
+        while True:
+            try:
+                if (record := self._member.keeper.record) != file.stored:
+                    await run_blocking(partial(file.write, record))
+                self._save_error = ""
+            except OSError as error:
+                self._note_unsaved(f"{error}; check the disk of the state directory")
+            await asyncio.sleep(SAVE_INTERVAL / SECOND)
+
+    def _note_unsaved(self, cause: str) -> None:
+        message = f"cannot save the position of the data, so a restore may go unnoticed: {cause}"
+        if not self._save_error:
+            log.warning("%s: %s", self._config.name, message)
+        self._save_error = message
+
+    async def _observe(self, server: Server, completed: str | None = None) -> None:
+        """Observe the server. `completed` is the error of an action that has just ended, or ""."""
+        async with self._observing:
+            record = self._member.keeper.record
+            observation, comparison = await run_blocking(partial(_compare, server, record))
+            if observation.phase is Phase.STOPPED and not observation.is_disk_full:
+                # A query that the exit has interrupted says nothing about its cause.
+                problem = await server.exit_error() or observation.problem
+                observation = replace(observation, problem=problem)
+            self._evidence.observed(
+                is_working=observation.phase in WORKING,
+                has_exited=observation.phase is Phase.STOPPED and bool(observation.problem),
+            )
+            if completed is None:
+                self._member.observe(observation, comparison)
+            else:
+                self._member.completed(completed, observation, time.monotonic_ns(), comparison)
+        self._is_observed = True
+        self._publish()
+
+    async def _maintain(self, server: Server) -> None:
+        while True:
+            await asyncio.sleep(MAINTAIN_S)
+            details = {}
+            if (phase := self._member.report.server.phase) in (*WORKING, Phase.RECOVERING):
+                try:
+                    if phase in WORKING and not self._member.paused:
+                        await run_blocking(server.maintain)
+                        await run_blocking(server.record_adoption)
+                    details = await run_blocking(server.measure)
+                except (ServerError, OSError) as error:
+                    details = {ERROR: str(error)}
+            # The cluster key can also change in maintenance, and before the member has joined.
+            if phase in (*WORKING, Phase.RECOVERING, Phase.OUTSIDE):
+                try:
+                    await run_blocking(server.renew_certificates)
+                except (ServerError, OSError) as error:
+                    details.setdefault(ERROR, f"cannot renew the certificate: {error}")
+            self._measured = details
+
+    async def _run_step(self, server: Server, step: Step) -> None:
+        began = time.monotonic()
+
+        async def perform() -> str:
+            # The stop must not wait, because it ends the statement of an interrupted join or copy.
+            async with contextlib.nullcontext() if step.action is Action.STOP else self._acting:
+                return await _perform(server, step)
+
+        task = self._action = asyncio.create_task(perform())
+        task.add_done_callback(exit_if_failed)
+        task.add_done_callback(lambda _: self._wake_waiters())
+        await self._until(lambda: task.done() or self._action is None or None)
+        has_result = task.done() and not task.cancelled()
+        self._action, error = None, task.result() if has_result else "interrupted"
+        took = f"{self._config.name}: {step.action} took {time.monotonic() - began:.3f} s"
+        log.info("%s", f"{took} and failed: {error}" if error else took)
+        await self._observe(server, error)
+
+    async def _report_periodically(self) -> None:
+        while True:
+            await asyncio.sleep(REPORT_S)
+            self._publish(periodic=True)
+
+    def _is_reachable(self, node: NodeName) -> bool:
+        return node in self._member.peers(time.monotonic_ns())
+
+    def _on_report(self, report: Report, before: Report | None, key: bytes) -> None:
+        self._member.receive(report, time.monotonic_ns())
+        self._publish()
+
+    def _publish(self, periodic: bool = False) -> None:
+        """Begin the member's next step, and let the peers, the agent and waiters know its state."""
+        if not self._is_observed:
+            return
+        member, now = self._member, time.monotonic_ns()
+        if (step := member.decide(now)) and self._server is not None:
+            self._spawn(self._run_step(self._server, step))
+        if member.must_interrupt and self._action is not None:
+            self._action.cancel()
+            self._action = None
+        # The transactions of a working member change constantly, and can wait for the next report.
+        without_offsets = replace(
+            member.report,
+            server=replace(member.report.server, transactions=""),
+            record=DataRecord(member.report.record.generation),
+            progress=(),
+        )
+        is_changed, self._sent = without_offsets != self._sent, without_offsets
+        if is_changed:
+            self._log_changes()
+        if is_changed or periodic:
+            self._send()
+            self._push_status(self._current_status(now))
+        self._wake_waiters()
+
+    def _current_status(self, now: int) -> Status:
+        member = self._member
+        details = {node: envelope.details for node, envelope in self._envelopes.items()}
+        details[self._config.node] = self._details()
+        score, reason = member.score(now)
+        return Status(
+            score=score,
+            score_reason=reason,
+            is_primary=score > 0,
+            failure="",
+            summary=summarize(member, details, now).with_traffic(self._transport.traffic()),
+            primary_term=member.report.server.term if score > 0 else 0,
+            observed=self._observed_state(),
+            last_flush=self._evidence.last_flush,
+            crash_times=self._evidence.crash_times(),
+        )
+
+    def _observed_state(self) -> ObservedState:
+        if not self._is_observed:
+            return ObservedState.UNKNOWN
+        return {
+            Phase.STOPPED: ObservedState.STOPPED,
+            Phase.REPLICA: ObservedState.STARTED,
+            Phase.PRIMARY: ObservedState.PROMOTED,
+        }.get(self._member.report.server.phase, ObservedState.FAILED)
+
+    def _details(self) -> dict[str, str]:
+        details = dict(self._measured)
+        if error := self._evidence.error() or self._adoption_error:
+            details[ERROR] = error
+        if self._save_error:
+            details.setdefault(ERROR, self._save_error)
+        own = self._member.report.server.client_settings
+        for peer in self._member.peers(time.monotonic_ns()).values():
+            other = peer.server.client_settings if peer.is_valid_primary else {}
+            if names := [name for name, value in own.items() if other.get(name, value) != value]:
+                details[WARNING] = (
+                    f"the primary has another {', '.join(names)}, so clients could fail after a "
+                    "failover; make the option files equal, and run `hamgr database restart`"
+                )
+        if self._member.operation:
+            details[OPERATION] = "restart" if self._member.operation is Action.STOP else "reinit"
+        return details | self._order_details
+
+    def _send(self) -> None:
+        if self._is_observed:
+            self._send_report(self._member.report, self._details())
+
+    def _log_changes(self) -> None:
+        report, name = self._member.report, self._config.name
+        (state, problem), self._logged = self._logged, (display_state(report), report.problem)
+        if display_state(report) != state and self._server is not None:
+            log.info("%s: the database is %s", name, display_state(report))
+        if report.problem and report.problem != problem:
+            log.warning("%s: %s", name, report.problem)
+
+
+def _compare(server: Server, record: DataRecord) -> tuple[Observation, Comparison | None]:
+    """Observe the server, and compare its data with a record that is older than the observation."""
+    seen = _observe(server)
+    if seen.phase not in (*WORKING, Phase.OUTSIDE, Phase.ISOLATED):
+        return seen, None
+    try:
+        return seen, server.compare(seen, record)
+    except (ServerError, OSError) as error:
+        return replace(seen, problem=seen.problem or f"cannot verify the data: {error}"), None
+
+
+def _observe(server: Server) -> Observation:
+    began, is_outside = time.monotonic(), False
+    try:
+        is_outside = bool(server.outside_pid())
+        if is_running := bool(server.pid()):
+            observation = replace(server.observe(), is_outside_unit=is_outside)
+            if observation.phase in WORKING:
+                server.worked_at = time.time()
+        else:
+            observation = Observation(phase=Phase.STOPPED)
+        required = FREE_BYTES_MIN if is_running else FREE_BYTES_TO_START
+        if shutil.disk_usage(server.data).free < required:
+            problem = f"the disk of {server.data} is full; free some space"
+            return replace(observation, is_disk_full=True, problem=problem)
+    except (ServerError, OSError) as error:
+        if not server.pid():
+            return Observation(phase=Phase.STOPPED, problem=str(error))
+        is_silent = time.monotonic() - began >= SILENT_S
+        return Observation(problem=str(error), is_silent=is_silent, is_outside_unit=is_outside)
+    return observation
+
+
+async def _lack_of_space(server: Server) -> str:
+    try:
+        await asyncio.wait_for(abandonable(run_blocking(server.check_space_for_copy)), QUERY_S)
+    except (ServerError, OSError) as error:
+        return str(error) or f"the disk of {server.data} does not answer; check the storage"
+    return ""
+
+
+async def _perform(server: Server, step: Step) -> str:
+    """Perform a step. Return its error, or ""."""
+    try:
+        match step:
+            case Step(Action.START):
+                await (server.start_isolated() if step.is_isolated else server.start())
+            case Step(Action.ADMIT):
+                await server.stop()
+                await server.start()
+            case Step(Action.STOP):
+                await server.stop()
+            case Step(Action.LEAVE):
+                await server.leave()
+            case Step(Action.SET_ASIDE):
+                await run_blocking(server.set_aside)
+            case _:
+                await server.enter(step)
+    except (ServerError, OSError) as error:
+        return str(error) or repr(error)
+    return ""

@@ -1,1 +1,0 @@
-"""Runs drills: injects a fault into a real cluster, and measures its effect."""

@@ -1,0 +1,231 @@
+"""Schedules the health checks of this node, and reports their results to the engine.
+
+A check that groups track runs all the time, and its changes become `CheckChanged` events. A check
+of a service runs while the service starts or is up, and its failure becomes `ServiceChanged`.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from hamgr.drivers.checks.history import History
+from hamgr.drivers.checks.sampler import Sampler
+from hamgr.drivers.checks.settings import Check, ChecksConfig, Sample
+from hamgr.model.events import CheckChanged, ServiceChanged
+from hamgr.model.types import SECOND, CheckState, GroupName, NodeName, ObservedState, ServiceName
+from hamgr.ports import CheckStatus, Post
+
+log = logging.getLogger(__name__)
+
+READY_INTERVAL_S = 0.5
+"""The longest time between two samples while a start waits for them."""
+
+
+class Use(NamedTuple):
+    """A check and the service for which it runs. Without a service, groups track it."""
+
+    check: str
+    group: GroupName = ""
+    service: ServiceName = ""
+
+
+@dataclass
+class _Entry:
+    check: Check
+    history: History = field(default_factory=History)
+    task: asyncio.Task[None] | None = None
+    """The loop that samples the check. None if the check only signals readiness."""
+    starts: int = 0
+    """Counts the service's starts, so that a sample from before a restart can be discarded."""
+    is_awaited: bool = False
+
+
+class CheckManager:
+    """Runs the checks of one node. Nothing runs before `start`."""
+
+    def __init__(self, cluster: str, node: NodeName, post: Post) -> None:
+        self._node, self._post = node, post
+        self._environment = {"HAMGR_CLUSTER": cluster, "HAMGR_NODE": node}
+        self.sampler = Sampler(node)
+        self._wanted: dict[Use, tuple[Check, bool]] = {}
+        """The settings of each use, and whether it is sampled continuously."""
+        self._entries: dict[Use, _Entry] = {}
+        self._is_started = False
+        self.is_service_up: Callable[[GroupName, ServiceName], bool] = lambda group, service: False
+        """Returns whether the engine considers a service to be working in its active role."""
+
+    def configure(
+        self, config: ChecksConfig, monitors: Iterable[Use], ready: Iterable[Use]
+    ) -> None:
+        """Replace the checks. One whose target is unchanged keeps its state.
+
+        A service that is being removed may name a check that no longer exists. That use is ignored.
+        """
+        continuous = [*map(Use, config.tracked.get(self._node, ())), *monitors]
+        uses = {**dict.fromkeys(ready, False), **dict.fromkeys(continuous, True)}
+        self._wanted = {
+            use: (config.checks[use.check], repeats)
+            for use, repeats in uses.items()
+            if use.check in config.checks
+        }
+        if self._is_started:
+            self.start()
+
+    def start(self) -> None:
+        """Begin to run the configured checks."""
+        self._is_started = True
+        for use in [use for use in self._entries if use not in self._wanted]:
+            self._drop(use)
+        self.sampler.prepare(check for check, _ in self._wanted.values())
+        for use, (check, repeats) in self._wanted.items():
+            if use in self._entries and _target(self._entries[use].check) != _target(check):
+                self._drop(use)
+            entry = self._entries.setdefault(use, _Entry(check))
+            if entry.task is not None and (entry.check != check or not repeats):
+                entry.task.cancel()
+                entry.task = None
+            entry.check = check
+            if repeats and entry.task is None:
+                entry.task = asyncio.create_task(self._repeat(use, entry))
+                entry.task.add_done_callback(_raise_error)
+
+    def repost_state(self) -> None:
+        """Report the state of all tracked checks again, to a new engine."""
+        for use, entry in self._entries.items():
+            if not use.service:
+                self._report(use, entry.history)
+
+    async def wait_ready(self, uses: Iterable[Use], deadline: Callable[[], float]) -> str:
+        """Wait until each check has succeeded `rise` times in a row. Return "", or the error.
+
+        `deadline` returns the `time.monotonic` at which the wait ends. It may advance meanwhile.
+        """
+        entries = {use: self._entries[use] for use in uses if use in self._entries}
+        tasks = {use: asyncio.create_task(self._await(use, entries[use])) for use in entries}
+        try:
+            pending = set(tasks.values())
+            while pending and (remaining_s := deadline() - time.monotonic()) > 0:
+                _, pending = await asyncio.wait(pending, timeout=remaining_s)
+            return "; ".join(
+                f"check {use.check} did not pass: {entries[use].history.last_error or 'no result'}"
+                for use, task in tasks.items()
+                if not task.done() or task.exception()
+            )
+        finally:
+            for task in tasks.values():
+                task.cancel()
+
+    def statuses(self) -> tuple[CheckStatus, ...]:
+        """Return the state of every check that is being sampled on this node."""
+        return tuple(
+            entry.history.status(use.check, entry.check, use.group, use.service)
+            for use, entry in self._entries.items()
+            if entry.is_awaited or (entry.task is not None and self._applies(use))
+        )
+
+    async def close(self) -> None:
+        """Stop all checks."""
+        self._is_started = False
+        for entry in self._entries.values():
+            if entry.task is not None:
+                entry.task.cancel()
+        await self.sampler.close()
+
+    def _drop(self, use: Use) -> None:
+        entry = self._entries.pop(use)
+        if entry.task is not None:
+            entry.task.cancel()
+        if not use.service:
+            self._post(CheckChanged(name=use.check))
+
+    def _applies(self, use: Use) -> bool:
+        return not use.service or self.is_service_up(use.group, use.service)
+
+    async def _repeat(self, use: Use, entry: _Entry) -> None:
+        while True:
+            began, starts = time.monotonic(), entry.starts
+            if self._applies(use):
+                sample = await self._sample(use, entry.check)
+                if not use.service:
+                    self._track(use, entry, sample)
+                elif starts == entry.starts and self._applies(use):
+                    self._monitor(use, entry, sample)
+            elif not entry.is_awaited:
+                entry.history.reset()
+            await asyncio.sleep(began + entry.check.interval / SECOND - time.monotonic())
+
+    def _track(self, use: Use, entry: _Entry, sample: Sample) -> None:
+        """Record a sample of a tracked check, and report a change of its state.
+
+        A sample that could not be taken counts as failed, so that a verified node is preferred.
+        """
+        history, before = entry.history, entry.history.state
+        history.add(sample, entry.check)
+        if history.state is before:
+            return
+        if history.state is CheckState.PASSING:
+            log.info("check %s passes", use.check)
+        elif before in (CheckState.PASSING, CheckState.PENDING):
+            log.warning("check %s failed: %s", use.check, sample.error)
+        self._report(use, history)
+
+    def _monitor(self, use: Use, entry: _Entry, sample: Sample) -> None:
+        """Record a sample of a service's check, and report the service if the check is failing.
+
+        A sample that could not be taken is only displayed, because a restart would not help.
+        """
+        if sample.latency_s is None:
+            entry.history.note(sample)
+            return
+        entry.history.add(sample, entry.check)
+        if entry.history.state is CheckState.FAILING:
+            # This is repeated with every sample, because the engine ignores it in maintenance.
+            self._post(
+                ServiceChanged(
+                    group=use.group,
+                    service=use.service,
+                    found=ObservedState.FAILED,
+                    reason=f"check {use.check} failed: {sample.error}",
+                )
+            )
+
+    async def _await(self, use: Use, entry: _Entry) -> None:
+        entry.starts += 1
+        entry.is_awaited = True
+        entry.history.reset()
+        try:
+            while True:
+                entry.history.add(await self._sample(use, entry.check), entry.check)
+                if entry.history.successes >= entry.check.rise:
+                    return
+                await asyncio.sleep(min(entry.check.interval / SECOND, READY_INTERVAL_S))
+        finally:
+            entry.is_awaited = False
+
+    async def _sample(self, use: Use, check: Check) -> Sample:
+        names: Mapping[str, str] = {
+            "HAMGR_CHECK": use.check,
+            "HAMGR_GROUP": use.group,
+            "HAMGR_SERVICE": use.service,
+        }
+        return await self.sampler.sample(check, {**self._environment, **names})
+
+    def _report(self, use: Use, history: History) -> None:
+        self._post(CheckChanged(name=use.check, state=history.state, reason=history.last_error))
+
+
+def _target(check: Check) -> Check:
+    """Return a check without the settings that do not affect what a sample means."""
+    same = Check()
+    return replace(check, interval=same.interval, timeout=same.timeout, rise=0, fall=0, weight=0)
+
+
+def _raise_error(task: "asyncio.Task[None]") -> None:
+    """Pass a bug to the event loop's handler. A silent end would leave the check passing."""
+    if not task.cancelled():
+        task.result()

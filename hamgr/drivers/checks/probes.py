@@ -1,0 +1,187 @@
+"""The network probes of health checks. This module is imported only in their worker process."""
+
+import asyncio
+import contextlib
+import http.client
+import os
+import re
+import socket
+import ssl
+import time
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from urllib.parse import urlsplit
+
+import hamgr
+from hamgr.adapters.net.icmp import Echo
+from hamgr.adapters.net.neighbours import known_macs
+from hamgr.adapters.net.probe import probe_address
+from hamgr.adapters.process.worker_server import Handler, abandonable, run_blocking
+from hamgr.adapters.zookeeper_commands import FORBIDDEN, membership, parsed, query
+from hamgr.drivers.checks.probe_batch import run_batch
+from hamgr.drivers.checks.settings import (
+    BODY_BYTES_MAX,
+    SERVER_TIMEOUT_S,
+    Answer,
+    Probe,
+    ProbeBatch,
+    Sample,
+    ServerQuery,
+)
+from hamgr.model.probes import ProbeReply
+from hamgr.model.types import NodeName
+from hamgr.options.secrets import SecretFileError, client_context
+from hamgr.options.values import Server
+
+ERROR_MAX = 200
+"""The maximum length of an error in characters. A server chooses parts of its text."""
+
+Register = Callable[[socket.socket], None]
+"""Registers a connection that is shut down at the deadline, which ends the probe's thread."""
+
+
+class ProbeError(Exception):
+    """The target answered, but not as required."""
+
+
+class ProbeHandler(Handler):
+    """Takes one sample per request, each in its own thread."""
+
+    request_type = Probe | ProbeBatch | ServerQuery
+    _macs: Mapping[str, NodeName] = {}
+
+    async def handle(self, request: Probe | ProbeBatch | ServerQuery) -> Sample | list[Answer]:
+        """Return the sample of a check, or the answers to the agent's own probes."""
+        if isinstance(request, ProbeBatch):
+            return await run_blocking(lambda: self._run_batch(request))
+        if isinstance(request, ServerQuery):
+            return [await run_blocking(lambda: _ask_server(request))]
+        return await self.sample(request)
+
+    def _run_batch(self, request: ProbeBatch) -> list[Answer]:
+        answers = run_batch(request.questions)
+        if any(reply.mac not in self._macs for answer in answers for reply in answer.replies):
+            self._macs = known_macs(request.node, request.rings)
+        for answer in answers:
+            macs = (reply.mac for reply in answer.replies)
+            answer.replies = tuple(
+                ProbeReply(mac=mac, node=self._macs.get(mac, "")) for mac in macs
+            )
+        return answers
+
+    async def sample(self, request: Probe) -> Sample:
+        """Return the result and the latency of a check."""
+        connections: list[socket.socket] = []
+        probe, started, error = _PROBES[request.kind], time.monotonic(), ""
+        try:
+            async with asyncio.timeout(request.timeout_s):
+                await abandonable(run_blocking(lambda: probe(request, connections.append)))
+        except TimeoutError:
+            error = f"no answer in {request.timeout_s:g} s"
+        except OSError as failure:
+            error = failure.strerror or str(failure)
+        except (ProbeError, ValueError) as failure:
+            error = str(failure)
+        except http.client.HTTPException as failure:
+            error = f"invalid HTTP response: {failure!r}"
+        finally:
+            for connection in connections:
+                with contextlib.suppress(OSError):
+                    socket.socket.shutdown(connection, socket.SHUT_RDWR)
+        error = "".join(filter(str.isprintable, error[:ERROR_MAX]))
+        return Sample(error and f"{request.target}: {error}", time.monotonic() - started)
+
+
+def _ask_server(request: ServerQuery) -> Answer:
+    """Test that a ZooKeeper server is in a quorum."""
+    ca_file, cert_file, key_file = request.tls
+    command = "conf" if request.checks_membership else "srvr"
+    try:
+        tls = client_context(ca_file, cert_file, key_file) if ca_file else None
+        reply, _ = query(tls, Server.parse(request.target.endpoint), command, SERVER_TIMEOUT_S)
+    except SecretFileError as error:
+        return Answer(error=str(error), is_skipped=True)
+    except OSError as error:
+        return Answer(error=error.strerror or str(error) or "it closes the connection")
+    if FORBIDDEN in reply:
+        return Answer(error=f"4lw.commands.whitelist lacks {command}", is_skipped=True)
+    if members := membership(reply):
+        has_vote = members.own_id in members.hosts
+        return Answer(
+            error="" if has_vote else "it has no vote, because a node change is unfinished"
+        )
+    mode = parsed(reply.decode(errors="replace")).get("Mode")
+    if mode in ("leader", "follower", "observer") or (
+        mode == "standalone" and not request.has_peers
+    ):
+        return Answer()
+    return Answer(error="it is not in the quorum" if reply else "it does not answer")
+
+
+def _tcp(probe: Probe, register: Register) -> None:
+    server = Server.parse(probe.target)
+    socket.create_connection((server.host, server.port), probe.timeout_s).close()
+
+
+def _http(probe: Probe, register: Register) -> None:
+    url = urlsplit(probe.target)
+    is_tls, hostname = url.scheme == "https", url.hostname or ""
+    port = url.port or (443 if is_tls else 80)
+    headers = {
+        "Host": probe.host or url.netloc,
+        "User-Agent": f"hamgr/{hamgr.__version__}",
+        "Connection": "close",
+    }
+    with contextlib.closing(http.client.HTTPConnection(hostname, port)) as connection:
+        connection.sock = socket.create_connection((hostname, port), probe.timeout_s)
+        if is_tls:
+            name = urlsplit(f"//{probe.host}").hostname or hostname
+            connection.sock = _tls_context(probe).wrap_socket(connection.sock, server_hostname=name)
+        register(connection.sock)
+        path = (url.path or "/") + (f"?{url.query}" if url.query else "")
+        connection.request("GET", path, headers=headers)
+        with connection.getresponse() as response:
+            if response.status not in (probe.status or range(200, 300)):
+                raise ProbeError(f"HTTP status {response.status} {response.reason}".strip())
+            # Reading the body spares the server a reset connection.
+            body = response.read(BODY_BYTES_MAX).decode(errors="replace")
+    if not re.search(probe.body, body):
+        raise ProbeError(f"the body does not match {probe.body!r}")
+
+
+def _tls_context(probe: Probe) -> ssl.SSLContext:
+    try:
+        changed = os.stat(probe.ca_file).st_ctime_ns if probe.ca_file else 0
+        return _load_context(probe.ca_file, probe.verify, changed)
+    except OSError as error:
+        raise ProbeError(f"cannot load {probe.ca_file}: {error.strerror}") from error
+
+
+@lru_cache(maxsize=32)
+def _load_context(ca_file: str, verify: bool, changed: int) -> ssl.SSLContext:
+    """Loading is slow, so it is repeated only when the file has `changed`."""
+    if verify:
+        return ssl.create_default_context(cafile=ca_file or None)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
+
+
+def _ping(probe: Probe, register: Register) -> None:
+    echo, deadline = Echo(probe.target), time.monotonic() + probe.timeout_s
+    with echo.open_socket() as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, probe.interface.encode())
+        echo.send(sock)
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            sock.settimeout(remaining_s)
+            if echo.is_reply(sock.recv(2048)):
+                return
+    raise TimeoutError
+
+
+def _arp(probe: Probe, register: Register) -> None:
+    if next(probe_address(probe.target, probe.interface, probe.timeout_s), None) is None:
+        raise TimeoutError
+
+
+_PROBES = {"tcp": _tcp, "http": _http, "ping": _ping, "arp": _arp}

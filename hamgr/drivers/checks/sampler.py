@@ -1,0 +1,88 @@
+"""Takes single samples of health checks, in child processes of the agent."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Iterable, Mapping
+
+from hamgr.adapters.process.client import CommandResult, CommandRunner
+from hamgr.adapters.process.worker import Worker, WorkerError, WorkerTimeoutError
+from hamgr.drivers.checks.settings import Answer, Check, Probe, ProbeBatch, Sample, ServerQuery
+from hamgr.model.types import SECOND, NodeName
+
+HANDLER = "hamgr.drivers.checks.probes:ProbeHandler"
+GRACE_S = 2.0
+"""How long after a sample's timeout the worker's answer is overdue."""
+STARTUP_S = 15.0
+"""How long the first samples wait for the worker, so that its startup is not a failure."""
+HANG_TIMEOUT_S = 6.0
+
+
+class Sampler:
+    """Runs commands through a command runner, and all other checks in a worker process."""
+
+    def __init__(self, node: NodeName) -> None:
+        self._node = node
+        self._runner = CommandRunner()
+        self._worker = Worker(self._runner, "health check", HANDLER, hang_timeout_s=HANG_TIMEOUT_S)
+        self._startup_ends: float | None = None
+
+    def prepare(self, checks: Iterable[Check]) -> None:
+        """Start the worker now if these checks need it, so that a failover does not wait for it."""
+        if self._startup_ends is None and any(not check.command for check in checks):
+            self._startup_ends = time.monotonic() + STARTUP_S
+            self._worker.start()
+
+    async def sample(self, check: Check, environment: Mapping[str, str]) -> Sample:
+        """Run a check once. `environment` applies to a command. Raises no exception."""
+        timeout_s = check.timeout / SECOND
+        if check.command:
+            return await self._run_command(check.command, environment, timeout_s)
+        self.prepare([check])
+        with contextlib.suppress(WorkerTimeoutError):
+            await self._worker.wait_ready((self._startup_ends or 0) - time.monotonic())
+        try:
+            return await self._worker.call(probe_of(check, self._node), Sample, timeout_s + GRACE_S)
+        except WorkerError as error:
+            return Sample(f"the check could not be run: {error}")
+
+    async def ask(self, request: ProbeBatch | ServerQuery) -> list[Answer]:
+        """Have the worker send the agent's own probes. Raises WorkerError."""
+        return await self._worker.call(request, list[Answer], STARTUP_S)
+
+    async def close(self) -> None:
+        """End the child processes."""
+        await self._worker.close()
+        await self._runner.close()
+
+    async def _run_command(
+        self, command: tuple[str, ...], environment: Mapping[str, str], timeout_s: float
+    ) -> Sample:
+        finished: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
+        started = time.monotonic()
+        number = self._runner.start(
+            command, environment, timeout_s, finished.set_result, kill_children=True
+        )
+        try:
+            result = await asyncio.shield(finished)
+        finally:
+            self._runner.cancel(number)
+        elapsed_s = time.monotonic() - started
+        if result.code is None and elapsed_s < timeout_s:
+            return Sample(f"the check could not be run: {result.reason}")
+        return Sample("" if result.ok else result.reason, elapsed_s)
+
+
+def probe_of(check: Check, node: NodeName) -> Probe:
+    """Return the worker's request for a check that is not a command."""
+    return Probe(
+        kind=check.kind,
+        target=getattr(check, check.kind),
+        timeout_s=check.timeout / SECOND,
+        interface=check.interface.on(node) or "",
+        status=check.status,
+        body=check.body,
+        host=check.host,
+        ca_file=check.ca_file,
+        verify=check.verify,
+    )

@@ -1,1 +1,0 @@
-"""The driver for MongoDB replica sets. See docs/reference/drivers/mongodb.md."""

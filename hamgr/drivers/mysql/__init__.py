@@ -1,1 +1,0 @@
-"""The driver for MySQL Group Replication. See docs/reference/drivers/mysql.md."""

@@ -1,1 +1,0 @@
-"""The driver `pgbouncer`: a connection pooler that hides the moves of a PostgreSQL primary."""

@@ -1,5 +1,0 @@
-"""The `postgresql` driver (docs/reference/drivers/postgresql.md).
-
-`driver`, `settings`, `layout` and `checks` run in the agent and the CLI. The other modules run in a
-worker process as the database's user, and only they import psycopg.
-"""

@@ -1,5 +1,0 @@
-"""Runs the members of a database that elects its primary itself (`hamgr.replication.membership`).
-
-`driver` is the part in the agent, and `worker` the part in a worker process. A database driver
-subclasses both, and implements `server.Server` for its database.
-"""

@@ -1,1 +1,0 @@
-"""Translates the configurations of Keepalived and Pacemaker into a hamgr configuration."""

@@ -1,0 +1,97 @@
+"""What commands and status know about a database's backups. Times are Unix times in seconds."""
+
+from enum import StrEnum
+
+from msgspec import Struct, json
+
+from hamgr.model.database.state import NO_BALLOT, Ballot
+
+# The details that a primary reports. Times are in ISO 8601.
+RECOVERABLE_FROM, RECOVERABLE_UNTIL = "recoverable_from", "recoverable_until"
+LAST_BACKUP, LAST_PROVEN_RESTORE = "last_backup", "last_proven_restore"
+BACKUP_ERROR = "backup_error"
+"""Why the latest commits could not be restored."""
+BACKUP_NEEDED = "backup_needed"
+"""Present if a new backup would end that error."""
+UNARCHIVED_BYTES = "unarchived_bytes"
+BACKUP_JOB, DRILL_JOB = "{}-backup", "{}-restore-drill"
+"""The names of a service's jobs."""
+REPEATED = "repeated"
+"""An argument of these jobs: the operator made the request to an earlier primary."""
+
+
+class Backup(Struct, frozen=True, kw_only=True):
+    """One base backup."""
+
+    label: str
+    is_full: bool
+    finished_at: int
+    database_bytes: int
+    stored_bytes: int
+    has_page_errors: bool = False
+
+
+class Period(Struct, frozen=True, order=True):
+    """The database can be restored to any time from `start` to `end`, inclusive."""
+
+    start: int
+    end: int
+
+
+class TaskKind(StrEnum):
+    """What a member can be asked to do with the repository."""
+
+    LIST = "list"
+    """List the backups. A primary first archives its latest commits."""
+    CHECK = "check"
+    """Find the backup for a restore, and check that it fits on this member."""
+    RESTORE = "restore"
+    COPY = "copy"
+    """Restore into `Task.directory`."""
+    POLL = "poll"
+    CANCEL = "cancel"
+
+
+class Task(Struct, frozen=True, kw_only=True):
+    """A request to a member. A repetition with the same `id` only returns the task's state."""
+
+    kind: TaskKind
+    id: str
+    target: float | None = None
+    """None stands for the last archived commit."""
+    origin: Ballot = NO_BALLOT
+    """The origin that a restore replaces. It keeps a restore from being applied twice."""
+    is_old_site_down: bool = False
+    backup: str = ""
+    """The label of the backup to use instead of the latest suitable one."""
+    directory: str = ""
+    port: int = 0
+
+    def as_operation(self) -> str:
+        """Return the value for `DatabaseCommand.operation`."""
+        return json.encode(self).decode()
+
+
+class TaskResult(Struct, frozen=True, kw_only=True):
+    """What a task has found. After a check, `backups` has only the chosen one."""
+
+    backups: tuple[Backup, ...] = ()
+    periods: tuple[Period, ...] = ()
+    is_foreign: bool = False
+    """Another cluster has written the repository."""
+    user: str = ""
+    start_command: tuple[str, ...] = ()
+    """What `user` runs to serve a copy."""
+    ready_command: tuple[str, ...] = ()
+    """Succeeds once the copy accepts connections."""
+    client_command: tuple[str, ...] = ()
+
+
+class TaskState(Struct, frozen=True, kw_only=True):
+    """A member's reply. The task is running unless there is an error or a result."""
+
+    progress: str = ""
+    error: str = ""
+    result: TaskResult | None = None
+    origin: Ballot | None = None
+    """The origin that the member knows (rule R14), or None if it could not accept the task."""

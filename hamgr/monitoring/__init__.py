@@ -1,1 +1,0 @@
-"""Observes the cluster from outside the agent: measurements, the availability report and alerts."""

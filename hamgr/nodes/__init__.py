@@ -1,1 +1,0 @@
-"""Adds, removes, replaces and readdresses the nodes of a running cluster."""

@@ -1,1 +1,0 @@
-"""Procedures of several steps, which the leader's node runs for an operator (protocol rule 35)."""

@@ -1,1 +1,0 @@
-"""Sets up a node: its configuration, secrets, certificates, ZooKeeper server and units."""

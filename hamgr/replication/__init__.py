@@ -1,6 +1,0 @@
-"""Database-neutral decisions about promotion and membership (docs/reference/replication.md).
-
-The engine decides which node may be the primary. This package makes sure that the node has every
-acknowledged commit before it is promoted, and that no earlier primary can commit afterwards. Like
-the engine, it performs no I/O, so drivers and the simulator run the same code.
-"""

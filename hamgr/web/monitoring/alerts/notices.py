@@ -1,0 +1,155 @@
+"""Defines notices, and derives the conditions that deserve one from the cluster status."""
+
+import hashlib
+import time
+from collections.abc import Collection, Iterator, Sequence
+from typing import Literal, NamedTuple, get_args
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamgr.control import KEY_MAX
+from hamgr.model.event_log import Entry, EntryKind
+from hamgr.status.codes import OUTAGES
+from hamgr.status.formatting import format_duration
+from hamgr.status.model import Health, ProblemCode
+from hamgr.web.monitoring.collector import Observation
+
+Severity = Literal["info", "warning", "critical"]
+TROUBLESHOOTING = "file:///usr/share/doc/hamgr/manual/reference/troubleshooting.md"
+OVERFLOW = "too_many_alerts"
+"""The key of the condition that stands for those beyond the size of the delivery record."""
+_LISTED_MAX = 20
+
+
+class Notice(Struct, frozen=True, kw_only=True):
+    """One message. The alert command receives these fields as JSON."""
+
+    cluster: str
+    sender: str
+    """The node that sends the notice."""
+    time: float
+    """Unix time in seconds."""
+    state: Literal["firing", "resolved", "event"]
+    key: str
+    """Identifies the condition or event, such as "node_offline/n1" or "failover/crm/8"."""
+    severity: Severity
+    text: str
+    link: str = ""
+    """The entry of the troubleshooting page, if there is one."""
+
+    @property
+    def title(self) -> str:
+        """A subject line."""
+        label = "resolved" if self.state == "resolved" else self.severity
+        return f"[hamgr {self.cluster}] {label}: {self.key}"
+
+
+class Condition(NamedTuple):
+    """A state of the cluster that needs attention."""
+
+    severity: Severity
+    text: str
+    link: str = ""
+    outage_s: float = 0.0
+    """For how long clients have not been served, whether for this reason or for earlier ones."""
+
+
+def conditions(observation: Observation) -> dict[str, Condition]:
+    """Return the current conditions by key. All nodes use the same key for the same condition."""
+    found: dict[str, Condition] = {}
+    for name, condition in _conditions(observation):
+        key = _shortened(name)
+        if earlier := found.get(key):
+            severity = "critical" if earlier.severity == "critical" else condition.severity
+            found[key] = Condition(severity, f"{earlier.text}\n{condition.text}")
+        else:
+            found[key] = condition
+    return found
+
+
+def ended_problems(
+    observation: Observation, since: float, minimum_s: float, known: Collection[str]
+) -> Condition | None:
+    """Summarize the problems and outages of at least `minimum_s` that ended after `since`.
+
+    The conditions with the `known` keys have their own notices, and are omitted.
+    """
+    parts = (key.split("/") for key in known)
+    down = {group for code, *subject in parts if code in OUTAGES for group in subject[:1]}
+
+    def is_unreported(entry: Entry) -> bool:
+        if entry.kind is EntryKind.OUTAGE:
+            return entry.subject not in down
+        is_wanted = entry.subject.partition("/")[0] == ProblemCode.MAINTENANCE
+        is_known = _shortened(entry.subject) in known
+        return entry.kind is EntryKind.PROBLEM and not (is_wanted or is_known)
+
+    found = {
+        (entry.kind, entry.subject): Condition(
+            "critical" if entry.kind is EntryKind.OUTAGE else "warning",
+            f"{entry.kind} at {time.strftime('%H:%M:%S %Z', time.localtime(entry.began))} "
+            f"for {format_duration(entry.ended - entry.began)}: {entry.text}",
+        )
+        for entry in observation.entries
+        if since < entry.ended < observation.time and entry.ended - entry.began >= minimum_s
+        if is_unreported(entry)
+    }
+    heading = "these problems ended before an alert was delivered; run `hamgr history`"
+    return combined(heading, list(found.values())) if found else None
+
+
+def combined(heading: str, several: Sequence[Condition]) -> Condition:
+    """Return one condition that lists the most severe of one or more."""
+    ordered = sorted(several, key=lambda each: each.severity != "critical")
+    lines = [heading, *(each.text for each in ordered[:_LISTED_MAX])]
+    if len(ordered) > _LISTED_MAX:
+        lines.append(f"and {len(ordered) - _LISTED_MAX} more")
+    return Condition(ordered[0].severity, "\n".join(lines))
+
+
+def digest(notices: Sequence[Notice]) -> Notice:
+    """Return one notice that lists one or more in order, under the subject of the most severe."""
+    if len(notices) == 1:
+        return notices[0]
+    first = max(notices, key=lambda each: get_args(Severity).index(each.severity))
+    return replace(
+        first,
+        key=f"{first.key} and {len(notices) - 1} more",
+        text="\n\n".join(f"{each.title}\n{each.text}" for each in notices),
+    )
+
+
+def recovery_text(key: str) -> str:
+    """Return the text of the notice that the condition with this key has ended."""
+    kind, _, subject = key.partition("/")
+    texts: dict[str, str] = {
+        ProblemCode.NODE_OFFLINE: f"{subject} is online again, or was removed",
+        ProblemCode.GROUP_NOT_RUNNING: f"{subject} is running again, in maintenance, or removed",
+        OVERFLOW: "each problem has its own alert again",
+        "anomaly": f"{subject} is within its usual range again",
+    }
+    return texts.get(kind, f"`hamgr status` no longer shows the problem {key}")
+
+
+def _shortened(key: str) -> str:
+    if len(key) <= KEY_MAX:
+        return key
+    return f"{key[: KEY_MAX - 9]}~{hashlib.sha256(key.encode()).hexdigest()[:8]}"
+
+
+def _conditions(observation: Observation) -> Iterator[tuple[str, Condition]]:
+    outages = {
+        entry.subject: entry.ended - entry.began
+        for entry in observation.entries
+        if entry.kind is EntryKind.OUTAGE and entry.ended == observation.time
+    }
+    for problem in observation.status.problems:
+        if problem.code is not ProblemCode.MAINTENANCE:  # An operator has asked for it.
+            severity: Severity = "critical" if problem.severity is Health.FAILED else "warning"
+            link = f"{TROUBLESHOOTING}#{problem.code}"
+            outage_s = outages.get(problem.subject.partition("/")[0], 0) if problem.is_outage else 0
+            yield problem.key, Condition(severity, problem.message, link, outage_s)
+    for name, agent in observation.agents.items():
+        for anomaly in agent.web.anomalies:
+            yield f"anomaly/{anomaly.signal}", Condition("warning", f"{name}: {anomaly.text}")

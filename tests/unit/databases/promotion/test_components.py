@@ -1,0 +1,80 @@
+"""Tests the bootstrap without the members that left before the last component (rule M17)."""
+
+from unittest.mock import patch
+
+import pytest
+
+from hamgr.databases.bootstrap import membership
+from hamgr.databases.bootstrap.data_record import RecordKeeper
+from hamgr.databases.bootstrap.membership import Action, Observation, Phase
+from hamgr.model.types import SECOND
+from tests.simulator.following.galera import GaleraModel
+from tests.simulator.following.membership import NODES, Violation
+from tests.unit.databases.promotion.member_reports import choice, member, report
+
+pytestmark = pytest.mark.quick
+
+
+@pytest.mark.parametrize(
+    ("component", "peer_has", "founder"),
+    [
+        (("n1", "n2"), "g:1-4", "n1"),
+        (("n1",), "", "n1"),
+        (("n1", "n3"), "g:1-4", ""),
+        (("n1", "n2"), "", ""),  # The lost data may have had a later component.
+        (("n2",), "g:1-4", ""),  # The data is a backup of another member.
+        ((), "g:1-4", ""),
+    ],
+)
+def test_founder_needs_the_members_of_its_last_component(component, peer_has, founder):
+    own = report("n1", has="g:1-5", component=component)
+    assert choice(own, report("n2", has=peer_has)).founder == founder
+
+
+def test_member_that_restarts_to_join_is_not_taken_for_absent():
+    joining = member(report("n1", has="g:1"), report("n2", Phase.PRIMARY, "g:1-2"))
+    assert joining.decide(0).action is Action.JOIN
+    joining.observe(Observation(phase=Phase.STOPPED))
+    result = choice(report("n3", has="g:1", component=("n3",)), joining.report)
+    assert not (result.founder or result.needs_operator)
+
+
+@pytest.mark.parametrize("has_arbitrator", [False, True])
+def test_one_of_two_members_can_be_spared_only_with_an_arbitrator(has_arbitrator):
+    peer = report("n2", Phase.PRIMARY, has_arbitrator=has_arbitrator)
+    replica = member(report("n1", Phase.REPLICA, is_disk_full=True), peer)
+    replica.members = ("n1", "n2")
+    assert (replica.decide(0) is not None) == has_arbitrator
+
+
+@pytest.mark.parametrize("in_turn", [False, True])
+def test_members_that_see_the_founder_at_the_same_moment_join_in_turn(in_turn):
+    joiners = [member(report(node)) for node in ("n2", "n3")]
+    for now in range(0, 5 * SECOND, SECOND // 10):
+        for joiner, other in zip(joiners, [each.report for each in joiners[::-1]], strict=True):
+            joiner.joins_in_turn = in_turn
+            joiner.receive(other, now)
+            joiner.receive(report("n1", Phase.PRIMARY if now else Phase.UNKNOWN, "g:1"), now)
+            joiner.decide(now)
+    assert [bool(each.report.action) for each in joiners] == [True, not in_turn]
+
+
+def simulate(seed):
+    # The record would hide an error in all but the last moments before a crash.
+    with patch.object(RecordKeeper, "advance", lambda self: None):
+        model = GaleraModel(seed)
+        model.run(300, faults=True)
+        model.run(60, faults=False)
+    assert model.working() == list(NODES)
+    return model.partial_bootstraps
+
+
+def test_no_second_cluster_is_formed_and_no_commit_is_lost():
+    assert sum(map(simulate, range(10)))
+
+
+def test_mutant_that_ignores_the_component_is_detected():
+    mutant = patch.object(membership, "_founder_of_last_group", membership.most_complete)
+    with mutant, pytest.raises(Violation):
+        for seed in range(50):
+            simulate(seed)

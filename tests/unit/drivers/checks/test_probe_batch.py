@@ -1,0 +1,39 @@
+"""The probe of a port, against real sockets."""
+
+import socket
+import threading
+
+import pytest
+
+from hamgr.drivers.checks.probe_batch import run_batch
+from hamgr.drivers.checks.settings import Question
+from hamgr.model.probes import ProbeKind, Target
+
+pytestmark = pytest.mark.quick
+
+
+def fails(server, must_accept=False):
+    host, port = server.getsockname()
+    target = Target(kind=ProbeKind.PORT, host=host, port=port, node="n1", must_accept=must_accept)
+    [answer] = run_batch((Question(target, ""),))
+    assert not answer.is_skipped, answer
+    return answer.has_failed
+
+
+def test_port_must_listen():
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        assert fails(server)
+        server.listen()
+        assert not fails(server)
+
+
+def test_proxy_must_react_to_the_connection():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+
+        def serve():
+            server.accept()[0].close()
+
+        threading.Thread(target=serve, daemon=True).start()
+        assert not fails(server, must_accept=True)
+        assert fails(server, must_accept=True)
