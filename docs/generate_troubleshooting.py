@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from hamgr.status.codes import DESCRIPTIONS, OUTAGES, ProblemCode
+from hamgr.status.codes import DESCRIPTIONS, ProblemCode, Trait
 
 PAGE = Path(__file__).parent / "reference" / "troubleshooting.md"
 INTRODUCTION = """\
@@ -23,8 +23,10 @@ def generate() -> str:
     """Return the text of the page."""
     entries = [INTRODUCTION]
     for code in sorted(ProblemCode):
-        requirement, remedy = DESCRIPTIONS[code]
-        impact = " A violation can mean that users are not served." if code in OUTAGES else ""
+        requirement, remedy, traits = DESCRIPTIONS[code]
+        impact = (
+            " A violation can mean that users are not served." if Trait.OUTAGE in traits else ""
+        )
         entries.append(
             f"## `{code}`\n\n**Requirement:** {requirement}{impact}\n\n"
             f"**Remedy:** {remedy[0].upper()}{remedy[1:]}.\n"

@@ -1,7 +1,36 @@
-"""The problem codes. docs/reference/troubleshooting.md is generated from this module."""
+"""The problem codes and their traits.
 
-from enum import StrEnum, auto
+docs/reference/troubleshooting.md is generated from this module.
+"""
+
+from enum import Flag, StrEnum, auto
 from typing import NamedTuple
+
+
+class Trait(Flag):
+    """How commands and interfaces treat the problems with a code. Most codes have no trait."""
+
+    NONE = 0
+    OUTAGE = auto()
+    """With the severity `failed`, users are not served. Such a code also has HARMS_GROUP."""
+    HARMS_GROUP = auto()
+    """The trial of a revision counts it as harm (rule 36.3). The subject begins with the group."""
+    DURING_FIRST_COPY = auto()
+    """It lasts until a replica has made its first copy, which can take hours."""
+    CAUSED_BY_OTHER_GROUPS = auto()
+    """The outage lasts for as long as an operator keeps a backend or a database stopped."""
+    NO_CONTACT = auto()
+    """This node has lost contact, so its status does not describe the cluster."""
+    REMINDER = auto()
+    """It announces a future fault."""
+    SYMPTOM = auto()
+    """It usually follows from another problem, whose remedy is more useful."""
+    EFFECT_PREDICTED = auto()
+    """The prediction of what follows from the loss of a node takes it into account."""
+    UNRELATED_TO_FAILOVER = auto()
+    """It cannot affect a failover."""
+    ENDS_WITH_NODE = auto()
+    """It no longer matters once the node in its subject is lost."""
 
 
 class ProblemCode(StrEnum):
@@ -81,23 +110,9 @@ class ProblemCode(StrEnum):
     VIP_NOT_PINNED = auto()
     VIP_UNGUARDED = auto()
 
-
-OUTAGES = frozenset(
-    {
-        ProblemCode.GROUP_NOT_RUNNING,
-        ProblemCode.GROUP_STOPPED,
-        ProblemCode.NO_SAFE_CANDIDATE,
-        ProblemCode.NOT_COMMITTING,
-        ProblemCode.NO_BACKEND,
-        ProblemCode.VIP_MISSING,
-        ProblemCode.VIP_UNREACHABLE,
-        ProblemCode.PORT_UNREACHABLE,
-        ProblemCode.END_TO_END_FAILING,
-    }
-)
-"""The codes whose violation, with the severity `failed`, means that users are not served."""
-REMINDERS = frozenset({ProblemCode.FENCE_TEST_DUE, ProblemCode.CERTIFICATE_EXPIRING})
-"""The codes that announce a future fault."""
+    def has(self, traits: Trait) -> bool:
+        """Return whether the code has at least one of the traits."""
+        return bool(DESCRIPTIONS[self].traits & traits)
 
 
 class Description(NamedTuple):
@@ -105,6 +120,7 @@ class Description(NamedTuple):
 
     requirement: str
     remedy: str
+    traits: Trait = Trait.NONE
 
 
 DESCRIPTIONS = {
@@ -124,6 +140,7 @@ DESCRIPTIONS = {
         "Each ZooKeeper server answers and is in the quorum.",
         "start the server (`systemctl start hamgr-zookeeper`), and check that it reaches the "
         "other servers on ports 2888 and 3888; repeat an interrupted `hamgr node` or `hamgr join`",
+        Trait.EFFECT_PREDICTED,
     ),
     ProblemCode.ZOOKEEPER_DATA_LOST: Description(
         "ZooKeeper has the newest records that any agent has seen.",
@@ -132,6 +149,7 @@ DESCRIPTIONS = {
     ProblemCode.ZOOKEEPER_FILTER_FAILED: Description(
         "The last update of the packet filter for ZooKeeper's quorum ports has not failed.",
         "read `journalctl -u hamgr-zookeeper-filter` on that node; the unit retries every minute",
+        Trait.UNRELATED_TO_FAILOVER,
     ),
     ProblemCode.RECORD_REJECTED: Description(
         "All ZooKeeper records have been authentic and valid for a minute.",
@@ -149,10 +167,12 @@ DESCRIPTIONS = {
     ProblemCode.NO_QUORUM: Description(
         "This node reaches a majority of the voters.",
         "check this node's network, and start the missing nodes",
+        Trait.NO_CONTACT,
     ),
     ProblemCode.ISOLATED: Description(
         "This node reaches at least one other node.",
         "run `hamgr status` on another node",
+        Trait.NO_CONTACT,
     ),
     ProblemCode.NO_LEADER: Description(
         "One node is the leader.",
@@ -161,6 +181,7 @@ DESCRIPTIONS = {
     ProblemCode.NODE_OFFLINE: Description(
         "Each node is alive.",
         "check the node's power and network, and run `systemctl start hamgr` there",
+        Trait.EFFECT_PREDICTED,
     ),
     ProblemCode.NODE_NOT_READY: Description(
         "Each running node is online, and is not joining or stopping.",
@@ -218,10 +239,12 @@ DESCRIPTIONS = {
         "Certificates are valid for another 30 days (ZooKeeper) or 14 days (proxies, databases "
         "and the dashboard).",
         "replace the file with a renewed certificate",
+        Trait.REMINDER,
     ),
     ProblemCode.FENCE_TEST_DUE: Description(
         "Required fencing was tested within `test_interval`.",
         "run `hamgr fence NODE --test` on another node",
+        Trait.REMINDER,
     ),
     ProblemCode.JOURNAL_STALLED: Description(
         "journald has read a message on each node within 10 seconds.",
@@ -240,6 +263,7 @@ DESCRIPTIONS = {
     ProblemCode.ALERTS_FAILING: Description(
         "Each web process can deliver alerts, and has started its integrations.",
         "read `journalctl -u hamgr-web` on that node, and run `hamgr web --test-alert`",
+        Trait.UNRELATED_TO_FAILOVER,
     ),
     ProblemCode.CONFIG_MISMATCH: Description(
         "All nodes use the same configuration.",
@@ -260,10 +284,12 @@ DESCRIPTIONS = {
     ProblemCode.GROUP_NOT_RUNNING: Description(
         "Each group is running.",
         "run `hamgr explain GROUP`, which shows what the group waits for",
+        Trait.OUTAGE | Trait.HARMS_GROUP,
     ),
     ProblemCode.GROUP_STOPPED: Description(
         "No operator keeps the group stopped.",
         "run `hamgr group start GROUP`, or `hamgr cluster start` after a shutdown",
+        Trait.OUTAGE | Trait.HARMS_GROUP,
     ),
     ProblemCode.GROUP_MULTIPLE_ACTIVE: Description(
         "An active-passive group runs on only one node.",
@@ -284,46 +310,57 @@ DESCRIPTIONS = {
     ProblemCode.NO_SUCCESSOR: Description(
         "A node is ready to take each group over.",
         "run `hamgr explain GROUP`, which shows why each node is excluded",
+        Trait.SYMPTOM | Trait.EFFECT_PREDICTED,
     ),
     ProblemCode.NO_SAFE_CANDIDATE: Description(
         "A database without a primary has a member that is certain to have all commits.",
         "bring the missing nodes back, or run `hamgr database accept-loss`",
+        Trait.OUTAGE | Trait.HARMS_GROUP,
     ),
     ProblemCode.NOT_COMMITTING: Description(
         "Each database has a primary that can commit.",
         "run `hamgr database status`, and check the primary's disk and its replicas",
+        Trait.OUTAGE | Trait.HARMS_GROUP,
     ),
     ProblemCode.NO_READY_REPLICA: Description(
         "Each database has a replica that could take over promptly.",
         "run `hamgr database status`, and check the disks and the load of the replicas",
+        Trait.EFFECT_PREDICTED,
     ),
     ProblemCode.NOT_REPLICATING: Description(
         "Each running replica receives changes from the primary.",
         "run `hamgr database status`, and read the server's log on that node",
+        Trait.HARMS_GROUP | Trait.DURING_FIRST_COPY | Trait.ENDS_WITH_NODE,
     ),
     ProblemCode.ARCHIVE_FAILING: Description(
         "A database that archives its log does so successfully.",
         "repair the archive or `archive_command`; the server's log has the error",
+        Trait.HARMS_GROUP,
     ),
     ProblemCode.NOT_RECOVERABLE: Description(
         "The latest commits of a database with a `backup` table can be restored.",
         "see `hamgr database backups` and `hamgr job list`",
+        Trait.UNRELATED_TO_FAILOVER,
     ),
     ProblemCode.NODE_INELIGIBLE: Description(
         "Each node of a group could run it.",
         "remove the cause; after a service failure, run `hamgr clear`",
+        Trait.HARMS_GROUP | Trait.DURING_FIRST_COPY | Trait.ENDS_WITH_NODE,
     ),
     ProblemCode.SERVICE_PROBLEM: Description(
         "Each service runs in its expected role, and passes its monitor.",
         "read the service's log and `journalctl -u hamgr` on that node",
+        Trait.HARMS_GROUP,
     ),
     ProblemCode.SERVICE_CRASHING: Description(
         "No service has crashed three times on one node in the last five minutes.",
         "find the cause in the service's log on that node, then run `hamgr clear`",
+        Trait.HARMS_GROUP,
     ),
     ProblemCode.SERVICE_NOT_INSTALLED: Description(
         "Each unit and hook is still installed on all nodes of its group.",
         "install it again on that node",
+        Trait.HARMS_GROUP,
     ),
     ProblemCode.CHANGE_UNTRIED: Description(
         "Each changed command and server option has been used, so that a failover can rely on it.",
@@ -333,6 +370,7 @@ DESCRIPTIONS = {
     ProblemCode.NO_BACKEND: Description(
         "Each running load balancer has a working backend.",
         "check the application, and the balancer's `backends` and `health_check`",
+        Trait.OUTAGE | Trait.HARMS_GROUP | Trait.CAUSED_BY_OTHER_GROUPS | Trait.SYMPTOM,
     ),
     ProblemCode.CHECK_FAILING: Description(
         "Each health check passes. One with a weight passes on at least one node.",
@@ -341,10 +379,12 @@ DESCRIPTIONS = {
     ProblemCode.JOB_FAILED: Description(
         "No run of a scheduled job has failed since its last success.",
         "read the job's journal on that node, remove the cause, and run `hamgr job run`",
+        Trait.UNRELATED_TO_FAILOVER,
     ),
     ProblemCode.JOB_OVERDUE: Description(
         "Each scheduled job has succeeded at one of its last two scheduled times.",
         "see `hamgr job list` for a hung or interrupted run, and run `hamgr job run`",
+        Trait.UNRELATED_TO_FAILOVER,
     ),
     ProblemCode.DEADMAN_MISSING: Description(
         "The deadman guards each node.",
@@ -365,6 +405,7 @@ DESCRIPTIONS = {
     ProblemCode.VIP_MISSING: Description(
         "The holder has each VIP on an interface.",
         "run `hamgr doctor` on the holder, which finds programs that remove addresses",
+        Trait.OUTAGE | Trait.HARMS_GROUP,
     ),
     ProblemCode.VIP_MISPLACED: Description(
         "Only the holder has a VIP.",
@@ -373,18 +414,22 @@ DESCRIPTIONS = {
     ProblemCode.VIP_CONFLICT: Description(
         "Only one host answers for each VIP.",
         "remove the address from the host that is not the holder",
+        Trait.HARMS_GROUP,
     ),
     ProblemCode.VIP_UNREACHABLE: Description(
         "Each VIP answers ARP or ND, and ping, from another node.",
         "check the holder's switch port, VLAN and firewall",
+        Trait.OUTAGE | Trait.HARMS_GROUP,
     ),
     ProblemCode.PORT_UNREACHABLE: Description(
         "The port of each database and proxy answers from another node.",
         "check the holder's firewall, and the address on which the service listens",
+        Trait.OUTAGE | Trait.HARMS_GROUP,
     ),
     ProblemCode.END_TO_END_FAILING: Description(
         "The `end_to_end_check` of each group passes from another node.",
         "check the application and everything that it depends on",
+        Trait.OUTAGE | Trait.HARMS_GROUP | Trait.CAUSED_BY_OTHER_GROUPS | Trait.SYMPTOM,
     ),
     ProblemCode.PATH_FAILING: Description(
         "Each node of a group reaches what the other nodes reach.",

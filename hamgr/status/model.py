@@ -25,7 +25,7 @@ from hamgr.model.types import (
     Phase,
 )
 from hamgr.ports import BackendStatus, CheckStatus, DetailValue, FenceTestRecord
-from hamgr.status.codes import DESCRIPTIONS, OUTAGES
+from hamgr.status.codes import DESCRIPTIONS, Trait
 from hamgr.status.codes import ProblemCode as ProblemCode
 
 SCHEMA = 2
@@ -331,7 +331,7 @@ def degraded(code: ProblemCode, subject: str, text: str, remedy: str = "") -> Pr
 def failed(code: ProblemCode, subject: str, text: str, remedy: str = "") -> Problem:
     """Return a violation that affects clients or endangers data, and needs immediate action."""
     problem = degraded(code, subject, text, remedy)
-    return replace(problem, severity=Health.FAILED, is_outage=code in OUTAGES)
+    return replace(problem, severity=Health.FAILED, is_outage=code.has(Trait.OUTAGE))
 
 
 def unverified(code: ProblemCode, subject: str, text: str, remedy: str = "") -> Problem:

@@ -2,7 +2,7 @@
 
 from hamgr.control import OutageCause
 from hamgr.model.types import GroupName, InstanceState
-from hamgr.status.codes import OUTAGES
+from hamgr.status.codes import Trait
 from hamgr.status.model import ClusterStatus, Health, ProblemCode, RequirementState
 
 CAUSES = {
@@ -17,8 +17,7 @@ CAUSES = {
 def can_judge(status: ClusterStatus) -> bool:
     """Return whether the status describes the cluster, and not only a node without contact."""
     return not any(
-        each.severity is Health.UNKNOWN
-        or each.code in (ProblemCode.NO_QUORUM, ProblemCode.ISOLATED)
+        each.severity is Health.UNKNOWN or each.code.has(Trait.NO_CONTACT)
         for each in status.problems
     )
 
@@ -35,7 +34,7 @@ def unverified_groups(status: ClusterStatus) -> list[GroupName]:
     unknown = {
         each.subject.partition("/")[0]
         for each in status.problems
-        if each.code in OUTAGES and each.state is RequirementState.UNKNOWN
+        if each.code.has(Trait.OUTAGE) and each.state is RequirementState.UNKNOWN
     }
     return [
         group.name

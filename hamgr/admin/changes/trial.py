@@ -26,6 +26,7 @@ from hamgr.config.schema import Config
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.types import RequestKind
 from hamgr.status.build import build_status
+from hamgr.status.codes import Trait
 from hamgr.status.model import ClusterStatus, ProblemCode
 
 POLL_S = 0.5
@@ -132,7 +133,7 @@ class _Watcher:
             return self._fail(applied)
         status, now = build_status(self._client.inputs()), time.monotonic()
         if not status.zookeeper_connected or any(
-            each.code in (ProblemCode.NO_QUORUM, ProblemCode.ISOLATED) for each in status.problems
+            each.code.has(Trait.NO_CONTACT) for each in status.problems
         ):
             raise StateUnknown("this node has lost contact with the cluster or with ZooKeeper")
         if not self._adopted_at:

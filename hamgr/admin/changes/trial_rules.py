@@ -6,7 +6,7 @@ from hamgr.config.diff import changed_groups, used_checks
 from hamgr.config.schema import Config
 from hamgr.model.records import Trial
 from hamgr.model.types import SECOND, GroupName, InstanceState, NodeName
-from hamgr.status.codes import OUTAGES
+from hamgr.status.codes import Trait
 from hamgr.status.model import ClusterStatus, Problem, ProblemCode, RequirementState, ServiceRow
 from hamgr.status.services import RUNNING_STATES
 
@@ -24,18 +24,6 @@ LIMIT_MIN_S = 60.0
 STEP_MAX_S = 3.0
 """One status is evidence for at most this long."""
 
-_OF_GROUP = OUTAGES | {
-    ProblemCode.SERVICE_PROBLEM,
-    ProblemCode.SERVICE_CRASHING,
-    ProblemCode.SERVICE_NOT_INSTALLED,
-    ProblemCode.NOT_REPLICATING,
-    ProblemCode.ARCHIVE_FAILING,
-    ProblemCode.NODE_INELIGIBLE,
-    ProblemCode.VIP_CONFLICT,
-}
-"""The problems that count as harm. Their subjects begin with the group."""
-_OF_NEW_REPLICA = (ProblemCode.NOT_REPLICATING, ProblemCode.NODE_INELIGIBLE)
-"""The problems that last until a replica has made its first copy, which can take hours."""
 _IN_TRANSITION = (
     InstanceState.STARTING,
     InstanceState.PROMOTING,
@@ -48,7 +36,7 @@ _IN_TRANSITION = (
 def new_trial(before: ClusterStatus, nodes: Mapping[NodeName, int]) -> Trial:
     """Return a trial that does not blame the revision for the problems in `before`."""
     violated = [each for each in before.problems if each.state is RequirementState.VIOLATED]
-    of_groups = [each for each in violated if each.code in _OF_GROUP]
+    of_groups = [each for each in violated if each.code.has(Trait.HARMS_GROUP)]
     places = {
         _group(each) if each.is_outage else f"{_group(each)}/{_node(each)}" for each in of_groups
     }
@@ -124,7 +112,7 @@ class Assessment:
         if failed and not self._trial.is_rollback:
             self._quiet_s = max(self._quiet_s, QUIET_AFTER_FAILURE_S)
         self._quiet_for = 0.0 if self.failures or self.waits_for else self._quiet_for + step
-        ages = [each.age_s or 0.0 for each in status.met if each.code in _OF_GROUP]
+        ages = [each.age_s or 0.0 for each in status.met if each.code.has(Trait.HARMS_GROUP)]
         self._has_evidence = not self._quiet_s or max(ages, default=0.0) <= now - RELOAD_S
 
     def new_errors(
@@ -150,7 +138,7 @@ class Assessment:
         is_ordered = code is ProblemCode.GROUP_STOPPED
         if was_unknown or is_ordered or (is_of_node and not self._is_present(node)):
             return False
-        if code not in _OF_GROUP:
+        if not code.has(Trait.HARMS_GROUP):
             return problem.key not in self._trial.known and (
                 code in (ProblemCode.CONFIG_REJECTED, ProblemCode.NODE_STATUS_MISSING)
                 or (
@@ -162,7 +150,7 @@ class Assessment:
         # A new group or member may wait for data or for an operator, so only its errors count.
         if before is None or (is_of_node and node not in before.nodes):
             return False
-        if code in _OF_NEW_REPLICA and self._gains_replicas(group):
+        if code.has(Trait.DURING_FIRST_COPY) and self._gains_replicas(group):
             return False
         if not self._worked(group, "" if problem.is_outage else node):
             return False
@@ -170,7 +158,7 @@ class Assessment:
             return True
         # Any group can depend on a changed one without saying so.
         is_explained = bool(self._lost) and code is ProblemCode.GROUP_NOT_RUNNING
-        is_open = problem.state is RequirementState.UNKNOWN and code in OUTAGES
+        is_open = problem.state is RequirementState.UNKNOWN and code.has(Trait.OUTAGE)
         return bool(self._changed) and (problem.is_outage or is_open) and not is_explained
 
     def _gains_replicas(self, group: GroupName) -> bool:

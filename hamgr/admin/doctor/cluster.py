@@ -6,7 +6,7 @@ from hamgr.admin.doctor.facts import ConfigFile, KeyFile, LocalNode
 from hamgr.admin.doctor.finding import Finding, fault, note, ok, unknown, warning
 from hamgr.admin.doctor.heartbeats import reachable_peers
 from hamgr.control import AgentStatus
-from hamgr.status.codes import REMINDERS, ProblemCode
+from hamgr.status.codes import ProblemCode, Trait
 from hamgr.status.model import ClusterStatus, RequirementState
 
 
@@ -45,7 +45,7 @@ def configuration_in_use(here: LocalNode, agent: AgentStatus) -> Iterator[Findin
 def requirements(status: ClusterStatus) -> Iterator[Finding]:
     """Report the problems of `hamgr status`. No other check repeats its rules."""
     for problem in status.problems:
-        is_expected = problem.code in (*REMINDERS, ProblemCode.MAINTENANCE)
+        is_expected = problem.code.has(Trait.REMINDER) or problem.code is ProblemCode.MAINTENANCE
         is_unknown = problem.state is RequirementState.UNKNOWN
         finding = unknown if is_unknown else warning if is_expected else fault
         yield finding(problem.key, problem.text, problem.remedy)

@@ -12,7 +12,7 @@ from hamgr.model.drill import DURATION_MAX_S, DrillFault, DrillKind
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import SECOND, GroupName, NodeName, OnFailure
 from hamgr.simulation.prediction import InjectedEvent, Prediction, predict
-from hamgr.status.codes import REMINDERS
+from hamgr.status.codes import Trait
 from hamgr.status.initial_state import InitialState
 from hamgr.status.model import ClusterStatus, GroupRow, Problem
 
@@ -64,7 +64,7 @@ class DrillPlan(NamedTuple):
 
 def obstacles(status: ClusterStatus) -> list[Problem]:
     """Return the problems with which a drill must neither begin nor end."""
-    return [problem for problem in status.problems if problem.code not in REMINDERS]
+    return [problem for problem in status.problems if not problem.code.has(Trait.REMINDER)]
 
 
 def plan_drill(kind: DrillKind, request: Request, observation: Observation) -> DrillPlan:

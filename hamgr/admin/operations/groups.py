@@ -21,13 +21,12 @@ from hamgr.model.probes import ProbeKind
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName, NodeName, RequestKind
 from hamgr.status.build import ACKING_STATES, build_status
+from hamgr.status.codes import Trait
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ProblemCode
 
 SETTLE_S = 20.0
 """How long a start waits for successors, replicas and probes once the groups serve."""
-_CAUSED_BY_OTHER_GROUPS = (ProblemCode.NO_BACKEND, ProblemCode.END_TO_END_FAILING)
-"""The outages that last for as long as an operator keeps a backend or a database stopped."""
 
 
 class StopGroup(Procedure, frozen=True):
@@ -362,8 +361,8 @@ def _start_obstacle(inputs: StatusInputs, names: Sequence[GroupName]) -> str:
         if not row.active:
             _check_start(inputs, [row.name])
         own = [each for each in status.problems if each.subject.partition("/")[0] == row.name]
-        excused = _CAUSED_BY_OTHER_GROUPS if stopped else ()
-        if not row.active or any(each.is_outage and each.code not in excused for each in own):
+        excused = Trait.CAUSED_BY_OTHER_GROUPS if stopped else Trait.NONE
+        if not row.active or any(each.is_outage and not each.code.has(excused) for each in own):
             return own[0].text if own else f"{row.name} is not running"
     return ""
 

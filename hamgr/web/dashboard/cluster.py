@@ -11,7 +11,7 @@ from hamgr.model.event_log import EntryKind
 from hamgr.model.probes import Expectations
 from hamgr.model.types import GroupName, InstanceState, NodeName
 from hamgr.ports import DetailValue
-from hamgr.status.codes import OUTAGES
+from hamgr.status.codes import Trait
 from hamgr.status.formatting import listed, plural
 from hamgr.status.model import (
     SEVERITIES,
@@ -29,8 +29,6 @@ from hamgr.web.monitoring.collector import Observation
 
 STALE_AFTER_S = 8.0
 """An older observation is not presented as the current state."""
-_SYMPTOMS = (ProblemCode.END_TO_END_FAILING, ProblemCode.NO_BACKEND, ProblemCode.NO_SUCCESSOR)
-"""These usually follow from another problem, whose remedy is more useful."""
 
 
 class Label(NamedTuple):
@@ -93,7 +91,7 @@ class ClusterView:
     def evidence(self) -> list[list[Requirement]]:
         """The requirements that are met, by code, with those about clients first."""
         found: dict[ProblemCode, list[Requirement]] = {}
-        for each in sorted(self.status.met, key=lambda each: each.code not in OUTAGES):
+        for each in sorted(self.status.met, key=lambda each: not each.code.has(Trait.OUTAGE)):
             found.setdefault(each.code, []).append(each)
         return list(found.values())
 
@@ -101,7 +99,8 @@ class ClusterView:
         """Return problems by code: lost nodes first, symptoms last, otherwise as in the status."""
         found: dict[tuple[ProblemCode, str], list[Problem]] = {}
         for each in sorted(
-            problems, key=lambda p: (p.code in _SYMPTOMS, p.code is not ProblemCode.NODE_OFFLINE)
+            problems,
+            key=lambda p: (p.code.has(Trait.SYMPTOM), p.code is not ProblemCode.NODE_OFFLINE),
         ):
             # This code has many causes, so one service must not stand for another.
             is_general = each.code is ProblemCode.SERVICE_PROBLEM

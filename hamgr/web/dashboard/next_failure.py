@@ -15,27 +15,10 @@ from hamgr.model.database.summary import Summary
 from hamgr.model.probes import ProbeKind, Target
 from hamgr.model.types import GroupName, NodeName
 from hamgr.status.build import ACKING_STATES
+from hamgr.status.codes import Trait
 from hamgr.status.formatting import listed
 from hamgr.status.model import SEVERITIES, Health, ProblemCode
 from hamgr.web.dashboard.cluster import ClusterView, Label
-
-_PREDICTED = (
-    ProblemCode.NODE_OFFLINE,
-    ProblemCode.ZOOKEEPER_SERVER_STOPPED,
-    ProblemCode.NO_SUCCESSOR,
-    ProblemCode.NO_READY_REPLICA,
-)
-"""The problems whose consequences `_effects` derives."""
-_UNRELATED = (
-    ProblemCode.ALERTS_FAILING,
-    ProblemCode.JOB_FAILED,
-    ProblemCode.JOB_OVERDUE,
-    ProblemCode.NOT_RECOVERABLE,
-    ProblemCode.ZOOKEEPER_FILTER_FAILED,
-)
-"""The problems that cannot affect a failover."""
-_ENDING_WITH_NODE = (ProblemCode.NOT_REPLICATING, ProblemCode.NODE_INELIGIBLE)
-"""The problems that no longer matter once their node is lost."""
 
 
 class Loss(NamedTuple):
@@ -66,14 +49,16 @@ def _rank(effect: Label) -> int:
 def _is_uncertain(view: ClusterView, node: NodeName) -> bool:
     """Return whether the cluster or a group of the node has a problem that `_effects` ignores.
 
-    Every code counts unless it is listed, so that a new one cannot cause a false promise. The
-    headline already reports an outage.
+    Every code counts unless a trait exempts it, so that a new one cannot cause a false promise.
+    The headline already reports an outage.
     """
     return any(
         node in view.members.get(each.subject.partition("/")[0], (node,))
         for each in view.problems
-        if not (each.is_outage or each.code in _PREDICTED or each.code in _UNRELATED)
-        if not (each.code in _ENDING_WITH_NODE and each.subject.endswith(f"/{node}"))
+        if not (
+            each.is_outage or each.code.has(Trait.EFFECT_PREDICTED | Trait.UNRELATED_TO_FAILOVER)
+        )
+        if not (each.code.has(Trait.ENDS_WITH_NODE) and each.subject.endswith(f"/{node}"))
     )
 
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from hamgr.control import KEY_MAX
 from hamgr.model.event_log import Entry, EntryKind
-from hamgr.status.codes import OUTAGES
+from hamgr.status.codes import Trait
 from hamgr.status.formatting import format_duration
 from hamgr.status.model import Health, ProblemCode
 from hamgr.web.monitoring.collector import Observation
@@ -75,8 +75,9 @@ def ended_problems(
 
     The conditions with the `known` keys have their own notices, and are omitted.
     """
+    outages = {code for code in ProblemCode if code.has(Trait.OUTAGE)}
     parts = (key.split("/") for key in known)
-    down = {group for code, *subject in parts if code in OUTAGES for group in subject[:1]}
+    down = {group for code, *subject in parts if code in outages for group in subject[:1]}
 
     def is_unreported(entry: Entry) -> bool:
         if entry.kind is EntryKind.OUTAGE:
