@@ -27,6 +27,7 @@ from hamgr.model.types import (
 from hamgr.ports import BackendStatus, CheckStatus, DetailValue, FenceTestRecord
 from hamgr.status.codes import DESCRIPTIONS, Trait
 from hamgr.status.codes import ProblemCode as ProblemCode
+from hamgr.status.subject import Subject
 
 SCHEMA = 2
 """Increase this when a field is renamed or removed, or changes its meaning."""
@@ -217,6 +218,11 @@ class Requirement(Struct, frozen=True, kw_only=True):
     """The time since the first failed probe of a violation; None if it is not known."""
     is_outage: bool = False
     """The violation means that users are not served. The subject then begins with the group."""
+
+    @property
+    def about(self) -> Subject:
+        """The parts of the subject."""
+        return Subject.parse(self.subject)
 
     @property
     def key(self) -> str:

@@ -24,7 +24,7 @@ def can_judge(status: ClusterStatus) -> bool:
 
 def unserved_groups(status: ClusterStatus) -> list[GroupName]:
     """Return the groups that have an outage."""
-    names = (each.subject.partition("/")[0] for each in status.problems if each.is_outage)
+    names = (each.about.group for each in status.problems if each.is_outage)
     return list(dict.fromkeys(names))
 
 
@@ -32,7 +32,7 @@ def unverified_groups(status: ClusterStatus) -> list[GroupName]:
     """Return the groups for which some evidence that they serve is missing."""
     unreachable = {p.subject for p in status.problems if p.code is ProblemCode.NODE_STATUS_MISSING}
     unknown = {
-        each.subject.partition("/")[0]
+        each.about.group
         for each in status.problems
         if each.code.has(Trait.OUTAGE) and each.state is RequirementState.UNKNOWN
     }

@@ -38,7 +38,8 @@ def new_trial(before: ClusterStatus, nodes: Mapping[NodeName, int]) -> Trial:
     violated = [each for each in before.problems if each.state is RequirementState.VIOLATED]
     of_groups = [each for each in violated if each.code.has(Trait.HARMS_GROUP)]
     places = {
-        _group(each) if each.is_outage else f"{_group(each)}/{_node(each)}" for each in of_groups
+        each.about.group if each.is_outage else f"{each.about.group}/{each.about.node}"
+        for each in of_groups
     }
     return Trial(
         nodes=dict(nodes),
@@ -132,7 +133,7 @@ class Assessment:
         return {group, f"{group}/{node}"}.isdisjoint(self._trial.broken)
 
     def _is_attributable(self, problem: Problem) -> bool:
-        code, group, node = problem.code, _group(problem), _node(problem)
+        code, group, node = problem.code, problem.about.group, problem.about.node
         is_of_node = node in self._new.node and not problem.is_outage
         was_unknown = problem.state is RequirementState.UNKNOWN and problem.key in self._trial.known
         is_ordered = code is ProblemCode.GROUP_STOPPED
@@ -190,12 +191,3 @@ def _is_failing(row: ServiceRow) -> bool:
     if row.state in _IN_TRANSITION:
         return (row.failures or 0) > 1
     return row.state not in RUNNING_STATES or bool(row.failed_monitors)
-
-
-def _group(problem: Problem) -> GroupName:
-    return problem.subject.partition("/")[0]
-
-
-def _node(problem: Problem) -> NodeName:
-    """Return the last part of the subject, which is the node if the problem has one."""
-    return problem.subject.rpartition("/")[2]

@@ -196,7 +196,7 @@ def start_groups(run: Execution, names: Sequence[GroupName]) -> str:
 
     def problems(inputs: StatusInputs) -> str:
         found = build_status(inputs).problems
-        return "; ".join(each.text for each in found if each.subject.partition("/")[0] in names)
+        return "; ".join(each.text for each in found if each.about.group in names)
 
     def settle() -> str:
         remaining = run.poll(problems, min(SETTLE_S, run.timeout_s))
@@ -360,7 +360,7 @@ def _start_obstacle(inputs: StatusInputs, names: Sequence[GroupName]) -> str:
             continue
         if not row.active:
             _check_start(inputs, [row.name])
-        own = [each for each in status.problems if each.subject.partition("/")[0] == row.name]
+        own = [each for each in status.problems if each.about.group == row.name]
         excused = Trait.CAUSED_BY_OTHER_GROUPS if stopped else Trait.NONE
         if not row.active or any(each.is_outage and not each.code.has(excused) for each in own):
             return own[0].text if own else f"{row.name} is not running"

@@ -97,15 +97,15 @@ class ClusterView:
 
     def tasks(self, problems: Sequence[Problem]) -> list[list[Problem]]:
         """Return problems by code: lost nodes first, symptoms last, otherwise as in the status."""
-        found: dict[tuple[ProblemCode, str], list[Problem]] = {}
+        found: dict[tuple[str, ...], list[Problem]] = {}
         for each in sorted(
             problems,
             key=lambda p: (p.code.has(Trait.SYMPTOM), p.code is not ProblemCode.NODE_OFFLINE),
         ):
             # This code has many causes, so one service must not stand for another.
             is_general = each.code is ProblemCode.SERVICE_PROBLEM
-            service = each.subject.rpartition("/")[0] if is_general else ""
-            found.setdefault((each.code, service), []).append(each)
+            service = (each.about.group, each.about.service) if is_general else ()
+            found.setdefault((each.code, *service), []).append(each)
         return list(found.values())
 
     def began(self, problem: Problem) -> float | None:
@@ -120,18 +120,18 @@ class ClusterView:
 
     def remedy(self, problem: Problem) -> str:
         """Return a problem's remedy, with the name of its group in the commands."""
-        name = problem.subject.partition("/")[0]
+        name = problem.about.group
         return (
             problem.remedy.replace("GROUP`", f"{name}`") if name in self.groups else problem.remedy
         )
 
     def group_problems(self, name: GroupName) -> list[Problem]:
         """Return the problems whose subject begins with a group."""
-        return [each for each in self.problems if each.subject.partition("/")[0] == name]
+        return [each for each in self.problems if each.about.group == name]
 
     def node_problems(self, name: NodeName) -> list[Problem]:
         """Return the problems whose subject ends with a node."""
-        return [each for each in self.problems if each.subject.rpartition("/")[2] == name]
+        return [each for each in self.problems if each.about.node == name]
 
     def is_stopped(self, name: GroupName) -> bool:
         """Return whether an operator has stopped a group."""
@@ -188,7 +188,8 @@ class ClusterView:
                 return Label(Health.DEGRADED, row.state.capitalize())
         roles = {row.role for row in rows if row.state is not InstanceState.STOPPED}
         has_problem = any(
-            p.subject.endswith(f"/{node.name}") for p in self.group_problems(group.name)
+            p.about.node == node.name and p.subject != group.name
+            for p in self.group_problems(group.name)
         )
         if is_active:
             state = self.states[group.name]

@@ -53,12 +53,12 @@ def _is_uncertain(view: ClusterView, node: NodeName) -> bool:
     The headline already reports an outage.
     """
     return any(
-        node in view.members.get(each.subject.partition("/")[0], (node,))
+        node in view.members.get(each.about.group, (node,))
         for each in view.problems
         if not (
             each.is_outage or each.code.has(Trait.EFFECT_PREDICTED | Trait.UNRELATED_TO_FAILOVER)
         )
-        if not (each.code.has(Trait.ENDS_WITH_NODE) and each.subject.endswith(f"/{node}"))
+        if not (each.code.has(Trait.ENDS_WITH_NODE) and each.about.node == node)
     )
 
 

@@ -14,7 +14,7 @@ from hamgr.model.event_log import PAGE, TEXT_MAX, Entry, EntryKind
 from hamgr.model.probes import GRACE_S
 from hamgr.model.types import SECOND, GroupName, InstanceState, Instant, NodeName
 from hamgr.status.formatting import format_duration
-from hamgr.status.model import ClusterStatus, GroupRow, Problem, ProblemCode, RequirementState
+from hamgr.status.model import ClusterStatus, GroupRow, ProblemCode, RequirementState
 
 RECENT_MAX = 600
 """The number of entries that are kept in memory, for alerts and for peers."""
@@ -126,7 +126,7 @@ class EventLog:
         ages: dict[GroupName, float] = {}
         for each in (*status.problems, *status.met):
             if each.code is ProblemCode.NOT_COMMITTING and each.age_s is not None:
-                group = _group_of(each)
+                group = each.about.group
                 ages[group] = max(ages.get(group, 0), each.violated_for_s or each.age_s)
         self._stalls = {
             group: stall
@@ -145,10 +145,10 @@ class EventLog:
             yield EntryKind.PROBLEM, problem.key, problem.text, problem.violated_for_s or 0
         causes, self._causes = self._causes, {}
         served = {
-            _group_of(each) for each in status.met if each.code is ProblemCode.END_TO_END_FAILING
+            each.about.group for each in status.met if each.code is ProblemCode.END_TO_END_FAILING
         }
         for group in status.groups:
-            own = [each for each in status.problems if _group_of(each) == group.name]
+            own = [each for each in status.problems if each.about.group == group.name]
             if group.name in served:  # A check that only reads passes while commits wait.
                 own = [each for each in own if each.code is ProblemCode.NOT_COMMITTING]
             # Only evidence ends an outage. A probe has none just after a move, for example.
@@ -264,7 +264,3 @@ def new_entry(kind: EntryKind, subject: str, at: float, text: str) -> Entry:
         ended=at,
         text=text[:TEXT_MAX],
     )
-
-
-def _group_of(problem: Problem) -> str:
-    return problem.subject.partition("/")[0]

@@ -13,6 +13,7 @@ from hamgr.model.event_log import Entry, EntryKind
 from hamgr.status.codes import Trait
 from hamgr.status.formatting import format_duration
 from hamgr.status.model import Health, ProblemCode
+from hamgr.status.subject import Subject, split_key
 from hamgr.web.monitoring.collector import Observation
 
 Severity = Literal["info", "warning", "critical"]
@@ -76,13 +77,12 @@ def ended_problems(
     The conditions with the `known` keys have their own notices, and are omitted.
     """
     outages = {code for code in ProblemCode if code.has(Trait.OUTAGE)}
-    parts = (key.split("/") for key in known)
-    down = {group for code, *subject in parts if code in outages for group in subject[:1]}
+    down = {Subject.parse(text).group for code, text in map(split_key, known) if code in outages}
 
     def is_unreported(entry: Entry) -> bool:
         if entry.kind is EntryKind.OUTAGE:
             return entry.subject not in down
-        is_wanted = entry.subject.partition("/")[0] == ProblemCode.MAINTENANCE
+        is_wanted = split_key(entry.subject)[0] == ProblemCode.MAINTENANCE
         is_known = _shortened(entry.subject) in known
         return entry.kind is EntryKind.PROBLEM and not (is_wanted or is_known)
 
@@ -123,7 +123,7 @@ def digest(notices: Sequence[Notice]) -> Notice:
 
 def recovery_text(key: str) -> str:
     """Return the text of the notice that the condition with this key has ended."""
-    kind, _, subject = key.partition("/")
+    kind, subject = split_key(key)
     texts: dict[str, str] = {
         ProblemCode.NODE_OFFLINE: f"{subject} is online again, or was removed",
         ProblemCode.GROUP_NOT_RUNNING: f"{subject} is running again, in maintenance, or removed",
@@ -149,7 +149,7 @@ def _conditions(observation: Observation) -> Iterator[tuple[str, Condition]]:
         if problem.code is not ProblemCode.MAINTENANCE:  # An operator has asked for it.
             severity: Severity = "critical" if problem.severity is Health.FAILED else "warning"
             link = f"{TROUBLESHOOTING}#{problem.code}"
-            outage_s = outages.get(problem.subject.partition("/")[0], 0) if problem.is_outage else 0
+            outage_s = outages.get(problem.about.group, 0) if problem.is_outage else 0
             yield problem.key, Condition(severity, problem.message, link, outage_s)
     for name, agent in observation.agents.items():
         for anomaly in agent.web.anomalies:
