@@ -27,7 +27,7 @@ from hamgr.ports import (
     CheckStatus,
     FenceTestRecord,
     KernelAddress,
-    Protection,
+    NodeFacts,
     RefusalCode,
     RejectedRecord,
     ServiceDetails,
@@ -272,7 +272,7 @@ class WebState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     anomalies: Annotated[tuple[Anomaly, ...], Meta(max_length=ANOMALIES_MAX)] = ()
 
 
-class AgentStatus(Struct, frozen=True, kw_only=True):
+class AgentStatus(NodeFacts, frozen=True, kw_only=True):
     """The reply to the commands `status` and `watch`."""
 
     schema: int = SCHEMA
@@ -285,8 +285,6 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     snapshot: Snapshot | None
     """The engine's state; None during startup and between two incarnations."""
     addresses: tuple[KernelAddress, ...] = ()
-    failed_protections: dict[Protection, str] = field(default_factory=dict)
-    """The configured protections that cannot work on this node, with cause and remedy."""
     disk_error: str = ""
     """Why writes to the state directory fail or hang; empty if they succeed."""
     zookeeper_error: str = ""
@@ -300,22 +298,9 @@ class AgentStatus(Struct, frozen=True, kw_only=True):
     watchdog: WatchdogStatus = WatchdogStatus()
     """The kernel watchdog device. The systemd watchdog is in `process`."""
     counters: dict[str, dict[str, int]] = field(default_factory=dict)
-    keys: dict[NodeName, tuple[str, ...]] = field(default_factory=dict)
-    """The key fingerprints in each node's last heartbeat, signing key first. Nodes from which no
-    heartbeat has arrived are omitted."""
-    certificates: dict[str, str] = field(default_factory=dict)
-    """The earliest expiry time (UTC, ISO 8601) in each of the agent's certificate files."""
-    service_certificates: dict[str, str] = field(default_factory=dict)
-    """The same for the certificates of services, with "" for a file that cannot be read."""
-    has_filter_failed: bool = False
-    """The last run of hamgr-zookeeper-filter.service has failed."""
-    is_journal_stalled: bool = False
-    """journald has read no message for 10 seconds."""
     expected: Expectations | None = None
     """None in the status of a peer, and from an agent of version 0.2."""
     probes: tuple[ProbeStatus, ...] = ()
-    macs: tuple[str, ...] = ()
-    """The MAC addresses with which this node answers for VIPs."""
     fence_tests: dict[NodeName, FenceTestRecord | None] = field(default_factory=dict)
     """The last successful fence test by node: None if never tested, no entry if not read yet."""
     fence_test_interval_s: float = 0.0

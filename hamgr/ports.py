@@ -706,6 +706,30 @@ class Protection(StrEnum):
     WATCHDOG = "watchdog"
 
 
+class NodeFacts(Struct, frozen=True, kw_only=True):
+    """What the adapters observe on one node, for the rules in `hamgr.status`.
+
+    `hamgr.control.AgentStatus` inherits the fields, so each one reaches the status on every node.
+    Each needs a default, because an older agent does not send it.
+    """
+
+    failed_protections: dict[Protection, str] = {}
+    """The configured protections that cannot work on this node, with cause and remedy."""
+    keys: dict[NodeName, tuple[str, ...]] = {}
+    """The key fingerprints in each node's last heartbeat, signing key first. Nodes from which no
+    heartbeat has arrived are omitted."""
+    certificates: dict[str, str] = {}
+    """The earliest expiry time (UTC, ISO 8601) in each of the agent's certificate files."""
+    service_certificates: dict[str, str] = {}
+    """The same for the certificates of services, with "" for a file that cannot be read."""
+    has_filter_failed: bool = False
+    """The last run of hamgr-zookeeper-filter.service has failed."""
+    is_journal_stalled: bool = False
+    """journald has read no message for 10 seconds."""
+    macs: tuple[str, ...] = ()
+    """The MAC addresses with which this node answers for VIPs."""
+
+
 class AdapterStatus(Struct, frozen=True, kw_only=True):
     """Status data from the I/O components, for `hamgr status`. `hamgr.control` describes the
     fields.
@@ -716,15 +740,9 @@ class AdapterStatus(Struct, frozen=True, kw_only=True):
     memory_locked: bool
     deadman_alive: bool
     deadman_shares_cgroup: bool
-    failed_protections: dict[Protection, str]
     collections: tuple[tuple[Instant, Instant], ...]
     counters: dict[str, dict[str, int]]
-    keys: dict[NodeName, tuple[str, ...]]
-    certificates: dict[str, str] = {}
-    service_certificates: dict[str, str] = {}
-    macs: tuple[str, ...] = ()
-    has_filter_failed: bool = False
-    is_journal_stalled: bool = False
+    facts: NodeFacts
 
 
 class Diagnostics(Protocol):

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from hamgr.agent.fence_test import wall_clock
 from hamgr.agent.reconfigure.reconfigure import ConfigManager
@@ -71,12 +71,12 @@ class StatusReporter:
             "stopping" if stopping else "starting" if snapshot is None else "running"
         )
         return AgentStatus(
+            **asdict(adapters.facts),
             process=self._process(adapters, phase, reason, worst_lateness),
             node=self._info.node,
             spec=config.spec,
             rings=config.rings,
             snapshot=snapshot,
-            failed_protections=adapters.failed_protections,
             disk_error=disk_error,
             zookeeper_error=ports.coordinator.access_error,
             unresolved_servers=dict(ports.coordinator.unresolved),
@@ -84,14 +84,8 @@ class StatusReporter:
             addresses=addresses,
             watchdog=watchdog,
             layers=_protection_layers(snapshot, addresses, adapters, watchdog.held),
-            keys=adapters.keys,
-            certificates=adapters.certificates,
-            service_certificates=adapters.service_certificates,
             expected=ports.probes.expectations(),
             probes=ports.probes.statuses(),
-            macs=adapters.macs,
-            has_filter_failed=adapters.has_filter_failed,
-            is_journal_stalled=adapters.is_journal_stalled,
             counters={**adapters.counters, "recorder": {"lost": self._recorder.lost}},
             fence_tests=dict(ports.fence_tests.last()),
             fence_test_interval_s=config.fence_test_interval / SECOND,

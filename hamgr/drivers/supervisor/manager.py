@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from hamgr.adapters.attributes.replication import SharedAttributes
 from hamgr.adapters.attributes.store import SCORE_PREFIX, Attributes, Lifetime
@@ -221,13 +221,13 @@ class DriverManager:
                 for (group, service), details in driver.details.items():
                     # A value that cannot be encoded must fail here, where the error is contained.
                     valid = msgspec.json.decode(msgspec.json.encode(details), type=ServiceDetails)
-                    problem = self._secrets.mask(valid.problem)
-                    result.setdefault(group, {})[service] = replace(
-                        valid,
-                        problem=problem,
-                        warning=self._secrets.mask(valid.warning),
-                        archive_error=self._secrets.mask(valid.archive_error),
-                    )
+                    # Any text may quote a program's output. `isinstance` would also match enums.
+                    texts = {
+                        field: self._secrets.mask(value)
+                        for field, value in asdict(valid).items()
+                        if type(value) is str
+                    }
+                    result.setdefault(group, {})[service] = replace(valid, **texts)
                 for (group, service), error in driver.installation_errors().items():
                     known = result.setdefault(group, {}).get(service, ServiceDetails())
                     result[group][service] = replace(known, installation_error=str(error))
