@@ -12,10 +12,12 @@ from hamgr.adapters.process.masking import masked
 from hamgr.config.load import parse
 from hamgr.config.specs import drivers_config
 from hamgr.drivers import secrets
+from hamgr.drivers.hook import HookDriver
 from hamgr.drivers.supervisor.manager import DriverManager
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceAnswered
 from hamgr.model.types import SECOND
+from hamgr.ports import ServiceDetails
 from tests.unit.config.files import GOOD
 
 pytestmark = pytest.mark.quick
@@ -27,8 +29,13 @@ SERVICE = '[[group.crm.service]]\nname = "db"\n'
 OCF = f'{GOOD}{SERVICE}driver = "ocf"\nagent = "ocf:heartbeat:mysql"\n'
 
 
-def with_hook(directory: Path, scenario: Callable[[Run], Awaitable[None]]) -> None:
-    """Run a scenario with a hook that saves its secret to the file `seen` and prints it."""
+def with_hook(
+    directory: Path, scenario: Callable[[Run], Awaitable[None]]
+) -> dict[str, dict[str, ServiceDetails]]:
+    """Run a scenario with a hook that saves its secret to the file `seen` and prints it.
+
+    Return the details of the services at the end.
+    """
     hook = directory / "hook"
     hook.write_text(f'#!/bin/sh\nprintf %s "$HAMGR_SECRET_PASSWORD" | tee {directory}/seen\n')
     hook.chmod(0o755)
@@ -38,7 +45,7 @@ def with_hook(directory: Path, scenario: Callable[[Run], Awaitable[None]]) -> No
     ).config
     assert config is not None
 
-    async def main() -> None:
+    async def main() -> dict[str, dict[str, ServiceDetails]]:
         events: asyncio.Queue[Event] = asyncio.Queue()
         attributes = SharedAttributes("n1", {"n1": {}}, "boot", AttributeFile(directory))
         with pytest.MonkeyPatch.context() as patch:
@@ -65,10 +72,11 @@ def with_hook(directory: Path, scenario: Callable[[Run], Awaitable[None]]) -> No
         await manager.start()
         try:
             await scenario(run)
+            return manager.details()
         finally:
             await manager.close()
 
-    asyncio.run(main())
+    return asyncio.run(main())
 
 
 def write_secret(directory: Path, value: str) -> None:
@@ -92,6 +100,24 @@ def test_hook_receives_the_secret_and_its_output_is_masked(tmp_path: Path) -> No
 
     write_secret(tmp_path, SECRET)
     with_hook(tmp_path, scenario)
+
+
+def test_texts_in_the_details_are_masked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run_hook = HookDriver.run
+
+    def report_and_run(driver: HookDriver, effect: RunService) -> None:
+        details = ServiceDetails(problem=SECRET, warning=SECRET, archive_error=SECRET)
+        driver.report_details(("crm", "db"), details)
+        run_hook(driver, effect)
+
+    async def scenario(run: Run) -> None:
+        assert (await run("start")).ok
+
+    monkeypatch.setattr(HookDriver, "run", report_and_run)
+    write_secret(tmp_path, SECRET)
+    details = with_hook(tmp_path, scenario)["crm"]["db"]
+    assert details.problem and details.warning and details.archive_error
+    assert SECRET not in repr(details)
 
 
 def test_missing_secret_prevents_a_start_until_it_appears_but_not_a_stop(tmp_path: Path) -> None:
