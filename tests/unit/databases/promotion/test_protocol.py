@@ -50,10 +50,6 @@ from tests.unit.databases.promotion.situations import (
 pytestmark = pytest.mark.ci
 
 
-def isolate(run: Adversary, name: str) -> None:
-    separate(run, name, *(run.site.nodes.keys() - {name}))
-
-
 def summary(run: Adversary, name: str) -> Summary:
     own = member(run, name)
     reports = {each.node: each for each in (*own.local.peers(run.now), own.report(run.now))}
