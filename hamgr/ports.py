@@ -14,6 +14,8 @@ from typing import Protocol
 from msgspec import Struct
 
 from hamgr.model.archive import ArchiveReply, ArchiveRequest
+from hamgr.model.database.backups import TaskState
+from hamgr.model.database.requests import DatabaseRequest
 from hamgr.model.database.summary import Summary
 from hamgr.model.drill import DrillReply, DrillResult, DrillStep
 from hamgr.model.effects import NotifyReplicas, RunDevice, RunService, Write
@@ -398,8 +400,10 @@ class Services(Protocol):
     def databases(self) -> dict[GroupName, dict[str, Summary]]:
         """Return the state of the replicated databases, by group and service."""
 
-    async def operate(self, group: GroupName, service: str, operation: str, node: NodeName) -> str:
-        """Execute an operation of `hamgr database` on a node. Return the refusal, or ""."""
+    async def operate(
+        self, group: GroupName, service: str, request: DatabaseRequest, node: NodeName
+    ) -> TaskState | None:
+        """Pass a request to a database. Return a task's state. Raises RequestRefusedError."""
 
     def details(self) -> dict[GroupName, dict[str, ServiceDetails]]:
         """Return the details that the drivers have reported, by group and service."""

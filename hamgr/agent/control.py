@@ -57,6 +57,8 @@ from hamgr.control import (
 )
 from hamgr.engine.inspect import Explanation
 from hamgr.model.archive import ArchiveReply, ArchiveRequest
+from hamgr.model.database.backups import TaskState
+from hamgr.model.database.requests import DatabaseRequest, RequestRefusedError, decode_request
 from hamgr.model.drill import DrillReply, DrillStep
 from hamgr.model.jobs import JobReply, JobRequest
 from hamgr.model.operation import Checkpoint
@@ -114,8 +116,8 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     drill: Callable[[NodeName, DrillStep], Awaitable[DrillReply | None]]
     checkpoint: Callable[[str, Checkpoint], Awaitable[str]]
     fence_test: Callable[[FenceTestCommand, float, Progress], Awaitable[FenceTestResult]]
-    database: Callable[[GroupName, str, str, NodeName], Awaitable[str]]
-    """Takes the fields of a `DatabaseCommand`, and returns the refusal or ""."""
+    database: Callable[[GroupName, str, DatabaseRequest, NodeName], Awaitable[TaskState | None]]
+    """See `Services.operate`."""
 
 
 class _Client:
@@ -353,8 +355,19 @@ class ControlServer:
                 return handlers.archive(command.node, command.request)
             case DrillCommand(node, step):
                 return handlers.drill(node, step)
-            case DatabaseCommand(group, service, operation, node):
-                return handlers.database(group, service, operation, node)
+            case DatabaseCommand():
+                return self._database(command)
+
+    async def _database(self, command: DatabaseCommand) -> str:
+        """Execute a command, and return the answer in the form that `DatabaseCommand` describes."""
+        try:
+            request = decode_request(command.operation)
+            state = await self._handlers.database(
+                command.group, command.service, request, command.node
+            )
+        except RequestRefusedError as error:
+            return str(error) or repr(error)  # The client would take "" for success.
+        return "" if state is None else msgspec.json.encode(state).decode()
 
 
 class StatusServer(ControlServer):

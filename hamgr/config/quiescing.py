@@ -2,6 +2,7 @@
 
 from hamgr.config.probes import listens_on, uses_vips_of
 from hamgr.config.schema import Config, Service
+from hamgr.drivers.protocols import as_proxy
 from hamgr.drivers.settings import QuiescedGroup
 from hamgr.model.spec import DENSE_NODES_MAX
 from hamgr.model.types import SECOND, Duration, GroupName
@@ -13,7 +14,7 @@ MARGIN: Duration = 5 * SECOND
 def quiesced_groups(config: Config, name: GroupName, service: Service) -> tuple[QuiescedGroup, ...]:
     """Return the groups whose clients pass through a service of the group `name`."""
     driver = service.driver_class
-    if service.settings is None or (use := driver.quiesce_use(service.settings)) is None:
+    if service.settings is None or (use := as_proxy(driver).quiesce_use(service.settings)) is None:
         return ()
     if use.database_group:
         return _database(config, use.database_group, use.timeout)

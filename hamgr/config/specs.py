@@ -9,6 +9,7 @@ from hamgr.config.quiescing import quiesce_timeouts, quiesced_groups
 from hamgr.config.schema import Config, Fence, Group, Service
 from hamgr.config.web import parse_listener
 from hamgr.drivers.checks.settings import Check, ChecksConfig
+from hamgr.drivers.protocols import as_database, as_proxy
 from hamgr.drivers.settings import BackendGroup, DriversConfig, Monitor, ServiceConfig
 from hamgr.model.spec import (
     DENSE_NODES_MAX,
@@ -180,7 +181,7 @@ def service_config(
 
 def _backend_group(config: Config, service: Service) -> BackendGroup | None:
     """Return the group to which a load balancer sends traffic, if it names one that exists."""
-    use = service.driver_class.backend_use(service.settings)
+    use = as_proxy(service.driver_class).backend_use(service.settings)
     if use is None or (group := config.group.get(use.group)) is None:
         return None
     services = [each for each in group.service if each.settings is not None]
@@ -203,7 +204,9 @@ def _backend_group(config: Config, service: Service) -> BackendGroup | None:
         drain_timeout=use.drain_timeout,
         clone=group.mode == "clone",
         promotable=any(each.promotable for each in services),
-        database=next((each.name for each in services if each.driver_class.reports_lag), ""),
+        database=next(
+            (each.name for each in services if as_database(each.driver_class).reports_lag), ""
+        ),
         stop_timeout=min(timeouts, default=0),
         role_port=role_port,
         is_sparse=len(config.node) > DENSE_NODES_MAX,
@@ -212,12 +215,13 @@ def _backend_group(config: Config, service: Service) -> BackendGroup | None:
 
 def _service_spec(service: Service) -> ServiceSpec:
     monitor = service.monitor or service.driver_class.default_monitor
+    database = as_database(service.driver_class)
     return ServiceSpec(
         name=service.name,
         actions=service.actions,
         promotable=service.promotable,
-        self_electing=service.driver_class.self_electing,
-        elects_on_request=service.driver_class.elects_on_request,
+        self_electing=database.self_electing,
+        elects_on_request=database.elects_on_request,
         has_status=service.driver_class.has_status,
         start_timeout=int(service.start_timeout),
         stop_timeout=int(service.stop_timeout),
@@ -235,6 +239,6 @@ def _service_spec(service: Service) -> ServiceSpec:
         restart_window=int(service.restart_window),
         on_failure=OnFailure(service.on_failure),
         tolerates_overlap=service.declared_stop_time == 0,
-        suspendable=service.driver_class.suspendable,
+        suspendable=database.suspendable,
         after_vips=service.after_vips,
     )

@@ -21,6 +21,7 @@ from hamgr.config.validate_checks import check_health_checks
 from hamgr.config.validate_network import check_networks
 from hamgr.config.web import check_web
 from hamgr.drivers import registry
+from hamgr.drivers.protocols import as_database
 from hamgr.engine.attribute_rules import COMPARISONS, parse_number
 from hamgr.model.heartbeat import BODY_MAX, REASON_MAX, ROOM_MIN, VOTERS_MAX, fixed_bytes
 from hamgr.model.records import Grant, GroupPlan, Plan, Voters
@@ -188,13 +189,13 @@ def _self_electing_services(group: Group, path: KeyPath, issues: Issues) -> None
         if service.settings is not None and service.promotable
     ]
     for here, service in services:
-        if service.driver_class.self_electing and len(services) > 1:
+        if as_database(service.driver_class).self_electing and len(services) > 1:
             issues.error(
                 (*here, "promotable"),
                 "the group follows the primary that this database elects, so it cannot have "
                 "another promotable service; use a separate group",
             )
-        if service.driver_class.self_electing and service.after_vips:
+        if as_database(service.driver_class).self_electing and service.after_vips:
             issues.error((*here, "after_vips"), "would put the VIPs on a replica; remove the key")
 
 

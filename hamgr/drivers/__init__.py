@@ -1,7 +1,8 @@
 """Service drivers, which start, stop and monitor the services of a group.
 
-`base` defines the interface, `registry` finds a driver by name, and `supervisor` routes the
-engine's actions to the drivers. See docs/how-to/write-a-driver.md.
+`base` and `protocols` define what a driver implements, and `context` what it is given. `registry`
+finds a driver by name, and `supervisor` routes the engine's actions to the drivers. See
+docs/how-to/write-a-driver.md.
 
 The interface and the general drivers belong here. The drivers of databases belong in `databases`,
 and the choice of an action in `engine`.

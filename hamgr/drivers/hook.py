@@ -17,6 +17,9 @@ from msgspec import Struct
 from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult
 from hamgr.drivers.base import ActionResult, Driver, DriverContext
 from hamgr.drivers.installation import InstallationWatch
+from hamgr.drivers.protocols import (
+    ChangeTest,
+)
 from hamgr.drivers.settings import ACTIONS, Diagnosis, ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceScored
@@ -48,7 +51,7 @@ class HookSettings(Struct, frozen=True, kw_only=True):
 HookService = ServiceConfig[HookSettings]
 
 
-class HookDriver(Driver[HookSettings]):
+class HookDriver(Driver[HookSettings], ChangeTest[HookSettings]):
     """Runs the configured commands. An action without a command succeeds immediately."""
 
     settings_type = HookSettings
@@ -120,13 +123,13 @@ class HookDriver(Driver[HookSettings]):
         """Return the services that have been removed from this node."""
         return self._installation.removed
 
-    async def _installation_error(self, key: ServiceKey) -> str:
+    async def _installation_error(self, key: ServiceKey) -> str | None:
         settings = self.services[key].settings
         for command in filter(None, (settings.start, settings.promote)):
             with suppress(OSError):  # An unreadable program may still be executable.
                 if error := await asyncio.to_thread(_executable_error, command[0]):
                     return error
-        return ""
+        return None
 
     def run(self, effect: RunService) -> None:
         """Start the command of an action."""

@@ -20,10 +20,10 @@ class InstallationWatch:
 
     def __init__(
         self,
-        find_error: Callable[[ServiceKey], Awaitable[str]],
+        find_error: Callable[[ServiceKey], Awaitable[str | None]],
         report_score: Callable[[ServiceKey, int, str], None],
     ) -> None:
-        """`find_error` returns why a service cannot be started on this node, or ""."""
+        """`find_error` returns why a service cannot be started on this node, or None."""
         self._find_error, self._report_score = find_error, report_score
         self._tasks: dict[ServiceKey, asyncio.Task[None]] = {}
         self.removed: dict[ServiceKey, str] = {}

@@ -138,6 +138,7 @@ def _load_entry_point(entry: "EntryPoint") -> "DriverClass":
     from inspect import isabstract
 
     from hamgr.drivers.base import Driver
+    from hamgr.drivers.protocols import undeclared
 
     subject = f'driver "{entry.name}" of package {_package(entry)} ({entry.value})'
     remedy = "repair or upgrade the package"
@@ -153,6 +154,16 @@ def _load_entry_point(entry: "EntryPoint") -> "DriverClass":
     settings_type = getattr(driver, "settings_type", None)
     if not (isinstance(settings_type, type) and issubclass(settings_type, Struct)):
         raise DriverLoadError(f"{subject} does not set settings_type to a Struct; {remedy}")
+    if hasattr(driver, "operate"):
+        # Nothing would call it, so a request that it refuses would be executed.
+        raise DriverLoadError(
+            f"{subject} defines operate, which Database.begin_operation and Database.run_task "
+            f"have replaced (docs/how-to/write-a-driver.md); {remedy}"
+        )
+    if missing_bases := undeclared(driver):
+        # A driver for version 0.3 declares no protocol. Without this, hamgr would ignore its
+        # `self_electing` or `quiesce`, for example.
+        return type(driver.__name__, (driver, *missing_bases), {"__module__": driver.__module__})
     return driver
 
 

@@ -52,13 +52,13 @@ class ServiceSecrets:
         known = self._values
         return {name: known[path] for name, path in service.secrets.items() if path in known}
 
-    def error(self, service: ServiceConfig[Any] | JobConfig) -> str:
-        """Return why a secret of the service is missing from `values`, or "" if none is."""
+    def error(self, service: ServiceConfig[Any] | JobConfig) -> str | None:
+        """Return why a secret of the service is missing from `values`, or None if none is."""
         for name, path in service.secrets.items():
             if path not in self._values:
                 cause = self._errors.get(path, f"{path}: the disk does not respond")
                 return f"secret {name}: {cause}"
-        return ""
+        return None
 
     def mask(self, text: str) -> str:
         """Return the text with every secret replaced by asterisks."""

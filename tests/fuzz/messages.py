@@ -19,8 +19,9 @@ from hamgr.adapters.drill.results import DrillResults
 from hamgr.adapters.peer_status import PeerStatusExchange
 from hamgr.databases.bootstrap import membership
 from hamgr.databases.promotion import model
-from hamgr.databases.runtime.messages import Configure, Operation
+from hamgr.databases.runtime.messages import Configure
 from hamgr.databases.runtime.transport import Envelope, Transport
+from hamgr.model.database.requests import Operation
 from hamgr.model.database.state import Ballot, State
 from hamgr.model.drill import DrillFault, DrillKind, Inject, Release, Reserve
 from hamgr.model.freshness import Packet, Session, Stamp

@@ -15,7 +15,7 @@ from hamgr.cli import doctor
 from hamgr.cli.main import main
 from hamgr.cli.status import EXIT as STATUS_EXIT
 from hamgr.config.load import digest, parse
-from hamgr.drivers.base import action_environment
+from hamgr.drivers.context import action_environment
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ServiceAction
 from hamgr.status import model

@@ -9,6 +9,7 @@ from hamgr.config.diff import removed_services, voters
 from hamgr.config.schema import Config, Group, Service
 from hamgr.config.specs import group_spec
 from hamgr.config.validate_network import vip_key
+from hamgr.drivers.protocols import as_change_test, as_database
 from hamgr.engine.attribute_rules import unmet_attribute_rule
 from hamgr.model.records import GroupPlan, Plan
 from hamgr.model.timing import Timing
@@ -111,7 +112,7 @@ def _new_databases(old: Config, new: Config) -> Iterator[Consequence]:
     for name, group in new.group.items():
         for service in removed_services(group, old.group.get(name)):
             driver = service.driver_class
-            if driver.offer(service.settings).is_database and not driver.self_electing:
+            if driver.offer(service.settings).is_database and not as_database(driver).self_electing:
                 text = f"{name}: servers of {service.name} that run already are restarted by hamgr"
                 yield _effect("services", text)
 
@@ -312,9 +313,10 @@ def _services(name: GroupName, old: Group, new: Group, here: str) -> Iterator[Co
 
 def _service(who: str, old: Service, new: Service) -> Iterator[Consequence]:
     if old.driver == new.driver:
-        for sentence in new.driver_class.describe_change(old.settings, new.settings):
+        driver = as_change_test(new.driver_class)
+        for sentence in driver.describe_change(old.settings, new.settings):
             yield _effect("services", f"{who}: {sentence}")
-        before, after = (new.driver_class.deferred_settings(each.settings) for each in (old, new))
+        before, after = (driver.deferred_settings(each.settings) for each in (old, new))
         if any(value not in (None, before.get(name)) for name, value in after.items()):
             yield _effect("services", f"{who}: status is degraded until the change has been tried")
     if old.monitor != new.monitor:

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 
 from hamgr.config.diff import changed_groups, used_checks
 from hamgr.config.schema import Config
+from hamgr.drivers.protocols import as_change_test
 from hamgr.model.records import Trial
 from hamgr.model.types import SECOND, GroupName, InstanceState, NodeName
 from hamgr.status.codes import Trait
@@ -177,7 +178,7 @@ class Assessment:
                 yield RELOAD_S + (check.interval * check.fall + check.timeout) / SECOND
             for service in self._new.group[name].service:
                 driver = service.driver_class
-                yield RELOAD_S + driver.detection_time(service.settings) / SECOND
+                yield RELOAD_S + as_change_test(driver).detection_time(service.settings) / SECOND
                 if monitor := service.monitor or driver.default_monitor:
                     yield RELOAD_S + monitor.interval / SECOND
 

@@ -79,10 +79,10 @@ class JobScheduler:
         jobs = (job.config for job in self._jobs.values() if job.config.group == group)
         return tuple(filter(None, map(self._launcher.control_group, jobs)))
 
-    def start_job(self, group: GroupName, name: str, arguments: Sequence[str] = ()) -> str:
-        """Queue a run on this node. Return the refusal, or ""."""
+    def start_job(self, group: GroupName, name: str, arguments: Sequence[str] = ()) -> str | None:
+        """Queue a run on this node. Return the refusal, or None."""
         request = JobRequest(action="start", group=group, name=name, arguments=tuple(arguments))
-        return self._execute(request).refusal
+        return self._execute(request).refusal or None
 
     async def call(self, request: JobRequest) -> JobReply | None:
         """Execute a request on the group's holder. Return None if that does not answer in time."""

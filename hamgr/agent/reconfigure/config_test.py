@@ -31,6 +31,7 @@ from hamgr.config.schema import Config
 from hamgr.config.specs import service_configs
 from hamgr.databases.runtime.system import change_user
 from hamgr.drivers import registry
+from hamgr.drivers.protocols import as_change_test
 from hamgr.drivers.settings import Diagnosis, JobConfig, ServiceConfig
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, read_secret
@@ -64,7 +65,7 @@ def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findin
             continue
         if former is not None and former.driver != service.driver:
             former = None  # A placeholder stood in for the driver.
-        driver = registry.resolve(service.driver)
+        driver = as_change_test(registry.resolve(service.driver))
         adopt = partial(driver.test_adoption, service, node, _secrets(service))
         test = partial(_test_driver, service, former, directory / str(index), adopt)
         found = _run_as(driver.test_user(service.settings), test)
@@ -109,14 +110,15 @@ def examine_adoption(config: Config, node: NodeName) -> Findings:
             continue
         if not any(driver.missing_prerequisites([service])):  # The agent reports those.
             test = partial(_test_adoption, service, node, _secrets(service))
-            found = _run_as(driver.test_user(service.settings), test)
+            found = _run_as(as_change_test(driver).test_user(service.settings), test)
             errors += (f"{'/'.join(service.key)}: {error}" for error in found.errors)
             notes += (f"{'/'.join(service.key)}: {note}" for note in found.notes)
     return Findings(errors, notes)
 
 
 def _test_adoption(service: Service, node: NodeName, secrets: dict[str, str]) -> Findings:
-    return _findings(list(registry.resolve(service.driver).test_adoption(service, node, secrets)))
+    driver = as_change_test(registry.resolve(service.driver))
+    return _findings(list(driver.test_adoption(service, node, secrets)))
 
 
 def _secrets(service: Service) -> dict[str, str]:
@@ -150,7 +152,7 @@ def _network_errors(old: Config, new: Config, node: NodeName) -> Iterator[str]:
 
 
 def _secret_files(service: Service) -> dict[str, str]:
-    own = registry.resolve(service.driver).secret_files(service.settings)
+    own = as_change_test(registry.resolve(service.driver)).secret_files(service.settings)
     return {**own, **{f"secrets.{key}": file for key, file in service.secrets.items()}}
 
 
@@ -201,7 +203,8 @@ def _test_driver(
     driver = registry.resolve(service.driver)
     found = list(driver.missing_prerequisites([service]))
     if not found:
-        found = list(driver.test_settings(service, former.settings if former else None, directory))
+        old = former.settings if former else None
+        found = list(as_change_test(driver).test_settings(service, old, directory))
         found += adopt() if former is None else ()
     elif former is not None:
         known = list(driver.missing_prerequisites([former]))

@@ -17,10 +17,20 @@ from msgspec.structs import replace
 from hamgr.adapters.process.worker import RequestFailedError, Worker, WorkerError
 from hamgr.databases.pgbouncer import settings as keys
 from hamgr.databases.pgbouncer.configuration import find_program, rejected_parameter, tls_values
-from hamgr.databases.pgbouncer.messages import Request, Setup
+from hamgr.databases.pgbouncer.messages import (
+    Action,
+    Pause,
+    Ping,
+    Reply,
+    Request,
+    Resume,
+    Setup,
+    Start,
+)
 from hamgr.databases.pgbouncer.settings import PgbouncerSettings, Service
 from hamgr.drivers.balancer.settings import parse_endpoint
 from hamgr.drivers.base import ActionResult, DriverContext
+from hamgr.drivers.protocols import Proxy
 from hamgr.drivers.service_workers import ServiceWorkers
 from hamgr.drivers.settings import Diagnosis, Monitor, Offer, QuiescedGroup, QuiesceUse, ServiceKey
 from hamgr.drivers.supervisor.quiescing import ANSWER_S
@@ -38,9 +48,13 @@ HANDLER = "hamgr.databases.pgbouncer.worker:PgbouncerHandler"
 OBSERVE_INTERVAL_S = 0.05
 REPEAT_INTERVAL_S = 1.0
 CALL_TIMEOUT_S = 60.0
+_ACTIONS: dict[ServiceAction, Action] = {
+    ServiceAction.START: Start(),
+    ServiceAction.MONITOR: Ping(),
+}
 
 
-class PgbouncerDriver(UnitDriver[PgbouncerSettings]):
+class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
     """Keeps a worker for each pooler of this node, and tells it the state of the database."""
 
     settings_type = PgbouncerSettings
@@ -164,7 +178,9 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings]):
             return ActionResult(not is_monitor, ObservedState.STOPPED, "pgbouncer is not running")
         try:
             if effect.action is not ServiceAction.PROBE:
-                await self._call(service, effect.action, timeout_s / 2 if is_monitor else timeout_s)
+                await self._call(
+                    service, _ACTIONS[effect.action], timeout_s / 2 if is_monitor else timeout_s
+                )
         except RequestFailedError as error:
             return ActionResult(False, ObservedState.FAILED, str(error))
         except WorkerError as error:
@@ -172,17 +188,17 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings]):
             return ActionResult(is_monitor, reason=str(error))
         return ActionResult(True, ObservedState.STARTED)
 
-    async def quiesce(self, service: Service, group: QuiescedGroup, within_s: float) -> str:
+    async def quiesce(self, service: Service, group: QuiescedGroup, within_s: float) -> str | None:
         """Pause the pooler until the database is up again. Raises WorkerError."""
         if not self._is_running(service):
-            return ""
+            return None
         # A worker that gets the request late must not pause the pooler after the move.
-        return await self._call(service, "pause", within_s + ANSWER_S, within_s)
+        return await self._call(service, Pause(within_s), within_s + ANSWER_S)
 
     async def release(self, service: Service, group: QuiescedGroup) -> None:
         """Resume the pooler. Raises WorkerError."""
         if self._is_running(service):
-            await self._call(service, "resume", CALL_TIMEOUT_S)
+            await self._call(service, Resume(), CALL_TIMEOUT_S)
 
     def _unit(self, service: Service) -> Unit:
         unit = self.unit(service)
@@ -210,7 +226,7 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings]):
             if (epoch := self._epoch(service)) != sent or time.monotonic() >= due:
                 sent, due = epoch, time.monotonic() + REPEAT_INTERVAL_S
                 try:
-                    await self._call(service, "", CALL_TIMEOUT_S)
+                    await self._call(service, None, CALL_TIMEOUT_S)
                 except WorkerError as error:
                     self.report_details(key, ServiceDetails(warning=str(error)))
             await asyncio.sleep(OBSERVE_INTERVAL_S)
@@ -228,9 +244,7 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings]):
         is_unreported = last in topology.online and all(each.node != last for each in instances)
         return None if is_unreported else 0
 
-    async def _call(
-        self, service: Service, action: str, timeout_s: float, within_s: float = 0.0
-    ) -> str:
+    async def _call(self, service: Service, action: Action | None, timeout_s: float) -> str | None:
         context, ports = self.context, keys.server_ports(service)
         if not ports or not service.quiesced_groups[0].vips:
             raise WorkerError("the pooler's database has been removed from the configuration")
@@ -243,5 +257,6 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings]):
             unit=self._unit(service),
             in_maintenance=service.group in context.topology().maintenance,
         )
-        request = Request(setup, self._epoch(service), action, within_s)
-        return await self._workers.ensure(service.key).call(request, str, timeout_s, fail_fast=True)
+        request = Request(setup, self._epoch(service), action)
+        worker = self._workers.ensure(service.key)
+        return (await worker.call(request, Reply, timeout_s, fail_fast=True)).obstacle

@@ -18,18 +18,43 @@ class Setup(Struct, frozen=True, kw_only=True):
     directory: str
     """A directory in memory for this pooler's files."""
     unit: Unit
-    secret_error: str = ""
+    secret_error: str | None = None
     """Why a role is missing from `passwords`."""
     in_maintenance: bool = False
 
 
+class Start(Struct, frozen=True, tag=True):
+    """Start the pooler, and end any pause."""
+
+
+class Ping(Struct, frozen=True, tag=True):
+    """Test that the pooler answers."""
+
+
+class Pause(Struct, frozen=True, tag=True):
+    """Make new transactions wait, and give the running ones `within_s` to end."""
+
+    within_s: float
+
+
+class Resume(Struct, frozen=True, tag=True):
+    """End a pause."""
+
+
+Action = Start | Ping | Pause | Resume
+
+
 class Request(Struct, frozen=True):
-    """The current state, and an action. The result is an error or obstacle, or ""."""
+    """The current state, and perhaps an action. The result is a `Reply`."""
 
     setup: Setup
     epoch: Epoch | None
     """The epoch under which the database is up, 0 if it is down, or None if that is unknown."""
-    action: str = ""
-    """One of "start", "monitor", "pause", "resume", or "" for none."""
-    within_s: float = 0.0
-    """For "pause": how long to wait for the running transactions."""
+    action: Action | None = None
+
+
+class Reply(Struct, frozen=True):
+    """The result of a request that has not failed."""
+
+    obstacle: str | None = None
+    """After `Pause`, why the pooler is not drained."""

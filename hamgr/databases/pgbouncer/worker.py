@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from hamgr.adapters.process.worker_server import Handler
 from hamgr.databases.pgbouncer.configuration import Configuration
-from hamgr.databases.pgbouncer.messages import Request
+from hamgr.databases.pgbouncer.messages import Pause, Ping, Reply, Request, Resume, Start
 from hamgr.databases.pgbouncer.server import Server
 from hamgr.model.types import SECOND, Epoch
 from hamgr.ports import DetailValue, ServiceDetails
@@ -40,7 +40,7 @@ class PgbouncerHandler(Handler):
         """Exists while the pooler is paused."""
         self._login_problem, self._login_due = _UNCHECKED, 0.0
 
-    async def handle(self, request: Request) -> str:
+    async def handle(self, request: Request) -> Reply:
         """Follow the database, and perform the action. Raises OSError."""
         if self._reporter is None:
             self._server = Server(Configuration(request.setup))
@@ -50,22 +50,24 @@ class PgbouncerHandler(Handler):
             self._server.configuration, self._login_due = Configuration(request.setup), 0.0
         async with self._pause_lock:
             await self._follow(request.epoch)
-            if request.action == "pause":
+            if isinstance(request.action, Pause):
                 await self._pause(is_planned=True)
-            elif request.action in ("resume", "start"):
+            elif isinstance(request.action, Resume | Start):
                 self._resume()
-        if request.action == "start":
+        if isinstance(request.action, Start):
             async with self._files_lock, self._pause_lock:
                 self._login_problem, self._login_due = _UNCHECKED, 0.0
                 self.push(ServiceDetails(warning=_UNCHECKED))
                 await self._server.start()
-        elif request.action == "monitor":
+        elif isinstance(request.action, Ping):
             await self._server.command("SHOW VERSION")
-        elif request.action == "pause" and (
-            count := await self._server.wait_drained(request.within_s)
+        elif isinstance(request.action, Pause) and (
+            count := await self._server.wait_drained(request.action.within_s)
         ):
-            return f"{count} of its transactions have not ended; end them, or raise drain_timeout"
-        return ""
+            return Reply(
+                f"{count} of its transactions have not ended; end them, or raise drain_timeout"
+            )
+        return Reply()
 
     async def _follow(self, epoch: Epoch | None) -> None:
         if epoch is None or epoch == self._epoch:

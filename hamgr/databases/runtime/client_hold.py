@@ -99,11 +99,11 @@ class ClientHold:
         if self._is_obsolete and (self._release is None or self._release.done()):
             self._release = asyncio.create_task(self._keep_ending())
 
-    async def end(self) -> str:
-        """End a hold that is no longer needed. Return the error, or ""."""
+    async def end(self) -> str | None:
+        """End a hold that is no longer needed. Return the error, or None."""
         async with self._lock:
             if not self._is_obsolete:
-                return ""
+                return None
             self._cancel_deadline()
             try:
                 await self._nft(delete_table(_table(self._port)), END_TIMEOUT_S)
@@ -111,7 +111,7 @@ class ClientHold:
                 if self._exists:
                     return f"cannot admit the clients of port {self._port} again: {error}"
             self._exists = self._may_exist = False
-        return ""
+        return None
 
     async def close(self) -> None:
         """End the background work. A hold that is still needed is left to the kernel."""

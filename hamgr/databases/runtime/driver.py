@@ -4,12 +4,12 @@ import asyncio
 import hmac
 import logging
 from abc import abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pkgutil import resolve_name
 from typing import Any, ClassVar
 
-from msgspec import json
 from msgspec.structs import replace
 
 from hamgr.adapters.process.nft import run_nft
@@ -18,15 +18,17 @@ from hamgr.control import CommandError, ErrorCode
 from hamgr.databases.promotion.actions import Result
 from hamgr.databases.promotion.model import Policy
 from hamgr.databases.runtime.client_hold import ClientHold
-from hamgr.databases.runtime.messages import Act, Configure, Operate, Operation, RunTask, Status
+from hamgr.databases.runtime.messages import Act, Configure, Operate, RunTask, Status
 from hamgr.databases.runtime.unit_worker import UnitWorker
 from hamgr.drivers.base import ActionResult, DriverContext
+from hamgr.drivers.protocols import Database
 from hamgr.drivers.service_workers import ServiceWorkers
 from hamgr.drivers.settings import ACTIONS, Diagnosis, Monitor, ServiceConfig, ServiceKey, SettingsT
 from hamgr.drivers.units.definition import Unit
 from hamgr.drivers.units.driver import UnitDriver, worker_stop_time_s
 from hamgr.drivers.units.processes import members, survivors
 from hamgr.model.database.backups import Task, TaskState
+from hamgr.model.database.requests import Operation, RequestRefusedError
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import (
     ARCHIVE_ERROR,
@@ -55,7 +57,7 @@ URGENT_DEMOTE_S = 5.0
 """The time that a worker gets to stop a primary in its unit after a failure."""
 
 
-class ReplicatedDriver(UnitDriver[SettingsT]):
+class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
     """Keeps a worker process for each service of which this node is a member or a voter."""
 
     supports_promotion = True
@@ -244,30 +246,39 @@ class ReplicatedDriver(UnitDriver[SettingsT]):
         status = self._statuses.get(key)
         return status.summary if status is not None else None
 
-    async def operate(self, key: ServiceKey, operation: str, node: NodeName) -> str:
-        """Ask the member on `node` for an `Operation`. Return the refusal, or "".
+    async def begin_operation(self, key: ServiceKey, operation: Operation, node: NodeName) -> None:
+        """Ask the member on `node` for an operation. Raises RequestRefusedError or CommandError."""
+        with self._relaying_worker(key, node, operation) as worker:
+            # The worker passes on a peer's answer, in which "" is the consent, as in version 0.3.
+            refusal = await worker.call(Operate(operation, node), str, OPERATE_TIMEOUT_S)
+        if refusal:
+            raise RequestRefusedError(refusal)
 
-        Raises CommandError if the outcome is unknown.
-        """
+    async def run_task(self, key: ServiceKey, task: Task, node: NodeName) -> TaskState:
+        """Pass a task to the member on `node`. Raises RequestRefusedError or CommandError."""
+        with self._relaying_worker(key, node, f"{task.kind} task") as worker:
+            state = await worker.call(RunTask(task, node), TaskState, TASK_TIMEOUT_S)
+        if state.result is not None:  # The unprivileged worker must not choose the user.
+            user = self._unit(self.services[key]).profile.user
+            state = replace(state, result=replace(state.result, user=user))
+        return state
+
+    @contextmanager
+    def _relaying_worker(self, key: ServiceKey, node: NodeName, subject: str) -> Iterator[Worker]:
+        """Yield the local worker for a request to `node`, and translate the errors of its call."""
         if (worker := self._workers.get(key)) is None:
-            return "this node is neither in the group nor a voter; use another node"
+            raise RequestRefusedError(
+                "this node is neither in the group nor a voter; use another node"
+            )
         if node not in self.services[key].nodes:
-            return f"{node} is not a node of group {key[0]}"
+            raise RequestRefusedError(f"{node} is not a node of group {key[0]}")
         try:
-            if operation.startswith("{"):  # See `DatabaseCommand.operation`.
-                task = RunTask(json.decode(operation, type=Task), node)
-                state = await worker.call(task, TaskState, TASK_TIMEOUT_S)
-                if state.result is not None:  # The unprivileged worker must not choose the user.
-                    user = self._unit(self.services[key]).profile.user
-                    state = replace(state, result=replace(state.result, user=user))
-                return json.encode(state).decode()
-            request = Operate(Operation(operation), node)
-            return await worker.call(request, str, OPERATE_TIMEOUT_S)
+            yield worker
         except (WorkerTimeoutError, WorkerLostError) as error:
-            message = f"{node} may have begun the {operation}: {error}; see `hamgr database status`"
+            message = f"{node} may have begun the {subject}: {error}; see `hamgr database status`"
             raise CommandError(ErrorCode.OUTCOME_UNKNOWN, message) from None
         except (WorkerError, ValueError) as error:
-            return str(error)
+            raise RequestRefusedError(str(error)) from None
 
     def _create_worker(self, key: ServiceKey) -> UnitWorker:
         self._sent.pop(key, None)

@@ -1,12 +1,12 @@
 """The messages between a replicated driver and its worker process."""
 
-from enum import StrEnum
 from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
 from hamgr.databases.promotion.model import Policy
 from hamgr.model.database.backups import Task
+from hamgr.model.database.requests import Operation
 from hamgr.model.database.summary import Summary
 from hamgr.model.effects import RunService
 from hamgr.model.types import Instant, NodeName, ObservedState
@@ -51,14 +51,6 @@ class Act(Struct, frozen=True, tag=True):
 
     configure: Configure
     run: RunService
-
-
-class Operation(StrEnum):
-    """What an operator can ask of a member."""
-
-    ACCEPT_LOSS = "accept-loss"
-    REINITIALIZE = "reinit"
-    RESTART = "restart"
 
 
 class Operate(Struct, frozen=True, tag=True):

@@ -19,7 +19,6 @@ from hamgr.databases.runtime.messages import (
     Act,
     Configure,
     Operate,
-    Operation,
     Request,
     RunTask,
     Status,
@@ -29,6 +28,7 @@ from hamgr.databases.runtime.system import ServerError
 from hamgr.databases.runtime.transport import Envelope, ReportT, Transport
 from hamgr.databases.runtime.unit_client import UnitClient
 from hamgr.model.database.backups import Task, TaskState
+from hamgr.model.database.requests import Operation
 from hamgr.model.database.summary import RESTART_ORDERED
 from hamgr.model.effects import RunService
 from hamgr.model.types import NodeName

@@ -8,9 +8,10 @@ from msgspec import Struct
 from hamgr.adapters.datagram.calls import Call, Calls
 from hamgr.adapters.datagram.channel import Channel, Topic
 from hamgr.adapters.datagram.endpoint import Addresses, Endpoint
-from hamgr.databases.runtime.messages import Configure, Operation
+from hamgr.databases.runtime.messages import Configure
 from hamgr.model.codec import WORKER_MESSAGES, DatagramCodec, DropReason, fingerprint
 from hamgr.model.database.backups import Task, TaskState
+from hamgr.model.database.requests import Operation
 from hamgr.model.database.summary import Traffic
 from hamgr.model.types import NodeName
 

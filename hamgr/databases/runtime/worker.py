@@ -27,11 +27,12 @@ from hamgr.databases.promotion.model import (
 from hamgr.databases.promotion.summarize import summarize
 from hamgr.databases.runtime.backup_tasks import Backups, BackupTasks
 from hamgr.databases.runtime.disk_check import DiskCheck
-from hamgr.databases.runtime.messages import Configure, Operation, Status
+from hamgr.databases.runtime.messages import Configure, Status
 from hamgr.databases.runtime.runtime import BaseRuntime, RuntimeHandler, exit_worker
 from hamgr.databases.runtime.server_thread import ServerThread
 from hamgr.databases.runtime.store import PositionFile, StateFile
 from hamgr.databases.runtime.system import ServerError
+from hamgr.model.database.requests import Operation
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import OPERATION
 from hamgr.model.effects import RunService

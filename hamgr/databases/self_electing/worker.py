@@ -32,13 +32,14 @@ from hamgr.databases.promotion.member import SAVE_INTERVAL
 from hamgr.databases.runtime.adoption import examine
 from hamgr.databases.runtime.disk_check import DiskCheck
 from hamgr.databases.runtime.inspection import Assessment
-from hamgr.databases.runtime.messages import Configure, Operation, Status
+from hamgr.databases.runtime.messages import Configure, Status
 from hamgr.databases.runtime.runtime import BaseRuntime, RuntimeHandler, exit_if_failed
 from hamgr.databases.runtime.store import SlotFile
 from hamgr.databases.runtime.system import ServerError, change_user
 from hamgr.databases.self_electing.evidence import Evidence
 from hamgr.databases.self_electing.server import QUERY_S, Server
 from hamgr.databases.self_electing.settings import ServerSettings, prerequisites
+from hamgr.model.database.requests import Operation
 from hamgr.model.database.summary import ERROR, OPERATION, WARNING
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction

@@ -50,6 +50,7 @@ from hamgr.drivers.balancer.settings import (
     parse_endpoint,
 )
 from hamgr.drivers.base import ActionResult, DriverContext
+from hamgr.drivers.protocols import Proxy
 from hamgr.drivers.service_workers import ServiceWorkers
 from hamgr.drivers.settings import (
     BackendUse,
@@ -81,7 +82,7 @@ SettingsT = TypeVar("SettingsT", bound=BalancerSettings)
 ProxyT = TypeVar("ProxyT", bound=ProxySettings)
 
 
-class BalancerDriver(UnitDriver[SettingsT]):
+class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
     """Keeps a worker for each balancer of this node, and tells it the state of the backends."""
 
     accepts_secrets = False
@@ -383,7 +384,7 @@ class ProxyDriver(BalancerDriver[ProxyT]):
 
     async def quiesce(
         self, service: ServiceConfig[ProxyT], group: QuiescedGroup, within_s: float
-    ) -> str:
+    ) -> str | None:
         """Delay new connections to the VIPs, and end the others. Raises OSError and WorkerError."""
 
         def stays() -> bool:
@@ -396,7 +397,7 @@ class ProxyDriver(BalancerDriver[ProxyT]):
         request = Drain(self._update(service), group.vips, within_s)
         if count := await self._workers.ensure(service.key).call(request, int, UPDATE_TIMEOUT_S):
             return f"{count} of its connections outlasted vip_drain_timeout; consider raising it"
-        return ""
+        return None
 
     async def release(self, service: ServiceConfig[ProxyT], group: QuiescedGroup) -> None:
         """Admit new connections to the VIPs."""

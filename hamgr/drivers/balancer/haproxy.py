@@ -16,7 +16,7 @@ from hamgr.drivers.balancer.messages import Setup
 from hamgr.drivers.balancer.pool import Backend, Desired, Pool
 from hamgr.drivers.balancer.provider import Health, ProviderError, Traffic
 from hamgr.drivers.balancer.proxy import (
-    Proxy,
+    ProxyProvider,
 )
 from hamgr.drivers.balancer.settings import Algorithm, HaproxySettings
 from hamgr.drivers.units import jobs
@@ -33,7 +33,7 @@ _BALANCE: dict[str, tuple[str, ...]] = {
 Row = dict[str, str]
 
 
-class Haproxy(Proxy[HaproxySettings]):
+class Haproxy(ProxyProvider[HaproxySettings]):
     """Every candidate is a server of the backend. An inactive one is in maintenance."""
 
     settings_type = HaproxySettings
@@ -185,15 +185,15 @@ class Haproxy(Proxy[HaproxySettings]):
         old = [each for each in running if each != current]
         return old if old != running else []
 
-    def failure(self) -> str:
-        """Return why the HAProxy that hamgr runs does not answer, or ""."""
+    def failure(self) -> str | None:
+        """Return why the HAProxy that hamgr runs does not answer, or None."""
         if not self.settings.listen:
-            return ""
+            return None
         try:
             self._command("show version")
         except ProviderError as error:
             return str(error) if self.main_process() else "haproxy is not running"
-        return ""
+        return None
 
     def apply(self, pool: Pool) -> dict[str, Traffic]:
         """Change the servers that differ from the pool. Other servers are left alone."""

@@ -26,7 +26,7 @@ from hamgr.drivers.balancer.messages import POOL_FILE, Setup
 from hamgr.drivers.balancer.pool import Backend, Pool
 from hamgr.drivers.balancer.provider import ProviderError, Traffic
 from hamgr.drivers.balancer.proxy import (
-    Proxy,
+    ProxyProvider,
     read_processes,
     read_text,
     wait_until,
@@ -57,7 +57,7 @@ _BALANCE: dict[str, str] = {
 }
 
 
-class Nginx(Proxy[NginxSettings]):
+class Nginx(ProxyProvider[NginxSettings]):
     """Every candidate is a server of the upstream. An inactive one is marked as down."""
 
     settings_type = NginxSettings
@@ -250,10 +250,10 @@ class Nginx(Proxy[NginxSettings]):
         found = read_processes(self.own_processes(), self.program)
         return [each.pid for each in found if each.title.startswith(_OLD_WORKER_TITLE)]
 
-    def failure(self) -> str:
-        """Return "" unless the NGINX that hamgr runs has ended or hangs."""
+    def failure(self) -> str | None:
+        """Return None unless the NGINX that hamgr runs has ended or hangs."""
         if not self.settings.listen:
-            return ""
+            return None
         if not self.main_process():
             return "nginx is not running"
         try:
@@ -267,7 +267,7 @@ class Nginx(Proxy[NginxSettings]):
         except OSError:
             # NGINX resets connections at its limit, and that of version 0.2 has no such socket.
             pass
-        return ""
+        return None
 
     def apply(self, pool: Pool) -> dict[str, Traffic]:
         """Reload NGINX if the upstream has changed. NGINX cannot close a server's connections."""

@@ -78,12 +78,12 @@ class Provider(ABC, Generic[SettingsT]):
     def stop(self, grace_s: float) -> None:  # noqa: B027
         """Stop the balancer, if hamgr runs it. Its connections get `grace_s` to finish."""
 
-    def failure(self) -> str:
-        """Return why a balancer that hamgr has started does not work, or "".
+    def failure(self) -> str | None:
+        """Return why a balancer that hamgr has started does not work, or None.
 
         This may be called while another method is running.
         """
-        return ""
+        return None
 
     def configure(self, pool: Pool) -> None:  # noqa: B027
         """Apply changed settings. After an error, the balancer keeps its former settings."""

@@ -48,7 +48,7 @@ class Process(NamedTuple):
     """The arguments, joined with spaces."""
 
 
-class Proxy(Provider[SettingsT]):
+class ProxyProvider(Provider[SettingsT]):
     """A proxy that hamgr runs with a generated configuration, if the settings have `listen`.
 
     The proxy runs as a systemd unit, so it outlives the worker and the agent.

@@ -30,7 +30,7 @@ from hamgr.drivers.balancer.provider import (
     ProviderError,
     Traffic,
 )
-from hamgr.drivers.balancer.proxy import Proxy
+from hamgr.drivers.balancer.proxy import ProxyProvider
 from hamgr.drivers.balancer.request_errors import RequestErrors
 from hamgr.drivers.balancer.settings import HealthCheck, ProxySettings, Role
 from hamgr.drivers.balancer.weights import Weights
@@ -127,7 +127,7 @@ class Reconciler:
     def step(self) -> None:
         """Reconcile the balancer once, and update `report`."""
         is_unmonitored = self._update.setup.paused and self.is_started
-        failure = self.provider.failure() if is_unmonitored else ""
+        failure = self.provider.failure() if is_unmonitored else None
         with self._lock:
             observation, provider = self._observation(), self.provider
             if not self.is_started or (provider.is_shared and not observation.is_quorate):
@@ -153,9 +153,9 @@ class Reconciler:
             self._report_problems(problems, has_failed=bool(failure))
 
     def drain(self, request: Drain, cancelled: threading.Event) -> int:
-        """Perform `Proxy.drain`. The backends continue to follow the cluster meanwhile."""
+        """Perform `ProxyProvider.drain`. The backends continue to follow the cluster meanwhile."""
         proxy = self.provider
-        if not (isinstance(proxy, Proxy) and self.is_started):
+        if not (isinstance(proxy, ProxyProvider) and self.is_started):
             return 0
 
         def replace_processes() -> None:

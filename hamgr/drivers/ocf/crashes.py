@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from hamgr.adapters.attributes.store import CLUSTER, Attributes, InvalidAttributeError, Lifetime
 from hamgr.drivers.ocf.agent import OcfService, instance_name
+from hamgr.model.database.requests import RequestRefusedError
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import MemberSummary, Summary
 from hamgr.model.topology import ClusterTopology, ServiceLocations
@@ -114,14 +115,17 @@ class CrashGuard:
         cause = "has crashed" if own else "has never followed a primary"
         return f"{node} {cause}, and may lack data that {' or '.join(better)} still has"
 
-    def accept_loss(self, node: NodeName, topology: ClusterTopology) -> str:
-        """Permit the promotion of a crashed instance. Return the refusal, or ""."""
+    def accept_loss(self, node: NodeName, topology: ClusterTopology) -> None:
+        """Permit the promotion of a crashed instance. Raises RequestRefusedError."""
         if self.primaries(topology):
-            return "the service has a primary; use `hamgr switchover` to move it"
+            raise RequestRefusedError(
+                "the service has a primary; use `hamgr switchover` to move it"
+            )
         if not self.obstacle(node, topology.online):
-            return f"no crash prevents the promotion of {node}; see `hamgr status`"
+            raise RequestRefusedError(
+                f"no crash prevents the promotion of {node}; see `hamgr status`"
+            )
         self._set(node, Condition.ACCEPTED)
-        return ""
 
     def summarize(self, topology: ClusterTopology) -> Summary:
         """Describe the instances. There is an obstacle if only a crashed one could be promoted."""

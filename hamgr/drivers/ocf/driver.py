@@ -23,14 +23,8 @@ from msgspec.structs import replace
 from hamgr.adapters.attributes.store import CLUSTER, INFINITY, SCORE_PREFIX, Lifetime, parse_score
 from hamgr.adapters.process.capabilities import Capability
 from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult
-from hamgr.drivers.base import (
-    AGENT_STOPPING,
-    CANCELLED,
-    ActionResult,
-    Driver,
-    DriverContext,
-    internal_error,
-)
+from hamgr.drivers.base import ActionResult, Driver, DriverContext, internal_error
+from hamgr.drivers.context import AGENT_STOPPING, CANCELLED
 from hamgr.drivers.ocf import checks, crashes
 from hamgr.drivers.ocf.agent import (
     DEFAULT_MONITOR,
@@ -54,7 +48,9 @@ from hamgr.drivers.ocf.privileges import needed_capabilities
 from hamgr.drivers.ocf.results import NOT_RUNNING, AgentResult, interpret
 from hamgr.drivers.ocf.shims import ShimServer
 from hamgr.drivers.ocf.start_parameters import StartParameters
+from hamgr.drivers.protocols import ChangeTest, Database
 from hamgr.drivers.settings import Diagnosis, ServiceKey
+from hamgr.model.database.requests import NotADatabaseError, Operation
 from hamgr.model.database.summary import Summary
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeDampened
@@ -85,7 +81,7 @@ _STATE_AFTER = {
 _RUNNING = (ObservedState.STARTED, ObservedState.PROMOTED)
 
 
-class OcfDriver(Driver[OcfSettings]):
+class OcfDriver(Driver[OcfSettings], Database[OcfSettings], ChangeTest[OcfSettings]):
     """Manages services through their OCF resource agents."""
 
     settings_type = OcfSettings
@@ -232,12 +228,14 @@ class OcfDriver(Driver[OcfSettings]):
         is_watched = time.monotonic() < self._shown_until.get(service, 0)
         return summary if summary.obstacle or is_watched else None
 
-    async def operate(self, service: ServiceKey, operation: str, node: NodeName) -> str:
-        """Accept the loss of data on a crashed instance. Return the refusal, or ""."""
-        if service not in self._guards or operation != "accept-loss":
-            return await super().operate(service, operation, node)
+    async def begin_operation(
+        self, service: ServiceKey, operation: Operation, node: NodeName
+    ) -> None:
+        """Accept the loss of data on a crashed instance. Raises RequestRefusedError."""
+        if service not in self._guards or operation is not Operation.ACCEPT_LOSS:
+            raise NotADatabaseError(service)
         self._shown_until[service] = time.monotonic() + ACCEPTED_SHOWN_S
-        return self._guards[service].accept_loss(node, self._topology())
+        self._guards[service].accept_loss(node, self._topology())
 
     def replay_scores(self) -> None:
         """Post the score of every service, computed from the current attributes."""

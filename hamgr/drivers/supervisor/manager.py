@@ -19,22 +19,25 @@ from hamgr.adapters.process import capabilities, cgroup
 from hamgr.adapters.process.client import STARTING_ACTIONS, CommandRunner
 from hamgr.control import Attribute, AttributesCommand
 from hamgr.drivers import registry
-from hamgr.drivers.base import (
-    ActionResult,
-    Driver,
-    DriverContext,
-    LocalJobs,
-    answer,
-    internal_error,
-)
+from hamgr.drivers.base import ActionResult, Driver, DriverContext, internal_error
 from hamgr.drivers.checks.manager import CheckManager
+from hamgr.drivers.context import LocalJobs, answer
 from hamgr.drivers.draining import Draining
+from hamgr.drivers.protocols import Database
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import ACTIONS, DriversConfig, ServiceConfig, ServiceKey
 from hamgr.drivers.supervisor.maintenance import MaintenanceMonitors, monitored_services
 from hamgr.drivers.supervisor.quiescing import Quiescing
 from hamgr.drivers.supervisor.steps import ActionSteps, check_uses
 from hamgr.drivers.supervisor.untried import UntriedChanges
+from hamgr.model.database.backups import Task, TaskState
+from hamgr.model.database.requests import (
+    DatabaseRequest,
+    NotADatabaseError,
+    Operation,
+    PausePoolers,
+    RequestRefusedError,
+)
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import OPERATION, MemberSummary, Summary
 from hamgr.model.effects import NotifyReplicas, RunService
@@ -209,8 +212,9 @@ class DriverManager:
     def notify_replicas(self, effect: NotifyReplicas) -> None:
         """Notify all drivers that a group was promoted or demoted on another node."""
         for name, driver in self._drivers.items():
-            with _log_exception(name, "notify its replicas"):
-                driver.notify(effect)
+            if isinstance(driver, Database):
+                with _log_exception(name, "notify its replicas"):
+                    driver.notify(effect)
 
     def details(self) -> dict[GroupName, dict[str, ServiceDetails]]:
         """Return the details that the drivers have reported, by group and service."""
@@ -279,29 +283,40 @@ class DriverManager:
     def _summary(self, service: ServiceKey) -> Summary | None:
         name = self._driver_of.get(service, "")
         with _log_exception(name, "report its databases"):
-            if name in self._drivers:
-                return self._drivers[name].summary(service)
+            if isinstance(driver := self._drivers.get(name), Database):
+                return driver.summary(service)
         return None
 
-    async def operate(self, group: GroupName, service: str, operation: str, node: NodeName) -> str:
-        """Execute an operation of `hamgr database` on a node. Return the refusal, or ""."""
+    async def operate(
+        self, group: GroupName, service: str, request: DatabaseRequest, node: NodeName
+    ) -> TaskState | None:
+        """Pass a request to a node's member of a database. Return the state if it is a task.
+
+        Raises RequestRefusedError, or CommandError if the outcome is unknown.
+        """
         driver = self._drivers.get(self._driver_of.get((group, service), ""))
         if driver is None:
-            return f"group {group} has no service {service}"
-        if operation == "pause-poolers":
+            raise RequestRefusedError(f"group {group} has no service {service}")
+        if isinstance(request, PausePoolers):
             await self.quiescing.pause(group)
-            return ""
+            return None
+        if not isinstance(driver, Database):
+            raise NotADatabaseError((group, service))
+        if isinstance(request, Task):
+            return await driver.run_task((group, service), request, node)
 
         def primary() -> list[MemberSummary]:
             members = (self._summary((group, service)) or Summary()).members
             return [each for each in members if (each.node, each.state) == (node, State.PRIMARY)]
 
-        begin = partial(driver.operate, (group, service), operation, node)
-        if operation == "restart" and primary():
-            return await self.quiescing.restart(
+        begin = partial(driver.begin_operation, (group, service), request, node)
+        if request is Operation.RESTART and primary():
+            await self.quiescing.restart(
                 group, begin, lambda: all(OPERATION in each.details for each in primary())
             )
-        return await begin()
+        else:
+            await begin()
+        return None
 
     def control_groups(self, group: GroupName) -> tuple[str, ...]:
         """Return the control groups of a group's services, relative to the cgroup2 mount point."""
@@ -323,14 +338,14 @@ class DriverManager:
                     paths += (self._cgroup_mount / path for path in own)
         return paths
 
-    def kill_obstacle(self, groups: Container[GroupName]) -> str:
-        """Return the reason why services of these groups could not be killed, or ""."""
+    def kill_obstacle(self, groups: Container[GroupName]) -> str | None:
+        """Return the reason why services of these groups could not be killed, or None."""
         for name, driver in self._drivers.items():
             if any(service.group in groups for service in driver.services.values()):
                 with _log_exception(name, "check its control groups"):
                     if reason := cgroup.kill_obstacle(self._cgroup_mount) or driver.kill_obstacle():
                         return reason
-        return ""
+        return None
 
     def kill(self, group: GroupName) -> None:
         """Kill all processes of a group's services."""

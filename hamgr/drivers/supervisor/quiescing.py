@@ -15,7 +15,9 @@ from msgspec import Struct
 
 from hamgr.adapters.datagram.calls import Call, Calls
 from hamgr.adapters.datagram.channel import Channel, Topic
-from hamgr.drivers.base import ActionResult, Driver, answer
+from hamgr.drivers.base import ActionResult, Driver
+from hamgr.drivers.context import answer
+from hamgr.drivers.protocols import Proxy
 from hamgr.drivers.settings import QuiescedGroup, ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
 from hamgr.model.topology import ClusterTopology
@@ -36,7 +38,7 @@ POLL_S = 0.02
 
 
 class Order(Struct, frozen=True, array_like=True):
-    """A request to one service. The reply is the obstacle, or ""."""
+    """A request to one service. The reply is the obstacle, or "", as version 0.3 expects."""
 
     service: ServiceKey
     group: GroupName
@@ -99,10 +101,10 @@ class Quiescing:
     async def restart(
         self,
         group: GroupName,
-        begin: Callable[[], Awaitable[str]],
+        begin: Callable[[], Awaitable[None]],
         is_restarting: Callable[[], bool],
-    ) -> str:
-        """Pause a group's poolers while its primary restarts. Return the refusal of `begin`."""
+    ) -> None:
+        """Pause a group's poolers while its primary restarts. Raises the errors of `begin`."""
         poolers, has_begun = self._participants(group, is_pooled=True), False
 
         async def resume() -> None:
@@ -113,9 +115,8 @@ class Quiescing:
 
         try:
             await self._pause(poolers)
-            refusal = await begin()
-            has_begun = not refusal
-            return refusal
+            await begin()
+            has_begun = True
         finally:
             if poolers:
                 self._spawn(resume())
@@ -127,9 +128,9 @@ class Quiescing:
             return ""
         try:
             for group in service.quiesced_groups:
-                if group.name == order.group:
+                if group.name == order.group and isinstance(driver, Proxy):
                     if order.within_s is not None:
-                        return await driver.quiesce(service, group, order.within_s)
+                        return await driver.quiesce(service, group, order.within_s) or ""
                     await driver.release(service, group)
         except Exception as error:  # A driver may be third-party code.
             return (str(error) or repr(error))[:300]

@@ -12,8 +12,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from hamgr.adapters.process.client import STARTING_ACTIONS
-from hamgr.drivers.base import CANCELLED, ActionResult, answer, internal_error
+from hamgr.drivers.base import ActionResult, internal_error
 from hamgr.drivers.checks.manager import CheckManager, Use
+from hamgr.drivers.context import CANCELLED, answer
 from hamgr.drivers.draining import Draining
 from hamgr.drivers.settings import ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService

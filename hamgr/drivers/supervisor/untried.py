@@ -16,6 +16,9 @@ from hamgr.adapters.attributes.store import Attributes, InvalidAttributeError, L
 from hamgr.control import text_hash
 from hamgr.drivers import registry
 from hamgr.drivers.checks.settings import Check
+from hamgr.drivers.protocols import (
+    as_change_test,
+)
 from hamgr.drivers.settings import DriversConfig, ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
 from hamgr.model.types import NodeName
@@ -132,7 +135,7 @@ class UntriedChanges:
 
 def _deferred(service: ServiceConfig[Any], config: DriversConfig) -> Iterator[tuple[str, object]]:
     try:
-        driver = registry.resolve(service.driver)
+        driver = as_change_test(registry.resolve(service.driver))
         has_secrets = service.secrets and driver.defers_secrets
         for name, value in driver.deferred_settings(service.settings).items():
             yield name, (value, service.secrets) if has_secrets and value is not None else value

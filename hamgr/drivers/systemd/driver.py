@@ -186,12 +186,12 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
         """Import dbus-fast."""
         import_module("hamgr.drivers.systemd.manager")
 
-    def kill_obstacle(self) -> str:
-        """Return the reason why the control groups of the units are unknown, or ""."""
+    def kill_obstacle(self) -> str | None:
+        """Return the reason why the control groups of the units are unknown, or None."""
         for service in self.services.values():
             if not service.clone and self._units[service.settings.unit].starts_instances:
                 return f"{service.settings.unit} {ACCEPT_ERROR}; {ACCEPT_REMEDY}"
-        return self._cgroup_error
+        return self._cgroup_error or None
 
     async def start(self) -> None:
         """Connect to systemd, install the drop-ins and subscribe to all units.
@@ -331,8 +331,8 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
         """Return the services that have been removed from this node."""
         return self._installation.removed
 
-    async def _installation_error(self, key: ServiceKey) -> str:
-        """Return why systemd cannot start a unit that is not running, or ""."""
+    async def _installation_error(self, key: ServiceKey) -> str | None:
+        """Return why systemd cannot start a unit that is not running, or None."""
         name = self.services[key].settings.unit
         while True:
             await self._systemd.bus.wait_connected()
@@ -341,7 +341,8 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
             except (ConnectionLostError, CallFailedError):
                 await asyncio.sleep(POLL_INTERVAL_S)
                 continue
-            return f"{name} is {status.load}" if status.load != "loaded" and status.is_idle else ""
+            is_missing = status.load != "loaded" and status.is_idle
+            return f"{name} is {status.load}" if is_missing else None
 
     async def _refresh(self, unit: WatchedUnit) -> "UnitStatus":
         """Query a unit's status. Repeat the query if a signal arrived during it."""

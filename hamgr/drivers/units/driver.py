@@ -8,6 +8,9 @@ from pathlib import Path
 from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.client import cgroup_name
 from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
+from hamgr.drivers.protocols import (
+    ChangeTest,
+)
 from hamgr.drivers.settings import ServiceConfig, ServiceKey, SettingsT
 from hamgr.drivers.systemd.diagnostics import BOOTED
 from hamgr.drivers.units import processes
@@ -21,7 +24,7 @@ FORCED_STOP_S = 4.0
 """The end of a stop's timeout that is reserved for a stop without the worker."""
 
 
-class UnitDriver(AsyncDriver[SettingsT]):
+class UnitDriver(AsyncDriver[SettingsT], ChangeTest[SettingsT]):
     """Locates the units of its services, and stops a server whose worker does not."""
 
     defers_secrets = False

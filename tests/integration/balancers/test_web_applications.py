@@ -252,7 +252,7 @@ def test_drain_closes_idle_connections_during_a_shutdown(balancer, listen, keys,
         with closing(HTTPConnection(listen, timeout=30)) as idle:
             idle.request("GET", "/")
             idle.getresponse().read()
-            assert quiesce(balancer, 6) == ""  # HAProxy itself would close it after 10 s.
+            assert quiesce(balancer, 6) is None  # HAProxy itself would close it after 10 s.
             assert idle.sock.recv(1) == b""
         release(balancer)
         assert balancer.act("monitor").ok and not request(listen).error
@@ -288,7 +288,7 @@ def test_busy_clients_lose_no_request_in_a_drain(balancer, listen, keys):
         for _ in range(3):
             goal = len(results) + 100
             wait_until(lambda goal=goal: len(results) > goal, "requests")
-            assert quiesce(balancer, 20) == ""
+            assert quiesce(balancer, 20) is None
             release(balancer)
     assert [each for each in results if each.error] == []
 

@@ -13,10 +13,11 @@ import pytest
 
 from hamgr.databases.bootstrap.data_record import DataPosition, DataRecord
 from hamgr.databases.mongodb.adoption import NO_AUTHENTICATION
-from hamgr.databases.runtime.messages import Operate, Operation
+from hamgr.databases.runtime.messages import Operate
 from hamgr.databases.runtime.store import SlotFile
 from hamgr.databases.self_electing.worker import RECORD_BYTES
 from hamgr.drivers.units.jobs import journal_command
+from hamgr.model.database.requests import Operation
 from hamgr.model.database.summary import TRANSACTIONS
 from tests.support.databases.mongodb import Mongodb
 from tests.support.databases.product import PASSWORD, SYSTEM_USER

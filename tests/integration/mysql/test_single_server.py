@@ -12,9 +12,10 @@ import pytest
 
 from hamgr.adapters import certificates
 from hamgr.databases.mysql.settings import arguments
-from hamgr.databases.runtime.messages import Operate, Operation
+from hamgr.databases.runtime.messages import Operate
 from hamgr.drivers.units.jobs import journal_command
 from hamgr.files import sync_directory
+from hamgr.model.database.requests import Operation
 from hamgr.model.database.summary import WRITE_ERROR
 from hamgr.model.types import ObservedState
 from tests.support.databases.mysql import Mysql, as_root

@@ -15,6 +15,7 @@ from hamgr.agent.reconfigure.config_test import Findings, _run_as
 from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
 from hamgr.drivers import registry
+from hamgr.drivers.protocols import as_change_test
 from tests.support.databases.mongodb import Mongodb
 from tests.support.databases.mysql import Mysql
 from tests.support.databases.product import Product
@@ -46,7 +47,7 @@ def errors(keys: str, directory: Path, **former: object) -> str:
     parsed = parse(BASE + keys)
     assert parsed.config is not None, parsed.errors
     [service] = service_configs(parsed.config)
-    driver = registry.load(service.driver)
+    driver = as_change_test(registry.load(service.driver))
     old = replace(service.settings, **former) if former else None
 
     def test() -> Findings:

@@ -192,7 +192,7 @@ def test_pause_awaits_transactions_and_hides_a_restart(pooler, keys, pg_ctl):
     with connect() as client, ThreadPoolExecutor() as pool:
         with client.transaction():
             assert pause(pooler, 0.2)
-        assert pause(pooler) == ""
+        assert pause(pooler) is None
         pg_ctl("stop")
         waiting = pool.submit(client.execute, "SELECT 1")
         pg_ctl("start")
@@ -242,7 +242,7 @@ def test_pause_ends_without_hamgr(pooler, keys):
     text = keys('drain_timeout = "1s"\npause_timeout = "4s"')
     pooler.start(text)
     with connect() as client:
-        assert pause(pooler) == ""
+        assert pause(pooler) is None
         pooler.restart_agent()
         client.execute("SELECT 1")
     pooler.configure(text)
@@ -251,7 +251,7 @@ def test_pause_ends_without_hamgr(pooler, keys):
 def test_pooler_outlives_its_worker_and_its_death_is_noticed(pooler, keys):
     pooler.start(keys('pause_timeout = "1m"'))
     with connect() as client, ThreadPoolExecutor() as pool:
-        assert pause(pooler) == ""
+        assert pause(pooler) is None
         pooler.kill_worker(handler=HANDLER)
         assert pooler.act("monitor").ok
         pool.submit(client.execute, "SELECT 1").result(40)

@@ -18,10 +18,11 @@ from msgspec.structs import replace
 
 from hamgr.databases.postgresql.programs import parse_lsn
 from hamgr.databases.promotion.model import Branch
-from hamgr.databases.runtime.messages import Operate, Operation
+from hamgr.databases.runtime.messages import Operate
 from hamgr.databases.runtime.store import StateFile
 from hamgr.drivers.units.processes import main_process, members, send_signal
 from hamgr.files import sync_directory
+from hamgr.model.database.requests import Operation
 from hamgr.model.database.state import Ballot, State
 from hamgr.model.database.summary import (
     ERROR,

@@ -102,7 +102,7 @@ def test_socket_whose_connections_cannot_be_killed_is_refused_and_reported(
     async def scenario(harness: Driver) -> None:
         harness.units.configure(services)
         await harness.units.start()
-        assert ("mine.socket" in harness.units.kill_obstacle()) == accept
+        assert ("mine.socket" in (harness.units.kill_obstacle() or "")) == accept
         assert any(harness.units.missing_prerequisites(services)) == accept
 
     monkeypatch.setattr(diagnostics, "BOOTED", node.inside / "run/systemd/system")

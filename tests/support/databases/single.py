@@ -19,10 +19,11 @@ import pytest
 from hamgr.adapters.process.client import CommandRunner
 from hamgr.databases.promotion.actions import Result
 from hamgr.databases.promotion.model import Policy
-from hamgr.databases.runtime.messages import Act, Configure, Operate, Operation, Status
+from hamgr.databases.runtime.messages import Act, Configure, Operate, Status
 from hamgr.databases.runtime.unit_worker import UnitWorker
 from hamgr.drivers import registry
 from hamgr.drivers.units.definition import Unit
+from hamgr.model.database.requests import Operation
 from hamgr.model.database.summary import ERROR, TRANSACTIONS, WARNING, MemberSummary
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction

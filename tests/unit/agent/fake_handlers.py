@@ -76,7 +76,6 @@ def attributes(command: AttributesCommand) -> tuple[Attribute, ...]:
 
 def handlers(**overrides: Any) -> ControlHandlers:
     return ControlHandlers(
-        database=lambda *arguments: asyncio.sleep(0, ""),
         **{
             "explain": lambda group, node: Explanation(lines=(group, node)),
             "status": lambda: STATUS,
@@ -95,6 +94,7 @@ def handlers(**overrides: Any) -> ControlHandlers:
             "archive": None,
             "drill": None,
             "checkpoint": None,
+            "database": lambda *arguments: asyncio.sleep(0),
             "attributes": attributes,
             "fence_test": fake_fence_test,
             **overrides,

@@ -7,12 +7,15 @@ import stat
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from hamgr.agent import control as module
 from hamgr.agent.control import CLIENTS_MAX, LINE_BYTES_MAX, ControlServer, StatusServer
 from hamgr.control import SOCKET, STATUS_SOCKET, CommandError, ErrorCode
+from hamgr.model.database.backups import Task, TaskKind, TaskState
+from hamgr.model.database.requests import Operation, PausePoolers, RequestRefusedError
 from hamgr.model.records import Request
 from tests.unit.agent.fake_handlers import handlers
 
@@ -62,6 +65,35 @@ def run_with_server(
             await control.close()
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("operation", "expected", "result", "answer"),
+    [
+        ("restart", Operation.RESTART, None, ""),
+        ("reinit", Operation.REINITIALIZE, RequestRefusedError("no"), "no"),
+        ("pause-poolers", PausePoolers(), None, ""),
+        (
+            '{"kind":"poll","id":"7"}',
+            Task(kind=TaskKind.POLL, id="7"),
+            TaskState(progress="1%"),
+            '{"progress":"1%","error":"","result":null,"origin":null}',
+        ),
+    ],
+)
+def test_database_command_has_the_format_of_version_0_3(
+    tmp_path: Path, operation: str, expected: object, result: object, answer: str
+) -> None:
+    database = AsyncMock(side_effect=[result])
+
+    async def scenario(control: ControlServer) -> None:
+        command = {"do": "database", "group": "g", "service": "db", "node": "n1"}
+        async with Client(tmp_path) as client:
+            assert (await client.call(command | {"operation": operation}))["answer"] == answer
+            assert (await client.call(command | {"operation": "unknown"}))["answer"]
+
+    run_with_server(tmp_path, scenario, database=database)
+    database.assert_awaited_once_with("g", "db", expected, "n1")
 
 
 def test_status(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ import pytest
 from hamgr.drivers.ocf.agent import OcfSettings
 from hamgr.drivers.ocf.crashes import CrashGuard, is_guarded
 from hamgr.drivers.settings import ServiceConfig
+from hamgr.model.database.requests import RequestRefusedError
 from hamgr.model.topology import ClusterTopology, ServiceLocations
 from hamgr.model.types import ObservedState, ServiceAction
 from tests.support.attributes import LocalAttributes
@@ -77,12 +78,14 @@ def test_only_the_crashed_primary_waits_for_an_absent_node_until_the_loss_is_acc
     guard.record_action("n1", ServiceAction.PROMOTE, True, ObservedState.PROMOTED)
     online, locations = ("n1", "n2"), ServiceLocations(promoted=("n1",))
     topology = ClusterTopology(nodes=NODES, online=online, locate=lambda *_: locations)
-    assert guard.accept_loss("n2", topology) and guard.locate(topology).promoted
+    with pytest.raises(RequestRefusedError):
+        guard.accept_loss("n2", topology)
+    assert guard.locate(topology).promoted
     for node in online:
         guard.record_action(node, ServiceAction.PROBE, True, ObservedState.STOPPED)
     assert guard.obstacle("n1", online) and not guard.obstacle("n2", online)
     assert not guard.locate(topology).promoted
-    assert not guard.accept_loss("n1", topology)
+    guard.accept_loss("n1", topology)
     assert not guard.obstacle("n1", online)
 
 

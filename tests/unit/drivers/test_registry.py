@@ -22,7 +22,10 @@ from hamgr.config.load import cluster_spec, parse
 from hamgr.config.schema import Config
 from hamgr.config.specs import drivers_config
 from hamgr.drivers import registry
+from hamgr.drivers.protocols import as_change_test, as_proxy, undeclared
+from hamgr.drivers.settings import QuiesceUse
 from hamgr.drivers.supervisor.manager import DriverManager
+from hamgr.model.database.requests import Operation, RequestRefusedError
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import (
     AttributeChanged,
@@ -69,6 +72,20 @@ class Exiting(PodmanDriver):
         super().finish(effect, result)
         event = ServiceChanged(group="web", service="shop", found="failed", reason="status 7")
         asyncio.get_running_loop().call_soon(self.context.post, event)
+"""
+UNDECLARED = """
+from hamgr.drivers.settings import QuiesceUse
+
+class Undeclared(PodmanDriver):
+    supports_promotion = self_electing = True
+
+    @classmethod
+    def quiesce_use(cls, settings):
+        return QuiesceUse(7)
+
+    @classmethod
+    def deferred_settings(cls, settings):
+        return {**super().deferred_settings(settings), "start": settings.container}
 """
 
 Install = Callable[..., None]
@@ -232,6 +249,33 @@ def test_any_driver_gets_notifications_topology_and_replay(
     asyncio.run(scenario())
 
 
+def test_driver_for_version_0_3_keeps_its_hooks(install: Install, tmp_path: Path) -> None:
+    install(EXAMPLE + UNDECLARED, podman="hamgr_podman:Undeclared")
+    config = load_config(tmp_path, "promotable = true")
+    assert [group.name for group in cluster_spec(config).self_electing_groups] == ["web"]
+    (service,) = config.group["web"].service
+    driver, settings = service.driver_class, service.settings
+    assert as_proxy(driver).quiesce_use(settings) == QuiesceUse(7)
+    assert as_change_test(driver).deferred_settings(settings) == {"start": "shop"}
+
+
+@pytest.mark.parametrize("name", registry.BUILTIN)
+def test_builtin_driver_declares_the_protocols_that_it_implements(name: str) -> None:
+    assert not undeclared(registry.load(name))
+
+
+def test_driver_without_a_database_refuses_its_requests(install: Install, tmp_path: Path) -> None:
+    install()
+
+    async def scenario() -> None:
+        async with running(load_config(tmp_path), tmp_path) as node:
+            assert not node.manager.databases()
+            with pytest.raises(RequestRefusedError):
+                await node.manager.operate("web", "shop", Operation.RESTART, "n1")
+
+    asyncio.run(scenario())
+
+
 def test_doctor_runs_the_checks_of_a_third_party_driver(install: Install, tmp_path: Path) -> None:
     install()
     config = load_config(tmp_path)
@@ -269,8 +313,9 @@ def test_error_in_a_driver_key_has_a_line_number(
         (EXAMPLE.replace("def execute", "def other"), "does not implement execute"),
         (EXAMPLE.replace("settings_type =", "other ="), "does not set settings_type"),
         (EXAMPLE.replace("    program: str", "    name: str"), "the reserved key name"),
+        (f"{EXAMPLE}\n    async def operate(self, *arguments): ...", "defines operate"),
     ],
-    ids=["import", "attribute", "class", "abstract", "settings", "reserved key"],
+    ids=["import", "attribute", "class", "abstract", "settings", "reserved key", "operate"],
 )
 def test_broken_driver_is_a_configuration_error(
     install: Install, source: str, message: str

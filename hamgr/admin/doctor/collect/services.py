@@ -4,6 +4,7 @@ from hamgr.admin.doctor.facts import DriverChecks, ServiceCheck
 from hamgr.config.schema import Config
 from hamgr.config.specs import service_configs
 from hamgr.drivers import registry
+from hamgr.drivers.protocols import as_database
 from hamgr.model.types import NodeName
 
 
@@ -27,7 +28,9 @@ def check_services(config: Config, node: NodeName) -> DriverChecks:
             for service in services
         ]
     for other in (service for service in service_configs(config) if node not in service.nodes):
-        if found := tuple(registry.resolve(other.driver).diagnose_witness(other, node)):
+        if found := tuple(
+            as_database(registry.resolve(other.driver)).diagnose_witness(other, node)
+        ):
             checks.append(
                 ServiceCheck(
                     group=other.group,

@@ -15,7 +15,7 @@ def test_missing_nft_prevents_a_suspension_but_no_promotion() -> None:
         hold = ClientHold(5432, AsyncMock(side_effect=OSError("missing")))
         assert not await hold.begin((), AsyncMock())
         hold.update(admits_clients=True)
-        assert await hold.end() == ""
+        assert await hold.end() is None
 
     asyncio.run(scenario())
 
@@ -33,7 +33,7 @@ def test_status_from_before_the_suspension_does_not_end_the_hold() -> None:
         assert nft.await_count == 1
         hold.update(admits_clients=True)
         assert await hold.end()
-        assert await hold.end() == ""
+        assert await hold.end() is None
         assert nft.await_count == 3
 
     asyncio.run(scenario())

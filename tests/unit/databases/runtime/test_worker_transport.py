@@ -10,8 +10,9 @@ from msgspec.structs import replace
 
 from hamgr.databases.bootstrap.membership import Report
 from hamgr.databases.promotion.model import Policy
-from hamgr.databases.runtime.messages import Configure, Operation
+from hamgr.databases.runtime.messages import Configure
 from hamgr.databases.runtime.transport import Envelope, Transport
+from hamgr.model.database.requests import Operation
 from hamgr.model.database.summary import MemberSummary, Summary, Traffic
 from tests.unit.adapters.transport_pair import free_port, loopback
 

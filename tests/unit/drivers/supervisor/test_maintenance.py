@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.drivers import registry
-from hamgr.drivers.base import ActionResult, answer
+from hamgr.drivers.base import ActionResult
+from hamgr.drivers.context import answer
 from hamgr.drivers.ocf.agent import OcfSettings
 from hamgr.drivers.settings import Monitor, ServiceConfig
 from hamgr.drivers.supervisor import maintenance

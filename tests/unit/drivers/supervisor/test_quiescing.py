@@ -2,12 +2,15 @@
 
 import asyncio
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
 
+from hamgr.drivers.protocols import Proxy
 from hamgr.drivers.settings import Monitor, QuiescedGroup, ServiceConfig
 from hamgr.drivers.supervisor import quiescing
+from hamgr.model.database.requests import RequestRefusedError
 from hamgr.model.effects import RunService
 from hamgr.model.topology import ClusterTopology
 from hamgr.model.types import CLIENTS, SECOND, ServiceAction
@@ -24,7 +27,7 @@ def short_waits(monkeypatch):
     monkeypatch.setattr(quiescing, "BETWEEN_ATTEMPTS_S", 0)
 
 
-class Site:
+class Site(Proxy[Any]):
     """The agent of n1, and its drivers. It reaches n2, but not n3."""
 
     def __init__(self, timeout: int = 60 * SECOND) -> None:
@@ -62,7 +65,6 @@ class Site:
         self.lines.append(f"hold {group.name} n1")
         if not group.is_pooled:
             await self.drained.wait()
-        return ""
 
     async def release(self, service, group):
         self.lines.append(f"release {group.name} n1")
@@ -135,17 +137,19 @@ def test_withdrawn_move_releases_the_clients():
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("refusal", ["", "in maintenance"])
-def test_pause_lasts_as_long_as_a_restart(refusal):
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_pause_lasts_as_long_as_a_restart(is_refused):
     async def scenario():
         site, states = Site(), [False, True, True, False]
 
         async def begin():
             site.lines.append("restart")
-            return refusal
+            if is_refused:
+                raise RequestRefusedError("in maintenance")
 
-        assert await site.agent.restart("db", begin, states.pop) == refusal
+        with pytest.raises(RequestRefusedError) if is_refused else nullcontext():
+            await site.agent.restart("db", begin, states.pop)
         await site.until(lambda: site.lines == [*PAUSES, "restart", *RESUMES])
-        assert len(states) == (4 if refusal else 0)
+        assert len(states) == (4 if is_refused else 0)
 
     asyncio.run(scenario())
