@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import click
-import tomli_w
+import tomlkit
 
 from hamgr.admin.changes.configuration import ConfigClient
 from hamgr.cli import apply, revisions, screen
@@ -114,7 +114,7 @@ def show(file: Path, as_json: bool, applied: bool, revision: int | None, run_dir
     if as_json:
         screen.echo_json(file=str(file), digest=digest(parsed.config), config=tables)
     else:
-        click.echo(tomli_w.dumps(tables), nl=False)
+        click.echo(tomlkit.dumps(tables), nl=False)
 
 
 @config.command()

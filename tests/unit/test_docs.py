@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 import pytest
-import tomli_w
+import tomlkit
 
 from hamgr.admin.doctor.registry import CHECKS, name_of
 from hamgr.admin.provision import files, zookeeper
@@ -200,7 +200,7 @@ def test_configuration_example_is_valid(text: str) -> None:
         groups.setdefault("crm", example["group"]["crm"])
     base = tomllib.loads(GOOD.replace("witness = true", ""))
     tree["cluster"] = base["cluster"] | tree.get("cluster", {})
-    result = parse(tomli_w.dumps({"node": base["node"], **tree}))
+    result = parse(tomlkit.dumps({"node": base["node"], **tree}))
     assert [str(error) for error in result.errors] == []
 
 

@@ -5,7 +5,7 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-import tomli_w
+import tomlkit
 
 from hamgr.admin.importer.failover import failovers
 from hamgr.admin.importer.notes import Kind, Location, Note, Notes, printable
@@ -249,7 +249,7 @@ def _value(value: Any) -> str:
         return "{ " + ", ".join(f"{_key(k)} = {_value(v)}" for k, v in value.items()) + " }"
     if isinstance(value, list | tuple):
         return "[" + ", ".join(map(_value, value)) + "]"
-    line = tomli_w.dumps({"x": value}).removeprefix("x = ").rstrip("\n")
+    line = tomlkit.dumps({"x": value}).removeprefix("x = ").rstrip("\n")
     return "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in line)
 
 

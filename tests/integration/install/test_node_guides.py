@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from datetime import timedelta
 
 import pytest
-import tomli_w
+import tomlkit
 
 from hamgr.adapters import certificates
 from hamgr.admin.doctor.registry import CHECKS, name_of
@@ -212,7 +212,7 @@ def test_two_nodes_and_a_witness_survive_a_power_cut(site: Site) -> None:
 
 def test_a_prepared_file_with_long_host_names_is_installed_twice(site: Site) -> None:
     names = {node: f"{node.name.upper()}.{'x' * 52}.internal" for node in site.nodes}
-    text = tomli_w.dumps(
+    text = tomlkit.dumps(
         {
             "cluster": {"name": "crm"},
             "heartbeat": {"interval": "500ms"},

@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 import pytest
-import tomli_w
+import tomlkit
 
 from hamgr.config.load import digest, parse, to_tables
 from tests.unit.config.files import GOOD
@@ -44,7 +44,7 @@ def text(driver, **keys):
     lines = []
     for key, value in table.items():
         entries = value.items() if isinstance(value, dict) else [("", value)]
-        lines += [f"{key}{'.' * bool(n)}{n} = {tomli_w.dumps({'x': v})[4:]}" for n, v in entries]
+        lines += [f"{key}{'.' * bool(n)}{n} = {tomlkit.dumps({'x': v})[4:]}" for n, v in entries]
     return BASE + "".join(lines)
 
 
@@ -55,7 +55,7 @@ def error_keys(document):
 @pytest.mark.parametrize("driver", VALID)
 def test_valid_configuration_survives_its_canonical_form(driver):
     config = parse(text(driver)).config
-    again = parse(tomli_w.dumps(to_tables(config, defaults=True)))
+    again = parse(tomlkit.dumps(to_tables(config, defaults=True)))
     assert again.errors == () and digest(again.config) == digest(config)
 
 

@@ -1,7 +1,7 @@
 """Validation of health checks and of `after_vips`, and what the engine learns about them."""
 
 import pytest
-import tomli_w
+import tomlkit
 
 from hamgr.config.load import cluster_spec, digest, parse, to_tables
 from tests.unit.config.files import GOOD
@@ -72,6 +72,6 @@ def test_checks_reach_the_engine_and_survive_config_show() -> None:
     assert config is not None
     checks = cluster_spec(config).groups[0].checks
     assert [(check.weight, check.tests_network) for check in checks] == [(-5, False), (0, True)]
-    shown = parse(tomli_w.dumps(to_tables(config, defaults=True)))
+    shown = parse(tomlkit.dumps(to_tables(config, defaults=True)))
     assert shown.config is not None, shown.errors
     assert digest(shown.config) == digest(config)

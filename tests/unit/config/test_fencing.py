@@ -4,7 +4,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-import tomli_w
+import tomlkit
 
 from hamgr.admin.changes.forecast import forecast
 from hamgr.config.diff import differences
@@ -229,7 +229,7 @@ def test_a_list_and_a_table_of_nodes_without_plugs_are_the_same() -> None:
 
 def test_output_with_defaults_parses_to_an_equivalent_configuration() -> None:
     read = document(REQUIRED + IPMI + PDU)
-    shown = tomli_w.dumps(to_tables(read, defaults=True))
+    shown = tomlkit.dumps(to_tables(read, defaults=True))
     assert 'test_interval = "30d"' in shown
     again = document(shown)
     assert (again.fence, again.fencing) == (read.fence, read.fencing)

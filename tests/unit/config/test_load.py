@@ -5,7 +5,7 @@ from ipaddress import ip_address, ip_interface
 from pathlib import Path
 
 import pytest
-import tomli_w
+import tomlkit
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -194,7 +194,7 @@ def test_different_configurations_have_different_digests() -> None:
 
 def test_output_with_defaults_parses_to_an_equivalent_configuration() -> None:
     shown = to_tables(document(), defaults=True)
-    again = document(text=tomli_w.dumps(shown))
+    again = document(text=tomlkit.dumps(shown))
     assert digest(again) == digest(document())
     assert to_tables(again, defaults=True) == shown
     assert shown["heartbeat"] == {
@@ -279,5 +279,5 @@ def test_arbitrary_values_never_crash_validation(value: object, path: tuple[str,
     for step in path[:-1]:
         table = table[step]
     table[path[-1]] = value
-    reading = parse(tomli_w.dumps(tree))
+    reading = parse(tomlkit.dumps(tree))
     assert (reading.config is None) == bool(reading.errors)

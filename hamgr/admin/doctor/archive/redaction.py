@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import tomli_w
+import tomlkit
 
 from hamgr.adapters.process.masking import MASK, encoded_forms
 from hamgr.options.secrets import (
@@ -66,7 +66,7 @@ class Redaction:
             tree = tomllib.loads(text)
         except (ValueError, RecursionError):
             return "# The file is not valid TOML, so its secrets could not be removed.\n"
-        return tomli_w.dumps(self._redacted(tree, "", ""))
+        return tomlkit.dumps(self._redacted(tree, "", ""))
 
     def text(self, text: str) -> str:
         """Return a text without the secrets that have been learned or can be recognized."""

@@ -1,7 +1,7 @@
 """The table of a job, and the jobs of drivers."""
 
 import pytest
-import tomli_w
+import tomlkit
 
 from hamgr.config.jobs import job_configs
 from hamgr.config.load import parse, to_tables
@@ -23,7 +23,7 @@ JOB = '[[group.crm.job]]\nname = "mail"\ncommand = "/bin/true"\n'
 def test_a_group_may_have_only_a_job():
     config = parse(GROUP + JOB + 'schedule = "@daily"\ntime_zone = "Asia/Tokyo"').config
     assert [job.schedule for job in job_configs(config)] == ["@daily"]
-    assert parse(tomli_w.dumps(to_tables(config, defaults=True))).config.group == config.group
+    assert parse(tomlkit.dumps(to_tables(config, defaults=True))).config.group == config.group
 
 
 @pytest.mark.parametrize(
