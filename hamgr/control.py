@@ -299,7 +299,7 @@ class AgentStatus(NodeFacts, frozen=True, kw_only=True):
     """The kernel watchdog device. The systemd watchdog is in `process`."""
     counters: dict[str, dict[str, int]] = field(default_factory=dict)
     expected: Expectations | None = None
-    """None in the status of a peer, and from an agent of version 0.2."""
+    """None in the status of a peer."""
     probes: tuple[ProbeStatus, ...] = ()
     fence_tests: dict[NodeName, FenceTestRecord | None] = field(default_factory=dict)
     """The last successful fence test by node: None if never tested, no entry if not read yet."""

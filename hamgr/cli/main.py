@@ -98,8 +98,6 @@ SECTIONS: Mapping[str, tuple[str, ...]] = {
     "Run by systemd": ("agent", "web"),
 }
 """The commands by task, for `hamgr --help`."""
-FORMER_NAMES = {"restart": ["group", "restart"]}
-"""The commands of version 0.2 that scripts may still use."""
 
 
 class LazyGroup(click.Group):
@@ -128,7 +126,6 @@ class LazyGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolve the command name, and suggest the closest match if it is misspelled."""
-        args = [*FORMER_NAMES.get(args[0], args[:1]), *args[1:]]
         close = get_close_matches(args[0], self.subcommands, n=1)
         if args[0] not in self.subcommands and close and not ctx.resilient_parsing:
             ctx.fail(f"unknown command {args[0]!r}; did you mean {close[0]!r}?")

@@ -32,7 +32,7 @@ from hamgr.client.agent import Progress
 from hamgr.config.keys import KEY_BYTES_MIN, read_keys
 from hamgr.config.schema import Config
 from hamgr.config.wiring import zookeeper_access
-from hamgr.model.codec import WORKER_MESSAGES, encode
+from hamgr.model.codec import encode
 from hamgr.model.drill import DrillResult
 from hamgr.model.records import (
     CONFIG,
@@ -98,17 +98,6 @@ def read_applied(config: Config) -> tuple[ConfigRecord | None, Plan | None, Sequ
         record = await _require(tree, CONFIG, ConfigRecord)
         plan = await _require(tree, PLAN, Plan)
         return record, plan, tuple(await tree.sessions())
-
-    return _with_tree(config, read)
-
-
-def read_incompatible(config: Config) -> tuple[set[NodeName], Plan | None]:
-    """Return the connected nodes whose database workers have another wire format, and the plan."""
-
-    async def read(tree: Tree) -> tuple[set[NodeName], Plan | None]:
-        sessions = (await tree.sessions()).items()
-        nodes = {node for node, each in sessions if each.worker_format != WORKER_MESSAGES.version}
-        return nodes, await _read(tree, PLAN, Plan)
 
     return _with_tree(config, read)
 

@@ -144,8 +144,7 @@ class DatagramCodec:
     def verify(self, datagram: bytes, to: str, kind: WireFormat) -> bytes | DropReason:
         """Return the body of an authentic datagram for receiver `to`, or the reason to drop it."""
         if not (_BODY_AT < len(datagram) <= kind.size_max and datagram.startswith(kind.magic)):
-            is_outdated = kind is WORKER_MESSAGES and _is_unversioned_report(datagram)
-            return DropReason.FORMAT if is_outdated else DropReason.FOREIGN
+            return DropReason.FOREIGN
         _, version, cluster, key_ids = _HEADER.unpack_from(datagram)
         key = key_ids[:4]
         if version != kind.version:
@@ -195,6 +194,9 @@ class HeartbeatCodec(DatagramCodec):
         if isinstance(body, DropReason):
             return body
         heartbeat = unpack(self._decoder, body)
+        # Version 0.2 has the same format number, but ignores stop orders and other later records.
+        if heartbeat is not None and heartbeat.version.startswith("0.2."):
+            return DropReason.FORMAT
         return heartbeat if heartbeat is not None and _is_valid(heartbeat) else DropReason.MALFORMED
 
 
@@ -204,14 +206,6 @@ def unpack(decoder: "msgspec.msgpack.Decoder[T]", body: bytes) -> T | None:
         return decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None
-
-
-def _is_unversioned_report(datagram: bytes) -> bool:
-    """Return whether a datagram looks like a worker's report of hamgr 0.2, which had no header.
-
-    A MAC of 32 bytes preceded an array of seven items, whose first was a string of 16 bytes.
-    """
-    return datagram[32:34] == b"\x97\xb0"
 
 
 def fingerprint(key: bytes) -> str:
@@ -247,8 +241,7 @@ def mac_state(cluster: str, key: bytes, purpose: bytes) -> blake2b:
 def _is_valid(heartbeat: Heartbeat) -> bool:
     """Return whether a decoded heartbeat meets constraints that its field types cannot express."""
     for report in heartbeat.groups:
-        # Version 0.2 sends reasons that are one byte longer.
-        if report.reason is not None and size(report.reason) > REASON_MAX + 1:
+        if report.reason is not None and size(report.reason) > REASON_MAX:
             return False
     return (
         heartbeat.lease_state in _LEASE_STATES

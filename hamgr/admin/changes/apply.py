@@ -284,8 +284,6 @@ class _Rollout:
             is_untested=not options.test,
             trial=trial if options.rollback else None,
         )
-        if not applied.can_verify:
-            record = replace(record, serial=0)  # An agent of version 0.2 would drop it.
         self._client.write(record, self._progress)
         if applied.source == "zookeeper":
             time.sleep(LEADER_DELAY_S)

@@ -48,7 +48,7 @@ def run(startup: StartupConfig) -> int:
 
     Raises AgentRunsError if another agent is running, SecretFileError if the cluster key is
     unusable, and ConfigError if the configuration lacks a group or VIP that is in maintenance on
-    this node. Raises OSError if a directory or socket is unusable, if an upgrade must wait, or if
+    this node. Raises OSError if a directory or socket is unusable, if an upgrade is refused, or if
     the previous agent's deadman (the process that removes VIPs on lease expiry) does not exit.
     """
     configure_logging()

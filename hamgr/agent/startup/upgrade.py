@@ -1,60 +1,73 @@
-"""Keeps an upgraded agent from joining agents of version 0.2 outside maintenance mode.
+"""Refuses to start on what version 0.2 has left, because an upgrade must go through version 0.3.
 
-The database workers of the two versions cannot exchange reports. The Debian package refuses such
-an upgrade earlier, but pip runs no script.
+The Debian package refuses such an upgrade earlier, but pip runs no script.
 """
 
 import logging
+from contextlib import suppress
+from pathlib import Path
 
+from hamgr import __version__
+from hamgr.adapters.process import cgroup
+from hamgr.adapters.process.client import cgroup_name
 from hamgr.adapters.store import DirectoryStore
 from hamgr.agent.startup.startup import StartupConfig
 from hamgr.config.specs import service_configs
+from hamgr.drivers.units.processes import members
 from hamgr.files import write_file
-from hamgr.model.records import UNPLANNED
-from hamgr.model.types import GroupName, Maintenance
 
 MARKER = "upgrade-checked"
-"""The file in the state directory that shows that a version after 0.2 has run."""
-_DATABASES = ("postgresql", "mysql", "mongodb")
-"""The drivers that had such workers in version 0.2."""
+"""A file in the state directory. Version 0.2 has none, and version 0.3 leaves it empty."""
+_PROGRAMS = {
+    "postgresql": "postgres",
+    "mysql": "mysqld",
+    "mongodb": "mongod",
+    "haproxy": "haproxy",
+    "nginx": "nginx",
+}
+"""By driver, the servers that version 0.2 ran below the agent's control group."""
 
 log = logging.getLogger(__name__)
 
 
 def check_upgrade(startup: StartupConfig, store: DirectoryStore) -> None:
-    """Raise OSError if this is the first start after an upgrade, and it is not known to be safe."""
+    """Raise OSError if this node has the state of version 0.2, or a server that it started."""
     marker = startup.state_dir / MARKER
-    if marker.exists():
+    if marker.exists() and marker.stat().st_size:
         return
-    groups = {each.group for each in service_configs(startup.config) if each.driver in _DATABASES}
-    groups -= store.maintenance().keys()
+    override = f"If that is not so, run `echo checked > {marker}`"
     cluster_id, _ = store.revision()
-    if groups and cluster_id and not store.recovery():
-        _require_maintenance(startup, groups)
+    if cluster_id and not marker.exists():
+        raise OSError(
+            "this node last ran version 0.2, which cannot be upgraded directly; install version "
+            f"0.3 and start its agent on all nodes first. {override}"
+        )
+    # Such a server is in no unit, so the driver would take it for stopped.
+    if group := _group_with_old_server(startup):
+        raise OSError(
+            f"a server of {group} has been running since version 0.2; install version 0.3 again, "
+            f"and restart the group with it before you upgrade. {override}"
+        )
     try:
-        write_file(marker, b"")
+        write_file(marker, f"{__version__}\n".encode())
     except OSError as error:  # The agent reports a full disk itself.
         log.warning("cannot write %s: %s", marker, error.strerror)
 
 
-def _require_maintenance(startup: StartupConfig, groups: set[GroupName]) -> None:
-    # The client would stay in the locked memory of every agent.
-    from hamgr.client.zookeeper import ZooKeeperUnavailable, read_incompatible
+def _group_with_old_server(startup: StartupConfig) -> str:
+    """Return a group with a server in a control group in which version 0.2 ran it, or ""."""
+    if (mount := cgroup.mount_point()) is None:
+        return ""
+    for service in service_configs(startup.merged):
+        if program := _PROGRAMS.get(service.driver):
+            shared = f"{mount}/{cgroup.current()}/{cgroup_name(service.group)}"
+            pids = members(shared) + members(f"{shared}@{service.name}")
+            if any(_program(pid).startswith(program) for pid in pids):
+                return service.group
+    return ""
 
-    try:
-        nodes, plan = read_incompatible(startup.config)
-    except ZooKeeperUnavailable as error:
-        raise OSError(
-            f"the first start after an upgrade from version 0.2 needs ZooKeeper: {error}; if no "
-            f"agent of that version runs, create the file {startup.state_dir / MARKER}"
-        ) from None
-    others, planned = sorted(nodes - {startup.node}), plan.groups if plan is not None else {}
-    managed = [
-        name for name in groups if planned.get(name, UNPLANNED).maintenance is not Maintenance.ON
-    ]
-    if others and managed:
-        raise OSError(
-            f"the database of {', '.join(sorted(managed))} cannot work with version 0.2 on "
-            f"{', '.join(others)}; run `hamgr maintenance on` there, and upgrade all nodes before "
-            "you turn it off"
-        )
+
+def _program(pid: int) -> str:
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/comm").read_text(errors="replace")
+    return ""

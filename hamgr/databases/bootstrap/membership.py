@@ -80,7 +80,7 @@ class Action(StrEnum):
     START = auto()
     STOP = auto()
     BOOTSTRAP = auto()
-    COPY = "clone"  # The value that version 0.2 sends.
+    COPY = "clone"  # The value on the wire.
     JOIN = auto()
     LEAVE = auto()
     SET_ASIDE = auto()

@@ -12,7 +12,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from msgspec import to_builtins
-from msgspec.structs import replace
 
 from hamgr.adapters.process.worker import RequestFailedError, Worker, WorkerError
 from hamgr.databases.pgbouncer import settings as keys
@@ -203,7 +202,7 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
     def _unit(self, service: Service) -> Unit:
         unit = self.unit(service)
         assert unit is not None, "a pooler has a profile"
-        return replace(unit, former_cgroup="")
+        return unit
 
     def _is_running(self, service: Service) -> bool:
         return bool(processes.members(self._unit(service).cgroup))

@@ -53,7 +53,7 @@ class Postmaster:
 
     def __init__(self, files: Configuration, unit: UnitClient) -> None:
         self._layout, self._log, self._unit = files.layout, files.log, unit
-        self._cgroup, self._former_cgroup = files.service.cgroup, files.service.former_cgroup
+        self._cgroup = files.service.cgroup
         self._socket = files.layout.sockets / f".s.PGSQL.{files.settings.port}"
         self._option = f"--config-file={files.file}"
         self._is_in_unit = False
@@ -72,13 +72,11 @@ class Postmaster:
         return None
 
     def processes(self) -> list[int]:
-        """Return the processes of the unit, and those of a server that version 0.2 started.
+        """Return the processes of the unit.
 
         A killed `archive_command` is omitted, because it exists for as long as its mount hangs.
         """
-        return [pid for pid in members(self._cgroup) if not _is_killed_command(pid)] + [
-            pid for pid in members(self._former_cgroup) if _is_server(pid, self._layout.data)
-        ]
+        return [pid for pid in members(self._cgroup) if not _is_killed_command(pid)]
 
     def recovering_file(self, postmaster: int) -> str:
         """Return the WAL file that the startup process shows in its title, or ""."""

@@ -321,7 +321,6 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
             keys=tuple(hmac.digest(key, label, "sha256") for key in context.cluster_keys()),
             state_file=str(context.state_dir / name),
             cgroup=unit.cgroup,
-            former_cgroup=unit.former_cgroup,
             paused=may_pause and service.group in context.topology().maintenance,
             settings=self.worker_settings(service.settings),
             secrets=context.secrets.values(service),

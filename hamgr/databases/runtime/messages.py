@@ -29,8 +29,6 @@ class Configure(Struct, frozen=True, kw_only=True, tag=True):
     state_file: str
     cgroup: str
     """The directory of the control group of the server's unit, or "" without systemd."""
-    former_cgroup: str = ""
-    """The directory of the control group in which version 0.2 ran the server."""
     paused: bool
     """The group is in maintenance."""
     settings: dict[str, Any]

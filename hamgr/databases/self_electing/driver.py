@@ -110,9 +110,6 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
         configure = super()._configuration(service, may_pause=may_pause)
         return replace(configure, should_run=service.key in self._running)
 
-    def _former_cgroup(self, service: ServiceConfig[SettingsT]) -> str:
-        return f"{super()._former_cgroup(service)}@{service.name}"
-
     def _on_status(self, key: ServiceKey, status: Status) -> None:
         if key not in self.services:
             return

@@ -51,7 +51,7 @@ class Server(ABC):
     lock_file: ClassVar[str]
     """A file in the data directory that always exists, and that a running server locks."""
     log_name: ClassVar[str]
-    """The file in the data directory to which version 0.2 sent the server's output."""
+    """The log file in the data directory that version 0.2 may have left."""
     pauses_for_schema_changes: ClassVar[bool] = False
     """All commits wait for a schema change, so a test commit that waits is no reason to kill."""
 
@@ -162,8 +162,7 @@ class Server(ABC):
 
     def outside_pid(self) -> int:
         """Return `pid` if hamgr did not start the server, or else 0."""
-        own = members(self.config.cgroup) + members(self.config.former_cgroup)
-        pid = 0 if own else self.pid()
+        pid = 0 if members(self.config.cgroup) else self.pid()
         self._outside_pid = 0 if pid in members(self.config.cgroup) else pid
         return self._outside_pid
 
@@ -178,7 +177,7 @@ class Server(ABC):
 
     def kill(self) -> None:
         """Kill the server without waiting, and without any disk access."""
-        own = members(self.config.cgroup) + members(self.config.former_cgroup)
+        own = members(self.config.cgroup)
         send_signal(own or filter(None, [self._outside_pid]), signal.SIGKILL)
 
     def has_argument(self, argument: str) -> bool:

@@ -20,7 +20,7 @@ from hamgr.drivers.balancer.proxy import (
 )
 from hamgr.drivers.balancer.settings import Algorithm, HaproxySettings
 from hamgr.drivers.units import jobs
-from hamgr.drivers.units.processes import members, send_signal
+from hamgr.drivers.units.processes import send_signal
 from hamgr.model.types import MILLISECOND, SECOND
 
 API_TIMEOUT_S = 10.0
@@ -157,24 +157,19 @@ class Haproxy(ProxyProvider[HaproxySettings]):
 
     def launch(self) -> None:
         """Start HAProxy."""
-        self._start_unit(takes_over=False)
+        first = self.command(*self._arguments(takes_over=False))
+        self.run_job(jobs.start(self.unit, first, self.command(*self._arguments(takes_over=True))))
 
     def _arguments(self, takes_over: bool) -> list[str | Path]:
         listeners = ("-x", self._socket) if takes_over else ()
         return ["-D", "-p", self.pid_file, "-f", self.config_file, *listeners]
-
-    def _start_unit(self, takes_over: bool) -> None:
-        first = self.command(*self._arguments(takes_over))
-        self.run_job(jobs.start(self.unit, first, self.command(*self._arguments(takes_over=True))))
 
     def reload(self) -> None:
         """Start a new process that takes over the listeners. The old one finishes its sessions.
 
         With the option -sf, a process that cannot open a port would pause the old one's listeners.
         """
-        if not members(self.unit.cgroup):  # Version 0.2 has started the running process.
-            self._start_unit(takes_over=True)
-        elif not self.run_job(jobs.reload(self.unit)):
+        if not self.run_job(jobs.reload(self.unit)):
             # The machine is shutting down, and only a reload lets the drain close idle connections.
             self.run(*self._arguments(takes_over=True), in_unit=True)
         send_signal(self.old_processes(), self.graceful_signal)

@@ -265,7 +265,7 @@ class Nginx(ProxyProvider[NginxSettings]):
         except TimeoutError:
             return f"nginx has not answered for {ANSWER_TIMEOUT_S:g} s"
         except OSError:
-            # NGINX resets connections at its limit, and that of version 0.2 has no such socket.
+            # NGINX resets connections at its limit.
             pass
         return None
 

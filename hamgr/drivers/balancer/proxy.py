@@ -94,16 +94,8 @@ class ProxyProvider(Provider[SettingsT]):
         return self.setup.unit
 
     def own_processes(self) -> list[int]:
-        """Return the processes of the unit, and those of a proxy that version 0.2 started."""
-        if not self.settings.listen:
-            return []
-        # That version ran all services of a group in one control group.
-        former = (
-            each.pid
-            for each in read_processes(members(self.unit.former_cgroup), self.program)
-            if f" {self.config_file}" in each.title or each.session == read_pid(self.pid_file)
-        )
-        return [*members(self.unit.cgroup), *former]
+        """Return the processes of the unit."""
+        return members(self.unit.cgroup) if self.settings.listen else []
 
     @property
     def pid_file(self) -> Path:
@@ -115,7 +107,7 @@ class ProxyProvider(Provider[SettingsT]):
         pid = read_pid(self.pid_file)
         if not self.settings.listen:
             return pid if read_process(pid, self.program) else 0
-        return find_member(self.unit.cgroup, pid) or find_member(self.unit.former_cgroup, pid)
+        return find_member(self.unit.cgroup, pid)
 
     @abstractmethod
     def old_processes(self) -> list[int]:

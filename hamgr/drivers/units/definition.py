@@ -55,8 +55,6 @@ class Unit(Struct, frozen=True, kw_only=True):
     profile: Profile
     cgroup: str
     """The directory of its control group, or "" without systemd or cgroup v2."""
-    former_cgroup: str = ""
-    """The directory of the control group in which version 0.2 ran the server, or ""."""
     run_dir: str
     """The driver's directory in memory."""
 

@@ -6,7 +6,6 @@ from importlib import import_module
 from pathlib import Path
 
 from hamgr.adapters.process import cgroup
-from hamgr.adapters.process.client import cgroup_name
 from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
 from hamgr.drivers.protocols import (
     ChangeTest,
@@ -53,9 +52,7 @@ class UnitDriver(AsyncDriver[SettingsT], ChangeTest[SettingsT]):
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
-        self._mount, self._own_cgroup = cgroup.mount_point(), cgroup.current()
-        self._seen_in_unit: set[ServiceKey] = set()
-        """The servers that cannot be among the hooks' processes, where version 0.2 ran them."""
+        self._mount = cgroup.mount_point()
 
     def unit(self, service: ServiceConfig[SettingsT]) -> Unit | None:
         """Return the unit of a service, or None if it has no `profile`."""
@@ -66,7 +63,6 @@ class UnitDriver(AsyncDriver[SettingsT], ChangeTest[SettingsT]):
             name=name,
             profile=profile,
             cgroup=f"{mount}/{self._slice}/{name}" if mount and self._slice else "",
-            former_cgroup=f"{mount}/{self._former_cgroup(service)}" if mount else "",
             run_dir=str(self.context.run_dir),
         )
 
@@ -75,14 +71,10 @@ class UnitDriver(AsyncDriver[SettingsT], ChangeTest[SettingsT]):
         unit = self.unit(self.services[service])
         if unit is None or not unit.cgroup:
             return ObservedState.UNKNOWN
-        if processes.members(unit.cgroup):
-            self._seen_in_unit.add(service)
-            return ObservedState.STARTED
-        may_be_outside = service not in self._seen_in_unit and processes.members(unit.former_cgroup)
-        return ObservedState.UNKNOWN if may_be_outside else ObservedState.STOPPED
+        return ObservedState.STARTED if processes.members(unit.cgroup) else ObservedState.STOPPED
 
     def control_groups(self, group: GroupName) -> list[str]:
-        """Return the units' control groups, and the one in which version 0.2 ran the servers."""
+        """Return the units' control groups, and that of the group's commands."""
         keys = (key for key in self.services if key[0] == group and self._slice)
         return [
             *(f"{self._slice}/{unit_name(key)}" for key in keys),
@@ -104,9 +96,6 @@ class UnitDriver(AsyncDriver[SettingsT], ChangeTest[SettingsT]):
         except OSError as error:
             return ActionResult(False, reason=f"{cause}; {error}")
         return ActionResult(True)
-
-    def _former_cgroup(self, service: ServiceConfig[SettingsT]) -> str:
-        return f"{self._own_cgroup}/{cgroup_name(service.group)}"
 
     @cached_property
     def _slice(self) -> str:

@@ -85,10 +85,9 @@ async def force_stop(unit: Unit, grace_s: float, *, awaits_exit: bool = True) ->
 
     Raises UnitError if the server runs outside hamgr's control groups, and OSError.
     """
-    for directory in (unit.cgroup, unit.former_cgroup):
-        await _end_all(directory, unit.profile.abort_signal, grace_s, awaits_exit)
-        if members(directory) or not await asyncio.to_thread(_is_listening, unit.profile):
-            return
+    await _end_all(unit.cgroup, unit.profile.abort_signal, grace_s, awaits_exit)
+    if members(unit.cgroup) or not await asyncio.to_thread(_is_listening, unit.profile):
+        return
     raise UnitError(
         f"a server that hamgr did not start listens on port {unit.profile.port}; stop it by hand"
     )

@@ -11,7 +11,7 @@ from hamgr.model.types import GroupName, Maintenance, RequestState
 
 def order_stop(draft: Draft, request: Request) -> None:
     """Answer a `stop` request. A group that already has an order keeps it (rule 34.1)."""
-    if refusal := _group_refusal(draft, request) or _version_refusal(draft):
+    if refusal := _group_refusal(draft, request):
         return draft.answer(request, RequestState.REFUSED, refusal)
     by = request.by or "an operator"
     during = request.parent if request.temporary else ""
@@ -64,12 +64,4 @@ def _group_refusal(draft: Draft, request: Request) -> Reason | None:
             return Code.NO_SUCH_GROUP(group=name)
         if draft.plan.groups.get(name, UNPLANNED).maintenance is not Maintenance.OFF:
             return Code.GROUP_IN_MAINTENANCE(group=name)
-    return None
-
-
-def _version_refusal(draft: Draft) -> Reason | None:
-    """An agent of version 0.2 would ignore the order."""
-    for heartbeat in draft.view.detector.reachable_heartbeats(draft.now):
-        if heartbeat.version != draft.own.version:
-            return Code.VERSION_DIFFERS(node=heartbeat.sender)
     return None

@@ -1,7 +1,7 @@
 """The typed form of a member's details.
 
-Reports and `hamgr database status --json` carry the details as text, which is all that version 0.2
-decodes. A detail that this version does not know is only displayed.
+Reports and `hamgr database status --json` carry the details as text.
+A detail that this version does not know is only displayed.
 """
 
 from collections.abc import Mapping

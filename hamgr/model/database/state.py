@@ -29,8 +29,3 @@ class State(StrEnum):
     COPYING = "copying"
     PROMOTING = "promoting"
     PRIMARY = "primary"
-
-    @classmethod
-    def _missing_(cls, value: object) -> "State | None":
-        """Accept the status of an agent of version 0.2."""
-        return cls.COPYING if value == "cloning" else None

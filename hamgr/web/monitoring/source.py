@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import functools
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -12,7 +11,7 @@ import msgspec
 
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.control import API_SOCKET, MONITOR_SOCKET, STATUS_SOCKET, AgentStatus
+from hamgr.control import API_SOCKET, MONITOR_SOCKET, AgentStatus
 from hamgr.model.types import MILLISECOND, Duration, Instant
 
 TIMEOUT_S = 1.0
@@ -25,7 +24,7 @@ class AgentSource:
     """The local agent, as seen by an unprivileged process."""
 
     def __init__(self, run_dir: Path) -> None:
-        self._path = run_dir / STATUS_SOCKET
+        self._run_dir = run_dir
         self._latest: AgentStatus | AgentDown = AgentDown("the agent has not been asked yet")
         self._fresh_until: Instant = 0
         self._query: asyncio.Task[None] | None = None
@@ -62,7 +61,7 @@ class AgentSource:
             raise AgentDown(f"the agent did not respond within {timeout_s:g} s") from None
         except OSError as error:
             raise AgentDown(
-                f"cannot connect to the agent at {self._path}: {error.strerror}"
+                f"cannot connect to the agent at {self._run_dir / socket}: {error.strerror}"
             ) from None
         except ValueError:
             raise AgentDown("the agent closed the connection without responding") from None
@@ -85,12 +84,8 @@ class AgentSource:
     async def _connection(
         self, socket: str
     ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-        connect = functools.partial(asyncio.open_unix_connection, limit=_REPLY_BYTES_MAX)
-        try:
-            reader, writer = await connect(self._path.with_name(socket))
-        except OSError:
-            # After an upgrade, an agent of version 0.2 may still run. It has only this socket.
-            reader, writer = await connect(self._path)
+        path = self._run_dir / socket
+        reader, writer = await asyncio.open_unix_connection(path, limit=_REPLY_BYTES_MAX)
         try:
             yield reader, writer
         finally:

@@ -105,7 +105,7 @@ def test_rolling_restart_loses_no_request(lab):
     before = pids(lab)
     with load(lab, SLOW, *PORTS.values()) as results:
         wait_served(results, NODES)
-        run(lab, "restart", "app")
+        run(lab, "group", "restart", "app")
         wait_served(results, NODES)
     assert failures(results) == []
     assert all(pid != before[node] for node, pid in pids(lab).items())
@@ -169,7 +169,7 @@ def test_rolling_restart_stops_at_the_first_failure(lab):
     before, broken = pids(lab), lab.nodes["n2"].local_dir / "broken"
     broken.touch()
     try:
-        assert lab.hamgr("n1", "restart", "app", "--yes").returncode == 1
+        assert lab.hamgr("n1", "group", "restart", "app", "--yes").returncode == 1
         assert (lab.nodes["n1"].local_dir / "backend.pid").read_text() != before["n1"]
         assert (lab.nodes["n3"].local_dir / "backend.pid").read_text() == before["n3"]
         wait_pool(lab, holder(lab), "haproxy", "n1", "n3")
@@ -187,9 +187,9 @@ def test_rolling_restart_is_refused_while_a_backend_fails_its_check(lab):
     send("/fail")
     try:
         wait_until(lambda: states(lab, "n1", "haproxy")["n3"] == "down", "the check fails")
-        assert lab.hamgr("n1", "restart", "app", "--yes").returncode == 1
+        assert lab.hamgr("n1", "group", "restart", "app", "--yes").returncode == 1
         assert pids(lab) == before
-        run(lab, "restart", "app", "--node", "n3")
+        run(lab, "group", "restart", "app", "--node", "n3")
         assert states(lab, "n1", "haproxy")["n3"] == "up"
     finally:
         send("/recover")
@@ -197,5 +197,5 @@ def test_rolling_restart_is_refused_while_a_backend_fails_its_check(lab):
 
 def test_restart_of_the_proxies_moves_the_vip_first(lab):
     node = holder(lab)
-    run(lab, "restart", "lb", "--node", node)
+    run(lab, "group", "restart", "lb", "--node", node)
     assert holder(lab) != node

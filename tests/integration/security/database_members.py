@@ -1,4 +1,4 @@
-"""Installs version 0.2, and checks that database members refuse an impostor."""
+"""Installs an earlier release, and checks that database members refuse an impostor."""
 
 import signal
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ from tests.integration.security import impostor
 from tests.soak.database import Database
 from tests.soak.postgresql import Postgresql
 
-VERSION_0_2 = "2a5248e5"
+VERSION_0_2, VERSION_0_3 = "2a5248e5", "2dc3b526"
 MEMBER_PORTS = {"postgresql": 5432, "mysql": 3306, "mongodb": 27017}
 _RECORD = "/var/log/impostor"
 
@@ -62,9 +62,9 @@ def assert_impostor_is_refused(database: Database) -> None:
         database.holder(other_than=node)
 
 
-def use_version_0_2(monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Make fresh nodes install version 0.2. Return the package of this checkout."""
-    old, new = images.build_release(VERSION_0_2), images.build_package()
+def use_release(monkeypatch: pytest.MonkeyPatch, commit: str) -> Path:
+    """Make fresh nodes install an earlier release. Return the package of this checkout."""
+    old, new = images.build_release(commit), images.build_package()
     monkeypatch.setattr(images, "build_package", lambda: old)
     # The nodes reach no mirror from which apt could install a new dependency.
     dependencies = images.dependencies(new)
@@ -72,6 +72,6 @@ def use_version_0_2(monkeypatch: pytest.MonkeyPatch) -> Path:
     return new
 
 
-def install(node: Node, package: Path, environment: str = "") -> None:
+def install(node: Node, package: Path) -> None:
     node.file("/opt/hamgr.deb").write_bytes(package.read_bytes())
-    node.run(f"{environment} apt-get install -y /opt/hamgr.deb")
+    node.run("apt-get install -y /opt/hamgr.deb")

@@ -1,4 +1,4 @@
-"""Database members verify each other, in a new cluster and after the upgrade from version 0.2."""
+"""Database members verify each other, in a new cluster and after the upgrade from version 0.3."""
 
 import time
 from collections.abc import Iterator
@@ -6,20 +6,18 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.security.database_members import (
+    VERSION_0_3,
     assert_impostor_is_refused,
     impostor_on_primary,
     install,
-    use_version_0_2,
+    use_release,
     wait_replicating,
 )
-from tests.lab.spec import LabError
 from tests.soak.database import GROUP, Database, running
 from tests.soak.postgresql import Postgresql
 from tests.soak.self_electing import DATA, Mongodb, Mysql
-from tests.support.databases.mysql import as_root
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
 
@@ -75,9 +73,9 @@ def test_new_cluster_refuses_an_impostor_after_a_key_rotation(kind: type[Databas
 
 
 @pytest.mark.parametrize("kind", [Mysql, Mongodb], ids=lambda kind: kind.driver)
-def test_upgrade_from_0_2(kind: type[Database], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_from_0_3(kind: type[Database], monkeypatch: pytest.MonkeyPatch) -> None:
     """Follow docs/how-to/upgrade.md. The suite `operations` does so for PostgreSQL."""
-    new = use_version_0_2(monkeypatch)
+    new = use_release(monkeypatch, VERSION_0_3)
     with running(kind) as database, client(database):
         primary = database.holder()
 
@@ -85,36 +83,13 @@ def test_upgrade_from_0_2(kind: type[Database], monkeypatch: pytest.MonkeyPatch)
             return [node.processes(database.server_pattern) for node in database.nodes]
 
         before = servers()
-        with pytest.raises(LabError, match="maintenance"):
-            install(primary, new)
         primary.run("hamgr maintenance on --yes")
         database.site.each(lambda node: install(node, new))
-        first, second = database.others(primary)
-        for node in (first, second, primary):
-            if node is second:
-                wait_for(lambda: database.summary(first)["traffic"].get("incompatible"), "0.2")
-                assert first.attempt("hamgr maintenance off").returncode
+        for node in (*database.others(primary), primary):
             node.run("systemctl restart hamgr")
             wait_for(lambda: database.member(node).get("state"), "the new worker")  # noqa: B023
         database.wait_online()
-        wait_for(lambda: not database.summary(primary)["traffic"].get("incompatible"), "reports")
         primary.run("hamgr maintenance off")
-        wait_for(lambda: "not verify" in str(status(primary)["problems"]), "the warning")
-        assert (servers(), database.holder()) == (before, primary)
-        if isinstance(database, Mysql):
-            # A member that restarts before the planned outage must still be able to join.
-            primary.run(
-                f"hamgr database restart {GROUP} --node {database.others(primary)[0]} --yes"
-            )
-            as_root(primary.file(DATA), "GRANT GROUP_REPLICATION_STREAM ON *.* TO hamgr@'%'")
-            grants = "SHOW GRANTS FOR hamgr@'%'"
-            wait_for(
-                lambda: all("STREAM" in str(as_root(n.file(DATA), grants)) for n in database.nodes),
-                "the privilege on all members",
-            )
-            database.site.each(lambda node: node.run("systemctl stop hamgr"))
-            database.site.each(lambda node: node.run("systemctl start hamgr"))
-        else:
-            primary.run(f"hamgr database restart {GROUP} --yes")
         wait_replicating(database)
+        assert (servers(), database.holder()) == (before, primary)
         assert_impostor_is_refused(database)

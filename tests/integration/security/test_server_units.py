@@ -17,7 +17,7 @@ from hamgr.drivers.units.processes import members
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql.writer import Writer, by_former_primaries
 from tests.lab import cgroup
-from tests.soak.database import GROUP, STATE_VOLUME, running
+from tests.soak.database import STATE_VOLUME, running
 from tests.soak.postgresql import Postgresql
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
@@ -83,16 +83,6 @@ def cgroup_of(pid: int) -> Path:
     return cgroup.mount() / Path(f"/proc/{pid}/cgroup").read_text().partition("0::/")[2].strip()
 
 
-def move_to_former_cgroup(server: int) -> None:
-    """Put a server where version 0.2 ran it."""
-    unit = cgroup_of(server)
-    former = unit.parent / f"hamgr.service/group-{GROUP}"
-    former.mkdir(exist_ok=True)
-    while pids := members(str(unit)):
-        with suppress(ProcessLookupError):
-            (former / "cgroup.procs").write_text(str(pids[0]))
-
-
 @pytest.fixture(scope="module")
 def shared() -> Iterator[Adopted]:
     with running(Adopted) as database:
@@ -129,15 +119,11 @@ def test_server_inherits_nothing_and_only_hamgr_starts_it(database: Adopted) -> 
     database.primary()
 
 
-@pytest.mark.parametrize(
-    "started_by", [pytest.param("systemd", marks=pytest.mark.affected("PostgreSQL")), "0.2"]
-)
-def test_primary_stops_although_its_worker_cannot_start(database: Adopted, started_by: str) -> None:
+@pytest.mark.affected("PostgreSQL")
+def test_primary_stops_although_its_worker_cannot_start(database: Adopted) -> None:
     old = database.primary()
     found = old.run("find /usr/lib -path '*/hamgr/databases/postgresql/worker.py'").split()
     assert found
-    if started_by == "0.2":
-        move_to_former_cgroup(database.server(old))
     try:
         with database.replaced(old):
             old.run("; ".join(f"mv {file} {file}.away" for file in found))

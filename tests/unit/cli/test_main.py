@@ -111,11 +111,6 @@ def test_every_command_is_in_one_section_of_the_help() -> None:
     assert sorted(name for names in SECTIONS.values() for name in names) == sorted(COMMANDS)
 
 
-def test_former_name_of_a_command_still_works() -> None:
-    former, current = (CliRunner().invoke(main, [*a, "restart", "-h"]) for a in ([], ["group"]))
-    assert (former.exit_code, former.output) == (0, current.output)
-
-
 def test_version() -> None:
     assert CliRunner().invoke(main, ["--version"]).output == f"hamgr, version {__version__}\n"
 

@@ -225,6 +225,13 @@ def test_fields_missing_from_an_older_version_take_their_defaults() -> None:
     assert isinstance(decoded, Heartbeat) and decoded.groups == () and decoded.version == ""
 
 
+@pytest.mark.parametrize(("version", "is_dropped"), [("0.2.0", True), ("0.20.0", False)])
+def test_heartbeat_of_version_0_2_is_dropped(version: str, is_dropped: bool) -> None:
+    sent = heartbeat(version=version)
+    expected = DropReason.FORMAT if is_dropped else sent
+    assert CODEC.decode(CODEC.encode(sent, "n2"), "n2") == expected
+
+
 def test_other_wire_format_is_reported() -> None:
     datagram = bytearray(CODEC.encode(heartbeat(), "n2"))
     datagram[4] += 1
@@ -307,7 +314,7 @@ def test_heartbeat_of_sixteen_nodes_and_ten_groups_fits_one_datagram() -> None:
         suspicions=tuple(Suspicion(name, 10**4, 10**4) for name in nodes[1:8]),
         ackers=tuple(nodes[:8]),
         config="0" * 32,
-        version="0.2.0",
+        version="0.3.0",
         epochs=tuple((f"group-{n}", big) for n in range(10)),
     )
     datagram = CODEC.encode(full, "n2")

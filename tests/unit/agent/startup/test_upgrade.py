@@ -1,17 +1,15 @@
-"""The first start of an agent after an upgrade from version 0.2."""
+"""The first start of an agent after an upgrade."""
 
-from contextlib import nullcontext
+import shutil
+import subprocess
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
+from hamgr.adapters.process import cgroup
 from hamgr.adapters.store import DirectoryStore
-from hamgr.agent.startup import upgrade
 from hamgr.agent.startup.startup import load_startup_config
-from hamgr.client.zookeeper import ZooKeeperUnavailable
-from hamgr.model.records import GroupPlan
-from hamgr.model.types import Maintenance
+from hamgr.agent.startup.upgrade import MARKER, check_upgrade
 
 pytestmark = pytest.mark.quick
 
@@ -19,33 +17,42 @@ pytestmark = pytest.mark.quick
 EXAMPLE = Path(__file__).parents[4] / "etc/examples/postgresql.toml"
 
 
-def unavailable(config):
-    raise ZooKeeperUnavailable
-
-
 @pytest.fixture
 def node(tmp_path, monkeypatch):
-    monkeypatch.setattr("hamgr.client.zookeeper.read_incompatible", unavailable)
+    monkeypatch.setattr(cgroup, "mount_point", lambda: tmp_path)
+    monkeypatch.setattr(cgroup, "current", lambda: "agent")
     startup = load_startup_config(EXAMPLE, lambda config: "n1", tmp_path, tmp_path, files=False)
     return startup, DirectoryStore(tmp_path)
 
 
-@pytest.mark.parametrize(
-    ("old", "maintenance", "starts"),
-    [("n2", "off", False), ("n2", "ending", False), ("n2", "on", True), ("n1", "off", True)],
-)
-def test_old_peers_need_maintenance(node, monkeypatch, old, maintenance, starts):
+def test_state_of_version_0_2_is_refused_until_version_0_3_has_run(node, tmp_path):
     startup, store = node
     store.save_revision("cluster", 1)
-    plan = SimpleNamespace(groups={"crm": GroupPlan(maintenance=Maintenance(maintenance))})
-    for read in (lambda config: ({old}, plan), unavailable):
-        monkeypatch.setattr("hamgr.client.zookeeper.read_incompatible", read)
-        with nullcontext() if starts else pytest.raises(OSError, match=r"0\.2"):
-            upgrade.check_upgrade(startup, store)
+    for _ in range(2):
+        with pytest.raises(OSError, match=r"0\.2"):
+            check_upgrade(startup, store)
+    (tmp_path / MARKER).touch()
+    check_upgrade(startup, store)
 
 
-def test_new_node_never_needs_zookeeper_to_start(node):
+def test_new_node_starts_again(node):
     startup, store = node
-    upgrade.check_upgrade(startup, store)
+    check_upgrade(startup, store)
     store.save_revision("cluster", 1)
-    upgrade.check_upgrade(startup, store)
+    check_upgrade(startup, store)
+
+
+def test_server_of_version_0_2_is_refused_but_a_process_of_a_hook_is_not(node, tmp_path):
+    (tmp_path / MARKER).touch()
+    processes = tmp_path / "agent/group-crm/cgroup.procs"
+    processes.parent.mkdir(parents=True)
+    program = shutil.copy("/bin/sh", tmp_path / "postgres")
+    with (
+        subprocess.Popen([program], stdin=subprocess.PIPE) as server,
+        subprocess.Popen(["/bin/sh"], stdin=subprocess.PIPE) as hook,
+    ):
+        processes.write_text(f"{hook.pid}\n{server.pid}\n")
+        with pytest.raises(OSError, match="crm"):
+            check_upgrade(*node)
+        processes.write_text(f"{hook.pid}\n")
+        check_upgrade(*node)

@@ -5,13 +5,13 @@ import socket
 from contextlib import asynccontextmanager
 
 import pytest
-from msgspec import msgpack
 from msgspec.structs import replace
 
 from hamgr.databases.bootstrap.membership import Report
 from hamgr.databases.promotion.model import Policy
 from hamgr.databases.runtime.messages import Configure
 from hamgr.databases.runtime.transport import Envelope, Transport
+from hamgr.model.codec import WORKER_MESSAGES
 from hamgr.model.database.requests import Operation
 from hamgr.model.database.summary import MemberSummary, Summary, Traffic
 from tests.unit.adapters.transport_pair import free_port, loopback
@@ -120,8 +120,8 @@ def test_worker_of_a_removed_node_raises_no_error():
     asyncio.run(scenario())
 
 
-def test_worker_of_version_0_2_is_incompatible_and_not_lost():
-    report = bytes(32) + msgpack.encode(("0" * 16, 1, Report(node="n1"), {}, "", (), ("", "")))
+def test_worker_with_another_format_is_incompatible_and_not_lost():
+    report = WORKER_MESSAGES.magic + bytes([WORKER_MESSAGES.version + 1]) + bytes(100)
 
     async def scenario():
         async with members() as (_, n2):

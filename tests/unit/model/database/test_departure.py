@@ -3,7 +3,6 @@
 from typing import Any
 
 import pytest
-from msgspec import json
 
 from hamgr.model.database.departure import copy_risk, standby_risk
 from hamgr.model.database.state import State
@@ -46,7 +45,3 @@ def test_standby_must_not_stop_the_commits(database: Summary, standby: str, refu
 @pytest.mark.parametrize(("states", "needed"), [("PS-", ""), ("PsC", "a"), ("-CC", "abc")])
 def test_another_member_must_be_known_to_be_current(states: str, needed: str) -> None:
     assert "".join(n for n in "abc" if copy_risk("db", summary(states), [n])) == needed
-
-
-def test_state_of_a_copying_member_of_version_0_2_is_understood() -> None:
-    assert json.decode('"cloning"', type=State) is State.COPYING

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from hamgr.adapters import certificates
 from hamgr.agent.control import CLIENTS_MAX, ApiServer, MonitorServer, StatusServer
-from hamgr.client.agent import AgentRefused
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
 from hamgr.control import (
@@ -166,18 +165,6 @@ def test_agent_accepts_the_largest_web_state(tmp_path: Path) -> None:
 
     asyncio.run(run())
     assert published == [state]
-
-
-def test_status_socket_alone_serves_the_status_but_takes_no_web_state(tmp_path: Path) -> None:
-    async def run() -> None:
-        agent, source = StatusServer(tmp_path, handlers()), AgentSource(tmp_path)
-        await agent.start()
-        assert "status" in await source.call({"do": "status"}, 60)
-        with pytest.raises(AgentRefused):
-            await source.call(WebStateCommand(WebState()), 60)
-        await agent.close()
-
-    asyncio.run(run())
 
 
 def test_excess_reports_of_one_client_are_refused_while_the_disk_hangs(
