@@ -1,11 +1,13 @@
 """Encode the rtnetlink requests that change addresses, routes, rules and links.
 
-pyroute2's message classes encode routes, rules and links. Addresses are packed directly, because a
-configuration can have thousands of them, and encoding runs in the event loop.
+pyroute2's message classes encode all of them. It needs about 0.3 ms for each, which is too long for
+addresses: a configuration can have thousands, and the real-time loop removes stray copies during a
+failover. It therefore encodes each kind of address request once, as a template, when the agent
+imports this module.
 """
 
 import socket
-import struct
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -22,26 +24,17 @@ from pyroute2.netlink.rtnl import (
     RTM_SETLINK,
 )
 from pyroute2.netlink.rtnl.fibmsg import FR_ACT_TO_TBL, fibmsg
-from pyroute2.netlink.rtnl.ifaddrmsg import IFA_F_NODAD, IFA_F_NOPREFIXROUTE
+from pyroute2.netlink.rtnl.ifaddrmsg import IFA_F_NODAD, IFA_F_NOPREFIXROUTE, ifaddrmsg
 from pyroute2.netlink.rtnl.ifinfmsg import IFF_UP, ifinfmsg
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
-from hamgr.adapters.net.netlink import request
-from hamgr.adapters.net.rtnetlink import (
-    IFA_ADDRESS,
-    IFA_CACHEINFO,
-    IFA_FLAGS,
-    IFA_LOCAL,
-    IFA_PROTO,
-    IFADDRMSG,
-    PROTOCOL,
-    RTN_UNICAST,
-    InterfaceAddress,
-)
+from hamgr.adapters.net.rtnetlink import PROTOCOL, RTN_UNICAST, InterfaceAddress
 from hamgr.adapters.net.vip import Nic, Route, Rule, family_of, text_of
 
 _SCOPE_UNIVERSE, _SCOPE_LINK, _SCOPE_ANY = 0, 253, 255
 _Attributes = Sequence[tuple[str, object]]
+_PLACEHOLDERS = {b"local": 0xA1, b"peer": 0xA2, b"index": 0xA3, b"prefix": 0xA4, b"lifetime": 0xA5}
+"""The byte that fills each variable field of a template. No constant field contains one."""
 
 
 def add_address(packed: bytes, ifindex: int, lifetime_s: int) -> bytes:
@@ -55,16 +48,12 @@ def add_address(packed: bytes, ifindex: int, lifetime_s: int) -> bytes:
     Its preferred lifetime is 0, so that the node does not choose it as the source address of
     outgoing connections (RFC 6724, rule 3).
     """
-    is_ipv6 = len(packed) == 16
-    attributes = {
-        IFA_LOCAL: packed,
-        IFA_CACHEINFO: struct.pack("=4I", 0 if is_ipv6 else lifetime_s, lifetime_s, 0, 0),
-        IFA_PROTO: bytes([PROTOCOL]),
+    return _ADD_ADDRESS[len(packed)] % {
+        b"local": packed,
+        b"prefix": bytes([8 * len(packed)]),
+        b"index": ifindex.to_bytes(4, sys.byteorder),
+        b"lifetime": lifetime_s.to_bytes(4, sys.byteorder),
     }
-    if is_ipv6:
-        attributes[IFA_FLAGS] = struct.pack("=I", IFA_F_NODAD | IFA_F_NOPREFIXROUTE)
-    fixed = IFADDRMSG.pack(family_of(packed), 8 * len(packed), 0, 0, ifindex)
-    return request(RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, fixed, attributes)
 
 
 def remove_address(packed: bytes, ifindex: int) -> bytes:
@@ -74,11 +63,47 @@ def remove_address(packed: bytes, ifindex: int) -> bytes:
 
 def remove_copy(address: InterfaceAddress) -> bytes:
     """Return the request that removes exactly this address."""
-    fixed = IFADDRMSG.pack(family_of(address.packed), address.prefix, 0, 0, address.ifindex)
-    attributes = {IFA_LOCAL: address.packed}
-    if len(address.packed) == 4:  # Without this attribute, any prefix length would match.
-        attributes[IFA_ADDRESS] = address.peer or address.packed
-    return request(RTM_DELADDR, 0, fixed, attributes)
+    return _REMOVE_ADDRESS[len(address.packed)] % {
+        b"local": address.packed,
+        b"peer": address.peer or address.packed,
+        b"prefix": bytes([address.prefix]),
+        b"index": address.ifindex.to_bytes(4, sys.byteorder),
+    }
+
+
+def _add_template(size: int) -> bytes:
+    lifetime = int.from_bytes(_placeholder(b"lifetime", 4))
+    lifetimes = {"ifa_preferred": 0 if size == 16 else lifetime, "ifa_valid": lifetime}
+    attributes = [("IFA_CACHEINFO", lifetimes), ("IFA_PROTO", PROTOCOL)]
+    if size == 16:
+        attributes.append(("IFA_FLAGS", IFA_F_NODAD | IFA_F_NOPREFIXROUTE))
+    return _template(RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, size, attributes)
+
+
+def _remove_template(size: int) -> bytes:
+    # Without this attribute, an IPv4 address with any prefix length would match.
+    peer = ("IFA_ADDRESS", text_of(_placeholder(b"peer", size)))
+    return _template(RTM_DELADDR, 0, size, [peer] if size == 4 else [])
+
+
+def _template(kind: int, flags: int, size: int, more: _Attributes) -> bytes:
+    """Return a request for an address of `size` bytes, as a format for the operator `%`."""
+    local = _placeholder(b"local", size)
+    fields = {
+        "family": family_of(local),
+        "prefixlen": _PLACEHOLDERS[b"prefix"],
+        "index": int.from_bytes(_placeholder(b"index", 4)),
+    }
+    request = _encode(ifaddrmsg(), kind, flags, fields, [("IFA_LOCAL", text_of(local)), *more])
+    template = request.replace(b"%", b"%%")
+    sizes = {b"local": size, b"peer": size, b"index": 4, b"prefix": 1, b"lifetime": 4}
+    for name, length in sizes.items():
+        template = template.replace(_placeholder(name, length), b"%(" + name + b")b")
+    return template
+
+
+def _placeholder(name: bytes, length: int) -> bytes:
+    return bytes([_PLACEHOLDERS[name]]) * length
 
 
 def add_route(route: Route, ifindex: int) -> bytes:
@@ -197,3 +222,8 @@ def _encode(
     message["attrs"] = list(attributes)
     message.encode()
     return bytes(message.data)
+
+
+# By the size of the address in bytes.
+_ADD_ADDRESS = {size: _add_template(size) for size in (4, 16)}
+_REMOVE_ADDRESS = {size: _remove_template(size) for size in (4, 16)}

@@ -6,6 +6,6 @@ which must not import this package.
 
 from hamgr.adapters.runtime.imports import defer_package_init
 
-# The agent uses three message classes of pyroute2. The package's `__init__.py` imports all of the
+# The agent uses four message classes of pyroute2. The package's `__init__.py` imports all of the
 # library, with sqlite3 and unittest, which would add 9 MiB to the agent's locked memory.
 defer_package_init("pyroute2")
