@@ -4,6 +4,7 @@ sd_notify(3) and the journal's native protocol each send one datagram to a Unix 
 sends them itself and counts those that cannot be sent immediately. systemd-python cannot be used
 here, not even from a thread: its calls block while the receiver does not read, and they hold the
 interpreter lock meanwhile. A stalled journald would then freeze the agent and expire its lease.
+Processes other than the agent and its cleanup use `hamgr.adapters.journal`.
 """
 
 import fcntl
@@ -109,9 +110,8 @@ class JournalHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Send one entry, or count it as lost."""
         try:
-            entry = b"".join(
-                journal_field(name, value) for name, value in self._fields(record).items()
-            )
+            fields = entry_fields(record, self.format(record), self._identifier)
+            entry = b"".join(journal_field(name, value) for name, value in fields.items())
             self._socket.sendto(entry, self._path)
         except OSError:
             self.lost += 1
@@ -121,18 +121,20 @@ class JournalHandler(logging.Handler):
         self._socket.close()
         super().close()
 
-    def _fields(self, record: logging.LogRecord) -> dict[str, str]:
-        priority = next((syslog for level, syslog in _SYSLOG if record.levelno >= level), 7)
-        fields = {
-            "MESSAGE": self.format(record),
-            "PRIORITY": str(priority),
-            "SYSLOG_IDENTIFIER": self._identifier,
-            "LOGGER": record.name,
-            "CODE_FILE": record.pathname,
-            "CODE_LINE": str(record.lineno),
-            "CODE_FUNC": record.funcName or "",
-        }
-        return fields | hamgr_fields(record.__dict__)
+
+def entry_fields(record: logging.LogRecord, message: str, identifier: str) -> dict[str, str]:
+    """Return the fields of the journal entry for a record whose formatted text is `message`."""
+    priority = next((syslog for level, syslog in _SYSLOG if record.levelno >= level), 7)
+    fields = {
+        "MESSAGE": message,
+        "PRIORITY": str(priority),
+        "SYSLOG_IDENTIFIER": identifier,
+        "LOGGER": record.name,
+        "CODE_FILE": record.pathname,
+        "CODE_LINE": str(record.lineno),
+        "CODE_FUNC": record.funcName or "",
+    }
+    return fields | hamgr_fields(record.__dict__)
 
 
 class JournalProbe:
@@ -156,13 +158,14 @@ class JournalProbe:
         """Probe if that is due. This never blocks."""
         if now >= self._due:
             self._due = now + JOURNAL_PROBE_INTERVAL
-            self._failures = 0 if self._probe() else self._failures + 1
+            self._failures = 0 if self.probe() else self._failures + 1
 
     def close(self) -> None:
         """Close the socket."""
         self._socket.close()
 
-    def _probe(self) -> bool:
+    def probe(self) -> bool:
+        """Send a probe if journald has read the previous one, and return whether it was sent."""
         try:
             if any(fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4))):
                 return False
@@ -217,14 +220,14 @@ def journal_field(name: str, value: str) -> bytes:
 
 def log_handler() -> JournalHandler | StreamHandler:
     """Return a journal handler if standard error goes to the journal, or else a stream handler."""
-    if _stderr_is_journal():
+    if stderr_is_journal():
         return JournalHandler()
     handler = StreamHandler()
     handler.setFormatter(EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
     return handler
 
 
-def _stderr_is_journal() -> bool:
+def stderr_is_journal() -> bool:
     """Return whether standard error matches JOURNAL_STREAM (systemd.exec(5))."""
     here = os.fstat(2)
     return os.environ.get("JOURNAL_STREAM") == f"{here.st_dev}:{here.st_ino}"

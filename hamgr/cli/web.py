@@ -44,7 +44,7 @@ def web(config: Path, run_dir: Path, state_dir: Path, test_alert: bool) -> None:
     import asyncio
     import logging
 
-    from hamgr.adapters.systemd import log_handler
+    from hamgr.adapters.journal import log_handler
     from hamgr.web.monitoring.integration import IntegrationError
 
     try:
@@ -60,6 +60,7 @@ def web(config: Path, run_dir: Path, state_dir: Path, test_alert: bool) -> None:
     except (ConfigError, IntegrationError, ListenError) as error:
         screen.fail(f"error: {error}", 1)
     if restart:
+        logging.shutdown()  # Entries for the journal may still be queued.
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
