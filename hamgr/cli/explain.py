@@ -1,4 +1,4 @@
-"""`hamgr explain` and `hamgr why-not`: the reasons for a group's placement."""
+"""`hamgr explain`: the reasons for a group's placement."""
 
 import sys
 from pathlib import Path
@@ -15,28 +15,15 @@ EXIT_HELP = "Exit status: 0 explained; 1 no such group or node; 3 the agent did 
 
 @click.command(epilog=EXIT_HELP)
 @click.argument("group", shell_complete=completion.groups)
+@click.argument("node", default="", shell_complete=completion.nodes)
 @json_option
 @run_dir_option
-def explain(group: str, as_json: bool, run_dir: Path) -> None:
-    """Explain the placement of GROUP.
+def explain(group: str, node: str, as_json: bool, run_dir: Path) -> None:
+    """Explain the placement of GROUP, or why it is not on NODE.
 
     Shows the chosen node and, for each candidate, its score or the reason for its exclusion,
     according to the local agent.
     """
-    _explain(group, "", as_json, run_dir)
-
-
-@click.command("why-not", epilog=EXIT_HELP)
-@click.argument("group", shell_complete=completion.groups)
-@click.argument("node", shell_complete=completion.nodes)
-@json_option
-@run_dir_option
-def why_not(group: str, node: str, as_json: bool, run_dir: Path) -> None:
-    """Explain why GROUP is not running on NODE."""
-    _explain(group, node, as_json, run_dir)
-
-
-def _explain(group: str, node: str, as_json: bool, run_dir: Path) -> None:
     try:
         explanation = agent.explain(run_dir, group, node)
     except (AgentDown, AgentRefused) as error:

@@ -22,8 +22,8 @@ EX_SOFTWARE = 70
 
 HELP = """Keep services and virtual IP addresses running on a healthy node.
 
-Run the commands as root on a cluster node. Members of the group `hamgr` may run `status`, `explain`
-and `why-not`. Use `hamgr COMMAND -h` for details.
+Run the commands as root on a cluster node. Members of the group `hamgr` may run `status` and
+`explain`. Use `hamgr COMMAND -h` for details.
 
 Exit status: each command defines its own. In addition, 64 means invalid usage and 70 an internal
 error.
@@ -60,7 +60,6 @@ COMMANDS: Mapping[str, Subcommand] = {
     ),
     "fence": Subcommand("hamgr.cli.fence:fence", "Fence a node, confirm it is down, or test."),
     "explain": Subcommand("hamgr.cli.explain:explain", "Explain the placement of a group."),
-    "why-not": Subcommand("hamgr.cli.explain:why_not", "Explain why a group is not on a node."),
     "clear": Subcommand("hamgr.cli.placement:clear", "Clear recorded service failures."),
     "database": Subcommand("hamgr.cli.database:database", "Operate a replicated database."),
     "job": Subcommand("hamgr.cli.job:job", "List, run and cancel scheduled jobs."),
@@ -79,7 +78,7 @@ COMMANDS: Mapping[str, Subcommand] = {
     "bundle": Subcommand("hamgr.cli.provision:bundle", "Write a bundle for `hamgr join`."),
 }
 SECTIONS: Mapping[str, tuple[str, ...]] = {
-    "Inspect": ("status", "explain", "why-not", "history", "report", "doctor"),
+    "Inspect": ("status", "explain", "history", "report", "doctor"),
     "Operate": (
         "switchover",
         "standby",

@@ -628,7 +628,7 @@ class Code(Enum):
     AWAIT_TIMING_READ = "waiting for all nodes to read the new timing settings"
     AWAIT_OLD_LEASES = "waiting for leases of the old length to expire"
 
-    # Lines of `hamgr explain` and `hamgr why-not`, in addition to those of `placement.explain`.
+    # Lines of `hamgr explain`, in addition to those of `placement.explain`.
     PLAN_NOT_READ = "{node} has not read the plan yet; ask another node"
     NOT_ON_NODE = "{group} is not running on {node}: {cause}"
     NO_REACHABLE_INSTANCE = "{group} is not running on any reachable node"

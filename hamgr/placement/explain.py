@@ -1,4 +1,4 @@
-"""Render a placement `Decision` as text for `hamgr explain`, `hamgr why-not` and the history."""
+"""Render a placement `Decision` as text for `hamgr explain` and the history."""
 
 from hamgr.model.types import NodeName
 from hamgr.placement.model import Candidate, Decision, Immovable
@@ -45,7 +45,7 @@ def move_reason(decision: Decision) -> str:
 
 
 def why_not(decision: Decision, node: NodeName, problem: str = "") -> str:
-    """Return the line of `hamgr why-not`: the main reason why the group is not on the node.
+    """Return the main reason why the group is not on the node, for `hamgr explain GROUP NODE`.
 
     `problem` is the reason that the node itself reports for not having started the group.
     """

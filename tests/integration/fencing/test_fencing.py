@@ -116,7 +116,7 @@ def test_running_holder_is_fenced_before_the_group_starts_elsewhere(
         cluster.lab, target, "stays on", "explain", "app"
     )
     # The fenced node may already have rebooted and rejoined.
-    reason = cli_output(cluster.lab, target, "why-not", "app", holder)
+    reason = cli_output(cluster.lab, target, "explain", "app", holder)
     assert "declared dead" in reason or "failback is disabled" in reason
     wait_for_output(cluster.lab, target, f"{holder} was fenced", "history")
     assert_exclusive(cluster, since)
@@ -140,7 +140,7 @@ def test_node_that_fails_to_stop_a_group_is_fenced_and_rejoins(cluster: FencedCl
     assert cluster.active("app") == [target]
     assert (
         f"app is not placed on {holder}: the group is already running on {target}"
-        in wait_for_output(cluster.lab, target, "failback is disabled", "why-not", "app", holder)
+        in wait_for_output(cluster.lab, target, "failback is disabled", "explain", "app", holder)
     )
     assert len(cluster.power.power_offs(since)) == 1
     assert_exclusive(cluster, since)
@@ -188,7 +188,7 @@ def test_manual_confirmation_releases_a_group_if_no_device_responds(cluster: Fen
         successor(cluster, "app") if cluster.holder("app") == holder else cluster.holder("app")
     )
     wait_for_output(lab, waits_for, f"{holder} has not been fenced", "explain", "app")
-    wait_for_output(lab, waits_for, f"{holder} has not been fenced", "why-not", "app", waits_for)
+    wait_for_output(lab, waits_for, f"{holder} has not been fenced", "explain", "app", waits_for)
     assert cluster.active("app") == []
     confirmed_at = time.monotonic_ns()
     run_operation(cluster.harness, requester, "fence", "--confirm", holder)
@@ -273,9 +273,9 @@ def test_standby_after_fencing_lasts_until_resume(
         assert cluster.logged(since, Code.FENCING)[0].facts["cause"] == "requested by an operator"
         wait_for_output(lab, requester, f"in standby until `hamgr resume {holder}`", "history")
         wait_rejoined(cluster, holder, since)
-        wait_for_output(lab, requester, "in standby", "why-not", "app", holder)
+        wait_for_output(lab, requester, "in standby", "explain", "app", holder)
         run_operation(cluster.harness, requester, "resume", holder)
-        wait_for_output(lab, requester, "failback is disabled", "why-not", "app", holder)
+        wait_for_output(lab, requester, "failback is disabled", "explain", "app", holder)
         assert_exclusive(cluster, since)
     finally:
         lab.hamgr(requester, "config", "rollback", "--yes")

@@ -18,7 +18,7 @@ def send_request(lab: Lab, node: str, request: dict[str, Any]) -> dict[str, Any]
 
 
 def explanation(lab: Lab, node: str, group: str, about: str = "") -> str:
-    """Return the text of `hamgr explain` on a node, or of `hamgr why-not` if `about` is set."""
+    """Return the text of `hamgr explain` on a node, with `about` as its argument NODE."""
     reply = send_request(lab, node, {"do": "explain", "group": group, "node": about})
     return "\n".join(reply["explanation"]["lines"]) if reply else ""
 

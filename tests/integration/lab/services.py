@@ -311,8 +311,8 @@ STAYS = "it is already running there and failback is disabled"
 
 
 def why_not(lab: Lab, host: str, group: str, node: str) -> str:
-    """Run `hamgr why-not` on `host` and return the reason why the group is not on `node`."""
-    first, *_ = cli_output(lab, host, "why-not", group, node).splitlines()
+    """Run `hamgr explain` on `host` and return the reason why the group is not on `node`."""
+    first, *_ = cli_output(lab, host, "explain", group, node).splitlines()
     before, result, reason = first.partition(f"{group} is not placed on {node}: ")
     assert result and not before, first
     return reason

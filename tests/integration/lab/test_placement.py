@@ -161,7 +161,7 @@ def test_clone_survives_lease_expiry_and_stops_in_standby(pair: Pair) -> None:
     wait(
         lambda: lease_state(lab, "n3") in ("", "joining", "expired"), lambda: lease_state(lab, "n3")
     )
-    wait_for_output(lab, "n1", "declared dead", "why-not", "lb", "n3")
+    wait_for_output(lab, "n1", "declared dead", "explain", "lb", "n3")
     lab.heal()
     assert moves(lab, since, "lb") == []
     run_operation(pair.app, "n1", "standby", "n3")
@@ -169,7 +169,7 @@ def test_clone_survives_lease_expiry_and_stops_in_standby(pair: Pair) -> None:
         lambda: not has_state_file(lab, "n3", "lbs", "lb"), lambda: service_states(lab, "n3", "lb")
     )
     wait_for_output(lab, "n1", "lb runs on n1, n2", "explain", "lb")
-    assert "lb is not placed on n3: in standby" in cli_output(lab, "n1", "why-not", "lb", "n3")
+    assert "lb is not placed on n3: in standby" in cli_output(lab, "n1", "explain", "lb", "n3")
     run_operation(pair.app, "n1", "resume", "n3")
     wait(lambda: has_state_file(lab, "n3", "lbs", "lb"), lambda: service_states(lab, "n3", "lb"))
     assert [(run.node, run.action) for run in moves(lab, since, "lb")] == [
@@ -195,9 +195,9 @@ def test_standby_and_resume_move_only_necessary_groups_and_keep_constraints(pair
     run_operation(pair.app, "n2", "standby", "n1")
     drained = {**INITIAL, "app": "n2", "db": "n3", "web": "n3"}
     wait(lambda: actual_nodes(pair.app) == drained, lambda: actual_nodes(pair.app))
-    assert "db is not placed on n1: in standby" in cli_output(lab, "n2", "why-not", "db", "n1")
-    assert "anti-colocated group db" in cli_output(lab, "n2", "why-not", "batch", "n3")
-    assert "must be colocated with db" in cli_output(lab, "n2", "why-not", "web", "n2")
+    assert "db is not placed on n1: in standby" in cli_output(lab, "n2", "explain", "db", "n1")
+    assert "anti-colocated group db" in cli_output(lab, "n2", "explain", "batch", "n3")
+    assert "must be colocated with db" in cli_output(lab, "n2", "explain", "web", "n2")
     assert "db stays on n3: " in explanation(lab, "n2", "db")
     assert_in_order(lab, since, "n1", "stop", "webs", "dbs")
     assert_in_order(lab, since, "n3", "start", "dbs", "webs")
@@ -210,7 +210,7 @@ def test_standby_and_resume_move_only_necessary_groups_and_keep_constraints(pair
     wait(lambda: actual_nodes(pair.app) == {**INITIAL, "app": "n2"}, lambda: actual_nodes(pair.app))
     assert (
         "app is not placed on n1: the group is already running on n2 and failback is disabled"
-        in cli_output(lab, "n2", "why-not", "app", "n1")
+        in cli_output(lab, "n2", "explain", "app", "n1")
     )
     assert {run.group for run in moves(lab, resumed, *EXCLUSIVE)} == {"db", "web"}
     assert {run.group for run in moves(lab, since, *EXCLUSIVE)} == {"app", "db", "web"}
@@ -231,7 +231,7 @@ def test_stickiness_above_preference_prevents_failback(pair: Pair) -> None:
         lab,
         "n1",
         "failback requires a higher score",
-        "why-not",
+        "explain",
         "batch",
         "n2",
     )
@@ -255,7 +255,7 @@ def test_failover_respects_start_after_and_explains_the_wait(pair: Pair) -> None
     lab.hook("n3", "start", HANG, "dbs")
     lab.crash("n1")
     wait_for_output(lab, "n3", "n3: waiting to start: group db is not active", "explain", "web")
-    assert cli_output(lab, "n2", "why-not", "web", "n3").startswith(
+    assert cli_output(lab, "n2", "explain", "web", "n3").startswith(
         "web is assigned to n3 but has not started yet: group db is not active"
     )
     assert moves(lab, since, "web") == []
@@ -265,7 +265,7 @@ def test_failover_respects_start_after_and_explains_the_wait(pair: Pair) -> None
             lab,
             node,
             f"db is assigned to n3 but has not started yet: {reason}",
-            "why-not",
+            "explain",
             "db",
             "n3",
         )

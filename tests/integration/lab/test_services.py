@@ -220,7 +220,7 @@ def test_failed_service_restarts_with_later_services_until_limit_moves_group(
         harness.lab,
         target,
         f"app is not placed on {holder}: service queue failed: exit status 1",
-        "why-not",
+        "explain",
         "app",
         holder,
     )
@@ -246,7 +246,7 @@ def test_failed_start_is_retried_then_group_moves(
     final = harness.client.wait_served(LONG_WAIT_S, other_than=[target])
     output = wait_for_output(harness.lab, final, "(last resort)", "explain", "app")
     assert "disk failed 2 times: exit status 1" in output
-    wait_for_output(harness.lab, final, "is only a last resort", "why-not", "app", target)
+    wait_for_output(harness.lab, final, "is only a last resort", "explain", "app", target)
     assert ran_exclusively(harness, "disk", since)
     harness.lab.heal_hooks()
     wait_active_on(harness, final)
@@ -296,7 +296,7 @@ def test_failed_stop_blocks_start_on_other_nodes(harness: Harness) -> None:
         harness.lab,
         target,
         f"app is moving to {target}: {holder} is handing the group over",
-        "why-not",
+        "explain",
         "app",
         target,
     )
@@ -405,7 +405,7 @@ def test_killed_unit_restarts_once_then_group_moves(
         harness.lab,
         successor,
         f"app is not placed on {holder}: {reason}; {holder} is only a last resort",
-        "why-not",
+        "explain",
         "app",
         holder,
     )
@@ -437,7 +437,7 @@ def test_unit_that_fails_to_start_is_retried_then_group_moves(
     reason = "service cache failed 2 times"
     assert reason in wait_for_output(harness.lab, final, "(last resort)", "explain", "app")
     wait_for_output(
-        harness.lab, final, f"app is not placed on {target}: {reason}", "why-not", "app", target
+        harness.lab, final, f"app is not placed on {target}: {reason}", "explain", "app", target
     )
 
 
@@ -460,7 +460,7 @@ def test_hanging_unit_stop_blocks_start_on_other_nodes(
         harness.lab,
         target,
         f"app is moving to {target}: {holder} is handing the group over",
-        "why-not",
+        "explain",
         "app",
         target,
     )

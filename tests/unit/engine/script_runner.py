@@ -315,7 +315,7 @@ class ScriptRunner:
         self._cluster.condition(node, group, " ".join(reason))
 
     def do_explain(self, on: str, group: str, node: str = "") -> list[str]:
-        """Show `hamgr explain` on the node `on`, or `hamgr why-not` if `node` is given."""
+        """Show `hamgr explain` on the node `on`, with `node` as its argument NODE."""
         cluster = self._cluster
         lines = explain_group(cluster.engines[on], group, node, cluster.now).lines
         return [f"{on}: {line}" for line in lines]

@@ -24,7 +24,7 @@ Commands that print a result:
     settle                apply placements until nothing changes, as the leader does
     wake                  print when the placement must be computed again
     explain db            print the output of `hamgr explain`
-    why-not db n2         print the output of `hamgr why-not`
+    explain db n2         the same for one node
     check                 print the configuration errors
 """
 
@@ -152,11 +152,9 @@ class Case:
         wake = place(self.inputs).wake
         return ["never" if wake == NEVER else f"in {(wake - NOW) // SECOND} s"]
 
-    def do_explain(self, name: str) -> list[str]:
-        return explain(place(self.inputs, (name,)).decisions[name])
-
-    def do_why_not(self, name: str, node: NodeName) -> list[str]:
-        return [why_not(place(self.inputs, (name,)).decisions[name], node)]
+    def do_explain(self, name: str, node: NodeName = "") -> list[str]:
+        decision = place(self.inputs, (name,)).decisions[name]
+        return [why_not(decision, node)] if node else explain(decision)
 
     def do_check(self) -> list[str]:
         errors = find_errors(self.inputs.specs)
