@@ -22,7 +22,6 @@ from hamgr.admin.drill.planning import (
 from hamgr.admin.drill.runner import DrillRunner, Limits, read_observation
 from hamgr.admin.drill.traffic import RATE_MAX
 from hamgr.cli import completion, screen
-from hamgr.cli import prediction as render
 from hamgr.cli.backup import drill_restore
 from hamgr.cli.options import (
     EXIT_OK,
@@ -163,7 +162,8 @@ def _add_command(kind: DrillKind, text: str, own: tuple[Option, ...]) -> None:
                 screen.echo_json(
                     state="predicted",
                     fault=msgspec.to_builtins(plan.fault),
-                    predicted_outage_s=plan.predicted_outage_s,
+                    predicted_outage_s=None,
+                    prediction=[each.text for each in plan.prediction],
                 )
 
 
@@ -250,7 +250,8 @@ def _refusals(name: str, as_json: bool) -> Iterator[None]:
 
 
 def _show_prediction(plan: DrillPlan, as_json: bool) -> None:
-    click.echo(render.as_text(plan.observation.state, plan.prediction, screen.width()), err=as_json)
+    text = " ".join(each.text for each in plan.prediction)
+    screen.echo(f"Prediction for {plan.fault}: {text}", err=as_json)
 
 
 def _run(plan: DrillPlan, settings: _Settings) -> int:

@@ -1,6 +1,7 @@
 """`hamgr explain`: the reasons for a group's placement."""
 
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -9,6 +10,10 @@ from hamgr.cli import completion, screen
 from hamgr.cli.options import EXIT_OK, EXIT_REFUSED, EXIT_UNKNOWN, json_option, run_dir_option
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.status.build import build_status
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.user_impact import can_judge
+from hamgr.status.what_if import WhatIf
 
 EXIT_HELP = "Exit status: 0 explained; 1 no such group or node; 3 the agent did not respond."
 
@@ -22,12 +27,14 @@ def explain(group: str, node: str, as_json: bool, run_dir: Path) -> None:
     """Explain the placement of GROUP, or why it is not on NODE.
 
     Shows the chosen node and, for each candidate, its score or the reason for its exclusion,
-    according to the local agent.
+    according to the local agent. Without NODE, it also says what would follow if the group's holder
+    failed.
     """
     try:
         explanation = agent.explain(run_dir, group, node)
     except (AgentDown, AgentRefused) as error:
         screen.fail(f"error: {error}", EXIT_UNKNOWN)
+    next_failure = _next_failure(group, run_dir) if explanation.decision and not node else ""
     if as_json:
         screen.echo_json(
             group=group,
@@ -35,7 +42,22 @@ def explain(group: str, node: str, as_json: bool, run_dir: Path) -> None:
             lines=explanation.lines,
             now=explanation.now,
             decision=explanation.decision,
+            next_failure=next_failure or None,
         )
     else:
         screen.echo("\n".join(explanation.lines))
+        if next_failure:
+            screen.echo(next_failure)
     sys.exit(EXIT_OK if explanation.decision is not None else EXIT_REFUSED)
+
+
+def _next_failure(group: str, run_dir: Path) -> str:
+    """Return what the failure of a group's holder would do, or "" if that is not known."""
+    with suppress(AgentDown, AgentRefused):
+        local = agent.status(run_dir, peers=True)
+        status = build_status(StatusInputs.from_agent(local))
+        for row in status.groups:
+            if row.name == group and row.holder and row.active and can_judge(status):
+                effects = WhatIf(local, status).node_fails(row.holder)
+                return f"If {row.holder} fails: {' '.join(each.text for each in effects)}"
+    return ""

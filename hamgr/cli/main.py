@@ -64,7 +64,6 @@ COMMANDS: Mapping[str, Subcommand] = {
     "database": Subcommand("hamgr.cli.database:database", "Operate a replicated database."),
     "job": Subcommand("hamgr.cli.job:job", "List, run and cancel scheduled jobs."),
     "attribute": Subcommand("hamgr.cli.attribute:attribute", "Show or set node attributes."),
-    "simulate": Subcommand("hamgr.cli.simulate:simulate", "Predict the effect of a failure."),
     "drill": Subcommand("hamgr.cli.drill:drill", "Inject a real fault and measure the outage."),
     "history": Subcommand("hamgr.cli.history:history", "Show past incidents and their causes."),
     "report": Subcommand("hamgr.cli.web:report", "Report availability and failovers."),
@@ -93,7 +92,7 @@ SECTIONS: Mapping[str, tuple[str, ...]] = {
     "Configure": ("config", "node", "attribute", "key", "certificate"),
     "Set up": ("init", "join", "bundle", "import"),
     "Repair": ("clear", "fence", "recover", "rebuild"),
-    "Test": ("simulate", "drill"),
+    "Test": ("drill",),
     "Run by systemd": ("agent", "web"),
 }
 """The commands by task, for `hamgr --help`."""

@@ -84,6 +84,7 @@ class DrillResult(Struct, frozen=True, kw_only=True):
     state: DrillState = DrillState.UNFINISHED
     reason: str = ""
     predicted_outage_s: float | None = None
+    """Only version 0.3 sets this."""
     outage_s: float | None = None
     """The longest time between two replies to the probe."""
     max_outage_s: float | None = None

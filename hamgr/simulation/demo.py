@@ -8,8 +8,8 @@ from hamgr.model.records import Grant, GroupPlan, MemberRecord, Plan, Voters
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, MemberState, NodeName
+from hamgr.simulation.initial_state import InitialState
 from hamgr.simulation.prediction import InjectedEvent, Prediction, predict
-from hamgr.status.initial_state import SCHEMA, InitialState
 
 NODES = ("n1", "n2", "n3")
 GROUP = "app"
@@ -93,10 +93,6 @@ def _healthy_cluster(holder: NodeName, successor: NodeName) -> InitialState:
         max_epoch=2,
     )
     return InitialState(
-        schema=SCHEMA,
-        cluster="demo",
-        source="the demo",
-        at="",
         spec=ClusterSpec(
             name="demo",
             nodes=tuple(NodeSpec(name=name) for name in NODES),

@@ -1,6 +1,6 @@
 """Predicts how a cluster in a given state would react to failures and operator actions."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from msgspec import Struct
 
@@ -12,18 +12,16 @@ from hamgr.model.types import (
     Duration,
     GroupName,
     Instant,
-    Maintenance,
     NodeName,
 )
 from hamgr.simulation.disk import Disk
+from hamgr.simulation.initial_state import InitialState
 from hamgr.simulation.prediction_world import (
-    ASSUMED_ACTION_DURATION,
     PredictedStep,
     PredictionWorld,
     action_durations,
 )
 from hamgr.simulation.staging import build_world, snapshots
-from hamgr.status.initial_state import InitialState
 
 QUIET: Duration = 8 * SECOND
 """A stage ends after this long without a step. It exceeds any election, lease or retry delay."""
@@ -69,8 +67,6 @@ class GroupResult(Struct, frozen=True, kw_only=True):
     successor: NodeName = ""
     downtime: Duration = 0
     """The total length of the outages that ended during the simulation."""
-    reason: str = ""
-    """The reason why the group is down at the end, if it is."""
 
     @property
     def stays(self) -> bool:
@@ -100,7 +96,6 @@ class Prediction(Struct, frozen=True, kw_only=True):
     """Differences between the live and the simulated initial state. Empty if they match."""
     stages: tuple[Stage, ...]
     groups: tuple[GroupResult, ...]
-    assumptions: tuple[str, ...]
     error: str = ""
     """The failed assertion that aborted the simulation, if any. It indicates a bug in hamgr."""
 
@@ -126,7 +121,6 @@ def predict(state: InitialState, stages: Sequence[Sequence[InjectedEvent]]) -> P
             differences=(),
             stages=(),
             groups=(),
-            assumptions=(),
             error=str(cause) or type(cause).__name__,
         )
     before = {group.name: _served_by(world, group) for group in world.spec.groups}
@@ -144,7 +138,6 @@ def predict(state: InitialState, stages: Sequence[Sequence[InjectedEvent]]) -> P
         stages=tuple(played),
         groups=groups,
         error=error,
-        assumptions=tuple(_assumptions(world, stages)),
     )
 
 
@@ -287,93 +280,4 @@ def _group_result(
         clone=group.clone,
         downtime=downtime.total(group.name),
         successor=successor if after and successor in living and successor != after else "",
-        reason="" if after else _down_reason(world, group.name),
     )
-
-
-def _down_reason(world: PredictionWorld, group: GroupName) -> str:
-    plan, spec = world.plan(), world.spec.group(group)
-    assert plan is not None and spec is not None, f"{group} has no plan or configuration"
-    planned = plan.groups.get(group)
-    if planned is not None and planned.maintenance is not Maintenance.OFF:
-        return "it is in maintenance, so no other node takes over"
-    obstacles = {node: _obstacle(world, node, group) for node in spec.nodes}
-    if all(obstacles.values()):
-        return "none of its nodes can run it: " + ", ".join(
-            f"{node} {obstacle}" for node, obstacle in obstacles.items()
-        )
-    voters = plan.voters.names
-    remaining = [name for name in voters if not _obstacle(world, name)]
-    zookeeper_up = world.ensemble.leader is not None
-    outage = "" if zookeeper_up else _zookeeper_outage(world)
-    if len(remaining) <= len(voters) // 2 and not zookeeper_up:
-        return (
-            f"only {len(remaining)} of {len(voters)} voters remain "
-            f"({len(voters) // 2 + 1} are needed), and {outage}"
-        )
-    if not zookeeper_up:
-        return f"no successor is left, and a new one cannot be appointed because {outage}"
-    last = next((step.text for step in reversed(world.steps) if step.group == group), "")
-    return f"it did not recover before the simulation ended; last message: {last}"
-
-
-def _zookeeper_outage(world: PredictionWorld) -> str:
-    servers = world.ensemble.servers
-    lost = [server for server in servers if server.host and _obstacle(world, server.host)]
-    if len(lost) * 2 >= len(servers) and any(server.up for server in servers):
-        return "ZooKeeper has lost the majority of its servers"
-    return "ZooKeeper is down"
-
-
-def _obstacle(world: PredictionWorld, node: NodeName, group: GroupName = "") -> str:
-    """Return why a node cannot run `group` (without a group: cannot vote), or "" if it can."""
-    host, plan = world.hosts.get(node), world.plan()
-    if host is None or not host.powered:
-        return "is down"
-    if node in world.isolated:
-        return "is isolated"
-    if host.agent is None or host.agent.engine is None:
-        return "has no agent"
-    if not group:
-        return ""
-    if plan is not None and node in plan.standby:
-        return "is in standby"
-    view = next((view for view in snapshots(world)[node].groups if view.name == group), None)
-    return (
-        f"is not eligible ({view.ineligible_reason})"
-        if view is not None and not view.eligible
-        else ""
-    )
-
-
-def _assumptions(
-    world: PredictionWorld, stages: Sequence[Sequence[InjectedEvent]]
-) -> Iterator[str]:
-    state, interval = world.state, world.spec.timing.interval // MILLISECOND
-    yield (
-        f"every delay is its median; events occur half an interval ({interval // 2} ms) "
-        "after a heartbeat; nothing else fails"
-    )
-    measured = {
-        (duration.group, duration.service, duration.action): duration
-        for duration in state.durations
-    }
-    for group in world.spec.groups:
-        for service in group.services:
-            yield f"{service.name} of {group.name}: " + "; ".join(
-                f"{action} takes {duration.ms / 1000:g} s, as last measured"
-                if (duration := measured.get((group.name, service.name, action))) is not None
-                else f"{action} is assumed to take {ASSUMED_ACTION_DURATION / SECOND:g} s"
-                for action in service.actions
-            )
-    if world.spec.devices:
-        yield "every fence operation succeeds in about one second"
-    events = [event for stage in stages for event in stage]
-    lost_nodes = [event.node for event in events if event.kind in ("crash", "isolate")]
-    zookeeper_up = state.zookeeper and all(event.kind != "zookeeper-down" for event in events)
-    if zookeeper_up and any(host in lost_nodes for host in state.servers if host):
-        yield (
-            "the ZooKeeper server on a failed node is the ZooKeeper leader; the election of a "
-            "new one takes 2.5 s"
-        )
-    yield from state.notes

@@ -1,4 +1,4 @@
-"""A world without randomness for `hamgr simulate`: every delay is its median.
+"""A world without randomness for the simulated demo: every delay is its median.
 
 Only injected faults occur. The world records the engines' log messages and each change of the node
 that serves a group as a list of steps.
@@ -18,9 +18,9 @@ from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, NodeName
 from hamgr.simulation.cluster import SimulatedCluster
 from hamgr.simulation.environment import EnvironmentOptions, HostObserver
+from hamgr.simulation.initial_state import InitialState
 from hamgr.simulation.operator_client import OperatorClient
 from hamgr.simulation.zookeeper import Server
-from hamgr.status.initial_state import InitialState
 
 ASSUMED_ACTION_DURATION: Duration = SECOND
 """The assumed duration of a service action for which there is no measurement."""

@@ -10,7 +10,7 @@ def describe_drill(result: DrillResult) -> str:
     if result.reason:
         parts.append(result.reason)
     if result.outage_s is not None:
-        figures = [f"predicted {format_duration(result.predicted_outage_s)}"]
+        figures = []
         if result.max_outage_s is not None:
             figures.append(f"limit {format_duration(result.max_outage_s)}")
         figures.append(f"{result.probe} from {result.observer}")

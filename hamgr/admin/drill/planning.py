@@ -7,18 +7,16 @@ from typing import NamedTuple
 
 from hamgr.admin.drill.traffic import Endpoint
 from hamgr.config.schema import Config
+from hamgr.control import AgentStatus
 from hamgr.drivers.balancer.settings import BalancerSettings
 from hamgr.model.drill import DURATION_MAX_S, DrillFault, DrillKind
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import SECOND, GroupName, NodeName, OnFailure
-from hamgr.simulation.prediction import InjectedEvent, Prediction, predict
 from hamgr.status.codes import Trait
-from hamgr.status.initial_state import InitialState
-from hamgr.status.model import ClusterStatus, GroupRow, Problem
+from hamgr.status.model import ClusterStatus, GroupRow, Health, Problem
+from hamgr.status.what_if import Outcome, WhatIf
 
 _NODE_FAULTS = (DrillKind.KILL_AGENT, DrillKind.ISOLATE, DrillKind.FENCE)
-_EVENTS = {DrillKind.ZOOKEEPER: "zookeeper-down", DrillKind.FENCE: "crash"}
-"""The simulated event for a fault, if its name differs. The simulation never undoes a fault."""
 
 
 class DrillRefused(Exception):
@@ -42,7 +40,7 @@ class Observation(NamedTuple):
 
     config: Config
     status: ClusterStatus
-    state: InitialState
+    agent: AgentStatus
 
 
 class DrillPlan(NamedTuple):
@@ -50,16 +48,8 @@ class DrillPlan(NamedTuple):
 
     fault: DrillFault
     endpoint: Endpoint
-    probed_group: GroupName
-    """The group that has the probed VIP."""
     observation: Observation
-    prediction: Prediction
-
-    @property
-    def predicted_outage_s(self) -> float:
-        """The predicted downtime of the probed group."""
-        downtimes = {group.name: group.downtime for group in self.prediction.groups}
-        return round(downtimes[self.probed_group] / SECOND, 3)
+    prediction: list[Outcome]
 
 
 def obstacles(status: ClusterStatus) -> list[Problem]:
@@ -76,16 +66,12 @@ def plan_drill(kind: DrillKind, request: Request, observation: Observation) -> D
     fault, probed = _fault(kind, request, observation)
     for reason in _objections(fault, request, observation):
         raise DrillRefused(reason)
-    target = "" if kind is DrillKind.SWITCHOVER else fault.node
-    event = InjectedEvent(
-        kind=_EVENTS.get(kind, kind), node=target, group=fault.group, service=fault.service
-    )
-    prediction = predict(observation.state, [[event]])
-    for reason in _losses(fault, prediction, observation.status):
+    prediction = _predict(fault, observation)
+    for reason in _losses(prediction, observation.status):
         raise DrillRefused(reason)
     address = observation.config.group[probed].vips[0].label.partition("/")[0]
     endpoint = Endpoint(address, request.port, request.path, request.tls)
-    return DrillPlan(fault, endpoint, probed, observation, prediction)
+    return DrillPlan(fault, endpoint, observation, prediction)
 
 
 def choose_kind(
@@ -159,7 +145,7 @@ def _group(name: GroupName, status: ClusterStatus) -> GroupRow:
 
 def _objections(fault: DrillFault, request: Request, observation: Observation) -> Iterator[str]:
     """Yield the reasons why a fault would not undo itself, or could not be measured."""
-    spec, status = observation.state.spec, observation.status
+    spec, status = observation.agent.spec, observation.status
     if fault.kind is DrillKind.SWITCHOVER:
         group = _group(fault.group, status)
         if fault.node != group.holder or not group.successor:
@@ -180,22 +166,29 @@ def _objections(fault: DrillFault, request: Request, observation: Observation) -
             yield "a ping cannot show the outage of a service; give its --port"
 
 
-def _losses(fault: DrillFault, prediction: Prediction, status: ClusterStatus) -> Iterator[str]:
-    """Yield the reasons to doubt that all groups survive a fault.
+def _predict(fault: DrillFault, observation: Observation) -> list[Outcome]:
+    """Return what would follow if the fault were never undone."""
+    what_if = WhatIf(observation.agent, observation.status)
+    match fault.kind:
+        case DrillKind.SWITCHOVER:
+            return what_if.group_leaves(fault.group, fault.node)
+        case DrillKind.KILL_SERVICE:
+            return what_if.service_fails(fault.group, fault.node)
+        case DrillKind.ZOOKEEPER:
+            return what_if.zookeeper_fails()
+    # A node whose agent is killed can be fenced or reset, so it counts as lost too.
+    return what_if.node_fails(fault.node)
 
-    The simulation knows no promotion scores, so it may choose another successor than the cluster.
-    That is tolerated, provided that the cluster has one.
-    """
-    if prediction.error:
-        yield f"its effect cannot be predicted: {prediction.error}"
-    for result in prediction.groups:
-        live = _group(result.name, status)
-        if not result.after:
-            yield f"{result.name} would not survive it: {result.reason}"
-        elif not live.clone and result.before != live.holder:
-            yield f"its effect cannot be predicted, because the simulation misplaces {live.name}"
-        elif fault.kind in _NODE_FAULTS and live.holder == fault.node and not live.successor:
-            yield f"{live.name} would not survive it, because it has no successor"
+
+def _losses(prediction: list[Outcome], status: ClusterStatus) -> Iterator[str]:
+    """Yield the reasons to doubt that all groups survive a fault."""
+    for group in status.groups:
+        # The prediction covers only the groups that run, and starts from their holders.
+        if not group.active or not (group.clone or group.active == (group.holder,)):
+            yield f"its effect cannot be predicted, because {group.name} is not running as planned"
+    for level, text in prediction:
+        if level in (Health.FAILED, Health.UNKNOWN):
+            yield f"the cluster might not survive it. {text}"
 
 
 def _service_objections(fault: DrillFault, spec: ClusterSpec) -> Iterator[str]:
@@ -217,7 +210,7 @@ def warnings(plan: DrillPlan, later: Collection[DrillKind] = ()) -> Iterator[str
 
     `later` are the kinds of further drills, which can affect any node.
     """
-    fault, config, spec = plan.fault, plan.observation.config, plan.observation.state.spec
+    fault, config, spec = plan.fault, plan.observation.config, plan.observation.agent.spec
     kinds, target = {fault.kind, *later}, "A node" if later else fault.node
     yield f"This injects a real fault: {fault}."
     if fault.is_timed:

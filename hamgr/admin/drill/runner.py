@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from hamgr.admin.drill.planning import DrillPlan, DrillRefused, Observation, obstacles
 from hamgr.admin.drill.traffic import Traffic, sending
-from hamgr.admin.initial_state import StateUnavailable, read_live
 from hamgr.admin.operations import tracking
 from hamgr.admin.operations.drill_cleanup import DrillCleanup
 from hamgr.client import agent, operator_requests
@@ -71,13 +70,12 @@ def read_observation(run_dir: Path) -> Observation:
         config = parse(agent.configuration(run_dir).own.document).config
         if config is None:
             raise DrillRefused("this version cannot read the agent's configuration")
-        return Observation(config, _status(run_dir), read_live(run_dir, Path()))
-    except (AgentDown, AgentRefused, StateUnavailable) as error:
+        local, status = evaluated_status(run_dir)
+        if local.snapshot is None or local.snapshot.plan is None:
+            raise DrillRefused(f"the agent on {local.node} has not read the plan; use another node")
+        return Observation(config, status, local)
+    except (AgentDown, AgentRefused) as error:
         raise DrillRefused(str(error)) from None
-
-
-def _status(run_dir: Path) -> ClusterStatus:
-    return evaluated_status(run_dir)[1]
 
 
 class DrillRunner:
@@ -97,7 +95,6 @@ class DrillRunner:
             fault=plan.fault,
             observer=self._before.node or "",
             probe=str(plan.endpoint),
-            predicted_outage_s=plan.predicted_outage_s,
             max_outage_s=limits.max_outage_s,
         )
 
@@ -191,7 +188,7 @@ class DrillRunner:
 
     def _poll(self) -> ClusterStatus | None:
         with contextlib.suppress(AgentDown, AgentRefused):
-            return _status(self._run_dir)
+            return evaluated_status(self._run_dir)[1]
         return None
 
     def _inject(self) -> None:

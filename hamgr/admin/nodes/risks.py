@@ -25,6 +25,7 @@ from hamgr.model.database.summary import Summary
 from hamgr.model.types import NodeName, majority
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.peers import reachable_peers
+from hamgr.status.what_if import loses_majority
 
 
 def of_stopping_agent(status: AgentStatus) -> Iterator[str]:
@@ -53,20 +54,6 @@ def of_stopping_server(
         serving = {names.get(number, f"server {number}") for number in found.serving}
         if absent := loses_majority(node, serving, len(found.newest.hosts), standby):
             yield f"ZooKeeper would have no quorum without {absent}"
-
-
-def loses_majority(
-    node: NodeName, running: set[NodeName], total: int, standby: Collection[NodeName]
-) -> str:
-    """Return the nodes and the remedy if stopping `node` can end a majority of `total`, or ""."""
-    if node not in running or 2 * len(running) <= total:
-        return ""
-    if 2 * (len(running) - 1) <= total:
-        return f"{node}; bring another node back first"
-    if 2 * len(running - {node, *standby}) <= total:
-        others = ", ".join(sorted(running.intersection(standby) - {node}))
-        return f"{node} and the standby {others}; finish the work there and run `hamgr resume`"
-    return ""
 
 
 def of_discarding_data(run_dir: Path, node: NodeName) -> Iterator[str]:

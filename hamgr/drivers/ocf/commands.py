@@ -372,7 +372,7 @@ class CommandHandler:
 
 _UNSUPPORTED = {
     "crm_failcount": "not supported; `hamgr status` shows failure counts",
-    "crm_simulate": "not supported; use `hamgr simulate`",
+    "crm_simulate": "not supported; use `hamgr explain`",
     "crm_standby": "resource agents cannot put a node in standby; use `hamgr standby NODE`",
     "crm_ticket": "hamgr does not support tickets",
     "stonith_admin": "resource agents cannot fence nodes; configure fencing in hamgr instead",

@@ -25,6 +25,7 @@ from hamgr.status.model import (
     overall_health,
 )
 from hamgr.status.user_impact import can_judge, unserved_groups, unverified_groups
+from hamgr.status.what_if import Loss, WhatIf
 from hamgr.web.monitoring.collector import Observation
 
 STALE_AFTER_S = 8.0
@@ -94,6 +95,10 @@ class ClusterView:
         for each in sorted(self.status.met, key=lambda each: not each.code.has(Trait.OUTAGE)):
             found.setdefault(each.code, []).append(each)
         return list(found.values())
+
+    def losses(self) -> list[Loss]:
+        """Return what the failure of each running node would do; nothing if that is unknown."""
+        return WhatIf(self.agent, self.status).losses() if self.agent and self.is_known else []
 
     def tasks(self, problems: Sequence[Problem]) -> list[list[Problem]]:
         """Return problems by code: lost nodes first, symptoms last, otherwise as in the status."""

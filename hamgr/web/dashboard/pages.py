@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import time
-from functools import partial
 from importlib.resources import files
 from typing import Annotated, Any, Literal
 
@@ -17,7 +16,6 @@ from hamgr.web.admission import RequestQueue
 from hamgr.web.dashboard import previews
 from hamgr.web.dashboard.cluster import ClusterView
 from hamgr.web.dashboard.history import History
-from hamgr.web.dashboard.next_failure import losses
 from hamgr.web.dashboard.rendering import environment
 from hamgr.web.monitoring.collector import Collector
 from hamgr.web.queries import Queries
@@ -59,7 +57,7 @@ class _Renderer:
                 viewer=self._collector.node,
                 can_act=bool(web.token_file),
                 can_operate=bool(web.token_file) and web.allow_operations,
-                losses=partial(losses, view, self._config),
+                losses=view.losses,
             )
 
         async with self._queue.admitted():

@@ -38,7 +38,7 @@ def test_isolate(crm):
 def test_zookeeper(crm):
     old = crm.holder()
     result = passed(crm, crm.observer(), "zookeeper crm")
-    assert result["predicted_outage_s"] == 0 and crm.holder() == old
+    assert result["fault"]["kind"] == "zookeeper" and crm.holder() == old
 
 
 def test_kill_database(crm):

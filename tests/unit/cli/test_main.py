@@ -58,7 +58,7 @@ def test_config_check_imports_only_what_it_needs() -> None:
     assert not packages & {"agent", "simulation"}
 
 
-@pytest.mark.parametrize("name", ["agent", "status", "doctor", "simulate"])
+@pytest.mark.parametrize("name", ["agent", "status", "doctor", "explain"])
 def test_help_of_a_command_does_not_import_rich(name: str) -> None:
     assert "rich" not in modules_after(name, "--help")
 

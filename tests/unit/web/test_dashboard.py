@@ -16,14 +16,13 @@ from hamgr.config.specs import server_nodes
 from hamgr.control import Timeline
 from hamgr.model.event_log import EntryKind
 from hamgr.ports import ServiceDetails
+from hamgr.simulation.initial_state import InitialState
 from hamgr.simulation.prediction import InjectedEvent, predict
 from hamgr.status.build import build_status
-from hamgr.status.initial_state import SCHEMA, InitialState
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ProblemCode, degraded
 from hamgr.web.dashboard import previews
 from hamgr.web.dashboard.cluster import STALE_AFTER_S, ClusterView
-from hamgr.web.dashboard.next_failure import losses
 from hamgr.web.dashboard.rendering import environment
 from hamgr.web.monitoring.availability import Interval
 from hamgr.web.monitoring.collector import Collector, Observation
@@ -48,7 +47,7 @@ def view_of(scene, age_s=0, *, is_strict=False):
 
 
 def worst_effects(scene, **options):
-    found = losses(view_of(scene, **options), scene.config)
+    found = view_of(scene, **options).losses()
     return {node: each.effects[0].level for each in found for node in each.nodes}
 
 
@@ -74,7 +73,7 @@ def test_users_count_as_served_only_with_recent_evidence(scene, level):
     assert view_of(scene).is_known == (scene is not SCENES["isolated"])
     outdated = view_of(scene, STALE_AFTER_S + 1)
     assert {each.level for each in (outdated.headline, *outdated.states.values())} == {"unknown"}
-    assert not losses(outdated, scene.config)
+    assert not outdated.losses()
 
 
 EXTERNAL = re.sub(r"10\.0\.0\.(1\d:2181)", r"10.9.0.\1", CRM)
@@ -90,10 +89,6 @@ EXTERNAL = re.sub(r"10\.0\.0\.(1\d:2181)", r"10.9.0.\1", CRM)
 )
 def test_next_failure_agrees_with_the_simulator(scene, node):
     state = InitialState(
-        schema=SCHEMA,
-        cluster="crm",
-        source="",
-        at="",
         spec=scene.spec,
         plan=scene.plan,
         leader=VIEWER,
@@ -122,7 +117,7 @@ def test_next_failure_and_previews_respect_the_state_of_the_database():
 
 
 def covered_nodes(view):
-    found = losses(view, SCENES["healthy"].config)
+    found = view.losses()
     return {node for each in found if each.effects[0].level == "healthy" for node in each.nodes}
 
 
@@ -138,7 +133,7 @@ def covered_nodes(view):
 )
 def test_loss_is_not_covered_while_a_problem_could_prevent_the_recovery(code, subject, covered):
     view = view_of(SCENES["healthy"])
-    view.problems.append(degraded(code, subject, "a fault"))
+    view.status = replace(view.status, problems=(degraded(code, subject, "a fault"),))
     assert covered_nodes(view) == covered
 
 

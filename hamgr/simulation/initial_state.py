@@ -1,7 +1,4 @@
-"""The cluster state from which `hamgr simulate` starts, and the format of its `--save` file.
-
-The state contains no secrets.
-"""
+"""The cluster state from which a simulation without randomness starts."""
 
 from msgspec import Struct
 
@@ -12,9 +9,6 @@ from hamgr.model.types import (
     NodeName,
     ServiceName,
 )
-
-SCHEMA = 2
-"""The version of the file format. Raise it when a field is renamed or removed."""
 
 
 class IneligibleNode(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -40,12 +34,6 @@ class ActionDuration(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 class InitialState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The state of a cluster at one moment."""
 
-    schema: int
-    cluster: str
-    source: str
-    """Where the state came from, for display, such as "the agent on n1"."""
-    at: str
-    """The wall-clock time at which the state was read, in ISO 8601 format."""
     spec: ClusterSpec
     """The part of the applied configuration that affects the engine's decisions."""
     plan: Plan
@@ -59,5 +47,3 @@ class InitialState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     """The node of each ZooKeeper server, or "" for a dedicated machine."""
     ineligible: tuple[IneligibleNode, ...] = ()
     durations: tuple[ActionDuration, ...] = ()
-    notes: tuple[str, ...] = ()
-    """Known conditions that the simulation ignores. They are shown as assumptions."""

@@ -1,0 +1,34 @@
+"""`hamgr explain` with and without a node."""
+
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from hamgr.cli.main import main
+from hamgr.client import agent
+from hamgr.control import Timeline
+from tests.support.dashboard.scenes import SCENES
+
+pytestmark = pytest.mark.quick
+
+
+def explain(monkeypatch, scene, *arguments):
+    def explanation(run_dir, group, node):
+        return SimpleNamespace(lines=(f"{group}:{node}",), decision=object())
+
+    monkeypatch.setattr(agent, "explain", explanation)
+    monkeypatch.setattr(agent, "status", lambda *_, **__: scene.status(1.9e9, 30, Timeline()))
+    result = CliRunner().invoke(main, ["explain", *arguments], catch_exceptions=False)
+    assert result.exit_code == 0
+    return result.output.splitlines()
+
+
+def test_node_is_passed_to_the_agent(monkeypatch):
+    assert explain(monkeypatch, SCENES["healthy"], "crm", "n3") == ["crm:n3"]
+
+
+def test_failure_of_the_holder_is_described_if_the_state_is_known(monkeypatch):
+    _, prediction, *_ = explain(monkeypatch, SCENES["healthy"], "crm")
+    assert "n1" in prediction and "n2" in prediction
+    assert explain(monkeypatch, SCENES["isolated"], "crm") == ["crm:"]
