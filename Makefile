@@ -57,7 +57,7 @@ $(TEST_VENV): pyproject.toml constraints.txt
 	@.ci/setup --test
 	@touch $@
 
-$(COMPILED): $(VENV) tests/simulator/compiled.py $(shell find hamgr -name '*.py')
+$(COMPILED): $(VENV) tests/simulator/compiled.py $(shell find hamgr tests/simulator/hosts -name '*.py')
 	@$(BIN)/python -m tests.simulator.compiled
 
 demo: ## switch over a CRM's database, and cut its power; KEEP=1 then serves the CRM

@@ -92,7 +92,6 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "hamgr/model/database": _DATABASES,
     "hamgr/options": ("agent", "lab", "operations"),
     "hamgr/placement": ("pacemaker", "lab"),
-    "hamgr/simulation": (),
     "hamgr/status": ("monitoring", "lab"),
     "hamgr/web": ("monitoring",),
     "hamgr/web/monitoring": ("monitoring",),

@@ -263,7 +263,7 @@ def demo(file: Path | None, simulated: bool) -> None:
     if file is not None:
         file.unlink(missing_ok=True)  # A failed run must not leave earlier results behind.
     if simulated:
-        from hamgr.simulation import demo as simulated_demo
+        from tests.simulator.hosts import demo as simulated_demo
 
         prediction = simulated_demo.run(click.echo)
         _write_json(file, prediction)

@@ -6,8 +6,8 @@ from collections import Counter
 from hamgr.model.records import UNPLANNED, MemberRecord, Request, member_path
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName, NodeName
-from hamgr.simulation.cluster import SimulatedCluster
-from hamgr.simulation.environment import EnvironmentOptions, MakeEngine
+from tests.simulator.hosts.cluster import SimulatedCluster
+from tests.simulator.hosts.environment import EnvironmentOptions, MakeEngine
 from tests.simulator.scenario import Scenario
 
 ENCODED = 4

@@ -1,6 +1,6 @@
 """Compiles the engine and the simulator with mypyc: `python -m tests.simulator.compiled`.
 
-The result is a copy of the package in build/compiled that simulates about twice as fast. mypyc
+The result is a copy of both packages in build/compiled that simulates about twice as fast. mypyc
 cannot compile msgspec structs or enums with a constructor, so their modules are left out.
 Mutants and rule coverage replace functions at run time, so they need the uncompiled source.
 
@@ -47,21 +47,27 @@ LIBRARIES = {
         "placement.selection",
     ),
     "world": (
-        "simulation.addresses",
-        "simulation.agent",
-        "simulation.clock",
-        "simulation.connection",
-        "simulation.deadman",
-        "simulation.disk",
-        "simulation.host",
-        "simulation.kernel",
-        "simulation.network",
-        "simulation.services",
-        "simulation.session",
-        "simulation.zookeeper",
+        "addresses",
+        "agent",
+        "clock",
+        "connection",
+        "deadman",
+        "disk",
+        "host",
+        "kernel",
+        "network",
+        "services",
+        "session",
+        "zookeeper",
     ),
 }
-"""The modules of `hamgr` that dominate the run time. The libraries are built in parallel."""
+"""The modules that dominate the run time. The libraries are built in parallel."""
+PACKAGES = {"decisions": "hamgr", "world": "tests.simulator.hosts"}
+"""The package that contains each library's modules."""
+MODULES = {
+    library: [f"{PACKAGES[library]}.{name}" for name in names]
+    for library, names in LIBRARIES.items()
+}
 SEEDS = 4
 FINGERPRINT_SCRIPT = f"""
 import hashlib
@@ -81,17 +87,17 @@ for seed in range({SEEDS}):
 
 def main() -> None:
     """Build and verify the compiled package. Exit with status 1 if either step fails."""
-    existing = source_files("hamgr")
-    missing = [
-        name for names in LIBRARIES.values() for name in names if f"hamgr.{name}" not in existing
-    ]
+    existing = source_files(*PACKAGES.values())
+    missing = [name for names in MODULES.values() for name in names if name not in existing]
     if missing:
         sys.exit(f"LIBRARIES lists modules that do not exist: {', '.join(missing)}")
     start = time.monotonic()
     shutil.rmtree(BUILD, ignore_errors=True)
-    shutil.copytree(
-        ROOT / "hamgr", BUILD / "hamgr", ignore=shutil.ignore_patterns("__pycache__", "*.so")
-    )
+    # `tests.simulator` is a namespace package, so its other modules still come from the checkout.
+    for path in (package.replace(".", "/") for package in PACKAGES.values()):
+        shutil.copytree(
+            ROOT / path, BUILD / path, ignore=shutil.ignore_patterns("__pycache__", "*.so")
+        )
     done = subprocess.run(
         [sys.executable, "-m", "tests.simulator.compiled", "build"],
         cwd=ROOT,
@@ -113,14 +119,14 @@ def main() -> None:
 
 
 def _build() -> None:
-    """Compile the copy of the package in BUILD."""
+    """Compile the copies of the packages in BUILD."""
     from mypyc.build import mypycify
     from setuptools import setup
 
     os.chdir(BUILD)
     groups: list[tuple[list[str], str | None]] = [
-        ([f"hamgr/{name.replace('.', '/')}.py" for name in names], library)
-        for library, names in LIBRARIES.items()
+        ([f"{name.replace('.', '/')}.py" for name in names], library)
+        for library, names in MODULES.items()
     ]
     modules = mypycify(
         [

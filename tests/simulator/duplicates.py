@@ -19,10 +19,10 @@ from hamgr.model.types import (
     MemberState,
     NodeName,
 )
-from hamgr.simulation.environment import HostObserver
-from hamgr.simulation.host import Host
 from tests.simulator.checks.invariants import InvariantChecker
 from tests.simulator.fault_context import FaultContext, Undo
+from tests.simulator.hosts.environment import HostObserver
+from tests.simulator.hosts.host import Host
 from tests.simulator.scenario import Fault
 
 POLL_INTERVAL: Duration = 20 * MILLISECOND

@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 from hamgr.model.records import LEADER, Leader
 from hamgr.model.types import GroupName, NodeName
-from hamgr.simulation.operator_client import OperatorClient
 from tests.simulator.cluster import ScenarioCluster
+from tests.simulator.hosts.operator_client import OperatorClient
 from tests.simulator.scenario import Fault
 
 

@@ -3,11 +3,11 @@
 from hamgr.model.events import AttributeChanged, ServiceChanged, ServiceScored
 from hamgr.model.records import UNPLANNED
 from hamgr.model.types import MILLISECOND, SECOND, Maintenance, NodeName, ObservedState
-from hamgr.simulation.disk import Disk
-from hamgr.simulation.host import Host
-from hamgr.simulation.network import LinkProfile
 from tests.simulator.duplicates import start_duplicate
 from tests.simulator.fault_context import FaultContext, Inject, Undo
+from tests.simulator.hosts.disk import Disk
+from tests.simulator.hosts.host import Host
+from tests.simulator.hosts.network import LinkProfile
 from tests.simulator.operators import (
     change_timing,
     change_voters,

@@ -6,12 +6,12 @@ injected, so a scenario keeps its meaning when other faults are removed to shrin
 
 from hamgr.model.records import MemberRecord, Request, member_path
 from hamgr.model.types import MILLISECOND, SECOND, GroupName, Maintenance, NodeName, RequestKind
-from hamgr.simulation.zookeeper import Commit
 from tests.simulator.checks.availability import AvailabilityChecker
 from tests.simulator.checks.service_safety import may_block
 from tests.simulator.cluster import ScenarioCluster
 from tests.simulator.fault_context import FaultContext, Undo
 from tests.simulator.faults import KINDS, RESTART
+from tests.simulator.hosts.zookeeper import Commit
 from tests.simulator.scenario import Fault
 
 ELECTION_OVER = 5 * SECOND

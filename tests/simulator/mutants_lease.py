@@ -17,8 +17,8 @@ from hamgr.model.effects import Effect, SetDeadline
 from hamgr.model.records import Grant, GroupPlan
 from hamgr.model.timing import Timing, timing_for_interval
 from hamgr.model.types import NO_LEASE_ID, LeaseState, MemberState, Outcome
-from hamgr.simulation.agent import SimulatedAgent
 from tests.simulator import scenario as scenarios
+from tests.simulator.hosts.agent import SimulatedAgent
 
 
 def patch_attribute(stack: ExitStack, owner: Any, name: str, replacement: Any) -> None:

@@ -16,8 +16,8 @@ from hamgr.model.types import (
     OpKind,
     RequestKind,
 )
-from hamgr.simulation.config_changes import document
 from tests.simulator.fault_context import FaultContext, Inject, Undo
+from tests.simulator.hosts.config_changes import document
 from tests.simulator.scenario import Fault, group_of_kind
 from tests.simulator.versions import NewerVersion
 

@@ -21,7 +21,7 @@ from tests.simulator.coverage import table
 from tests.simulator.sources import DECISION_PACKAGES, source_files
 
 SAVE_EVERY_S = 20
-PACKAGES = (*DECISION_PACKAGES, "hamgr.simulation", "tests.simulator")
+PACKAGES = (*DECISION_PACKAGES, "tests.simulator")
 """The packages whose code determines the result of a seed."""
 
 

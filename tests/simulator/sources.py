@@ -14,7 +14,8 @@ def source_files(*packages: str) -> dict[str, Path]:
     """
     files: dict[str, Path] = {}
     for package in packages:
-        root = Path(importlib.import_module(package).__path__[0])
+        # In a compiled run, the first directory of `tests.simulator` has only the hosts.
+        root = Path([*importlib.import_module(package).__path__][-1])
         paths = [path for path in sorted(root.rglob("*.py")) if not path.name.startswith("__")]
         if not paths:
             raise LookupError(f"package {package} has no modules in {root}")

@@ -16,8 +16,8 @@ from hamgr.model.effects import Op, Write
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import Plan
 from hamgr.model.types import NodeName
-from hamgr.simulation.environment import KEY, Version
-from hamgr.simulation.zookeeper import Commit
+from tests.simulator.hosts.environment import KEY, Version
+from tests.simulator.hosts.zookeeper import Commit
 
 FIELD = "since_2"
 """The field that the newer version adds to the plan and its groups."""

@@ -11,12 +11,12 @@ from hamgr.model.effects import Log
 from hamgr.model.reasons import Code, describe_error
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, SECOND, Instant, NodeName
-from hamgr.simulation.clock import Livelock
-from hamgr.simulation.environment import MakeEngine
-from hamgr.simulation.zookeeper import Commit
 from tests.simulator.checks.convergence import RECOVERY_MIN
 from tests.simulator.checks.invariants import InvariantChecker, InvariantViolated, RunResult
 from tests.simulator.cluster import ScenarioCluster
+from tests.simulator.hosts.clock import Livelock
+from tests.simulator.hosts.environment import MakeEngine
+from tests.simulator.hosts.zookeeper import Commit
 from tests.simulator.injector import FaultInjector
 from tests.simulator.record_summary import summarize_record
 from tests.simulator.scenario import Scenario, cluster_spec

@@ -13,7 +13,6 @@ pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "hamgr"
-SIMULATION = PACKAGE / "simulation"
 SIMULATOR = ROOT / "tests/simulator"
 TIMED_TOOLS = frozenset({"batch", "compiled", "main", "soak"})
 """The simulator's modules that measure how long its runs take."""
@@ -26,7 +25,6 @@ STARTED_BY_NAME = frozenset(
         "hamgr.deadman",
         "hamgr.drivers.replicated",
         "hamgr.drivers.self_electing",
-        "hamgr.simulation.demo",  # Only the lab imports it.
         "hamgr.admin.provision.initial_members",
         "hamgr.admin.provision.quorum_filter",
     }
@@ -295,7 +293,6 @@ def pure_modules() -> list[Path]:
     "path",
     [
         *pure_modules(),
-        *modules(SIMULATION),
         *(path for path in modules(SIMULATOR) if path.stem not in TIMED_TOOLS),
     ],
     ids=short,
@@ -354,7 +351,7 @@ def test_no_file_has_unfinished_markers_or_machine_paths() -> None:
     "files",
     [
         pure_modules(),
-        [*modules(SIMULATION), *modules(ROOT / "tests"), *(ROOT / "tests").rglob("scripts/*.txt")],
+        [*modules(ROOT / "tests"), *(ROOT / "tests").rglob("scripts/*.txt")],
     ],
     ids=["implementation", "tests"],
 )

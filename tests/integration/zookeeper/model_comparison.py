@@ -20,7 +20,6 @@ from kazoo.exceptions import KazooException
 from hamgr.model.events import Event, RecordRead
 from hamgr.model.records import HISTORY
 from hamgr.model.types import Outcome
-from hamgr.simulation.zookeeper import Ensemble
 from tests.integration.zookeeper.model_sides import ModelSide, RealSide, changes
 from tests.integration.zookeeper.sequences import (
     NAMES,
@@ -30,6 +29,7 @@ from tests.integration.zookeeper.sequences import (
     Transactions,
     next_step,
 )
+from tests.simulator.hosts.zookeeper import Ensemble
 from tests.support.zookeeper import Server as RealServer
 from tests.support.zookeeper import ensemble as real_ensemble
 from tests.unit.simulation.linearizability import Transaction, content, find_serial_order

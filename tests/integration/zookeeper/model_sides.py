@@ -17,10 +17,10 @@ from hamgr.adapters.zookeeper.session import Session as RealSession
 from hamgr.model.effects import Op
 from hamgr.model.events import Event, WriteAnswered, ZooKeeperChanged
 from hamgr.model.types import SECOND
-from hamgr.simulation.clock import Scheduler
-from hamgr.simulation.session import ConnectionState
-from hamgr.simulation.zookeeper import Ensemble
 from tests.integration.zookeeper.sequences import NAMES, Reread, Transactions
+from tests.simulator.hosts.clock import Scheduler
+from tests.simulator.hosts.session import ConnectionState
+from tests.simulator.hosts.zookeeper import Ensemble
 from tests.support.coordinator import TIMEOUT_S, Node
 from tests.support.zookeeper import Server as RealServer
 from tests.unit.simulation.client import Client

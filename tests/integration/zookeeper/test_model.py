@@ -14,11 +14,11 @@ from hamgr.model.effects import Op
 from hamgr.model.events import Event, RecordRead, WriteAnswered
 from hamgr.model.records import ROOT, Leader
 from hamgr.model.types import MILLISECOND, SECOND, NodeName, Outcome
-from hamgr.simulation.clock import Scheduler
-from hamgr.simulation.session import ConnectionState
-from hamgr.simulation.zookeeper import Commit, Ensemble, Server
 from tests.integration.zookeeper.model_comparison import Comparison, ModelMismatch, run_all
 from tests.integration.zookeeper.model_sides import changes, disconnected
+from tests.simulator.hosts.clock import Scheduler
+from tests.simulator.hosts.session import ConnectionState
+from tests.simulator.hosts.zookeeper import Commit, Ensemble, Server
 from tests.support.coordinator import DONE, Node, create, nodes, set_leader, wait_for_sessions
 from tests.support.netns import Segment
 from tests.support.zookeeper import Server as RealServer

@@ -10,9 +10,9 @@ from hamgr.model.effects import AddAddresses, RunService
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import SECOND, Duration, Epoch, GroupName, Instant, NodeName
-from hamgr.simulation.host import Host
-from hamgr.simulation.services import UPWARD
 from tests.simulator.cluster import ScenarioCluster
+from tests.simulator.hosts.host import Host
+from tests.simulator.hosts.services import UPWARD
 
 REPORT_LIFETIME: Duration = SECOND
 """An upper bound on how long a node relies on a group report that is not repeated."""

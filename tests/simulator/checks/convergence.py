@@ -12,9 +12,9 @@ from hamgr.model.snapshot import Snapshot
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import SECOND, Duration, GroupName, Instant, NodeName, Role
 from hamgr.placement.constraints import may_be_moved
-from hamgr.simulation.zookeeper import Commit
 from tests.simulator.checks.service_safety import ServiceChecker
 from tests.simulator.cluster import ScenarioCluster
+from tests.simulator.hosts.zookeeper import Commit
 
 RECOVERY_MIN: Duration = 10 * SECOND
 """The minimum recovery period. It covers an election, lease expiry and the operator's requests."""

@@ -15,17 +15,17 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.records import PLAN, ConfigRecord, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, Duration, Epoch, GroupName, Instant, NodeName
-from hamgr.simulation.config_changes import spec_of
-from hamgr.simulation.deadman import LATENESS_MAX
-from hamgr.simulation.environment import HostObserver
-from hamgr.simulation.host import Host
-from hamgr.simulation.zookeeper import Commit
 from tests.simulator.checks.availability import AvailabilityChecker
 from tests.simulator.checks.convergence import ConvergenceChecker
 from tests.simulator.checks.growth import leftovers, oversized_records
 from tests.simulator.checks.lease_model import LeaseModel
 from tests.simulator.checks.safety import SafetyChecker
 from tests.simulator.cluster import ScenarioCluster
+from tests.simulator.hosts.config_changes import spec_of
+from tests.simulator.hosts.deadman import LATENESS_MAX
+from tests.simulator.hosts.environment import HostObserver
+from tests.simulator.hosts.host import Host
+from tests.simulator.hosts.zookeeper import Commit
 from tests.simulator.versions import lost_fields
 
 SLACK: Duration = LATENESS_MAX + 2 * MILLISECOND

@@ -5,9 +5,9 @@ from collections.abc import Callable
 from hamgr.model.effects import RunService
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.types import CLIENTS, Epoch, GroupName, NodeName
-from hamgr.simulation.host import Host
-from hamgr.simulation.services import READ_ONLY
 from tests.simulator.cluster import ScenarioCluster
+from tests.simulator.hosts.host import Host
+from tests.simulator.hosts.services import READ_ONLY
 
 
 class QuiescingChecker:

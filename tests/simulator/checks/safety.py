@@ -22,13 +22,13 @@ from hamgr.model.types import (
     MemberState,
     NodeName,
 )
-from hamgr.simulation.host import Host
-from hamgr.simulation.services import READ_ONLY
-from hamgr.simulation.zookeeper import MISSING, Commit
 from tests.simulator.checks.constraint_safety import ConstraintChecker
 from tests.simulator.checks.quiescing import QuiescingChecker
 from tests.simulator.checks.service_safety import ServiceChecker
 from tests.simulator.cluster import ScenarioCluster
+from tests.simulator.hosts.host import Host
+from tests.simulator.hosts.services import READ_ONLY
+from tests.simulator.hosts.zookeeper import MISSING, Commit
 
 PROPAGATION_MAX: Duration = 3 * SECOND
 """How long nodes may still act on outdated information, because writes can be in flight."""

@@ -21,9 +21,9 @@ from hamgr.model.types import (
     Role,
     ServiceName,
 )
-from hamgr.simulation.host import Host
-from hamgr.simulation.services import REACHES, UPWARD
 from tests.simulator.cluster import ScenarioCluster
+from tests.simulator.hosts.host import Host
+from tests.simulator.hosts.services import REACHES, UPWARD
 
 PROPAGATION_MAX: Duration = 3 * SECOND
 """How long a node may still act on an outdated plan or replica state."""

@@ -24,12 +24,12 @@ from hamgr.model.types import (
     ServiceAction,
     ServiceName,
 )
-from hamgr.simulation.host import Host
-from hamgr.simulation.services import Answer, Services
 from tests.simulator.checks.invariants import InvariantChecker
 from tests.simulator.database.server import Violation
 from tests.simulator.database.site import TICK, Site
 from tests.simulator.generators import scenario_for
+from tests.simulator.hosts.host import Host
+from tests.simulator.hosts.services import Answer, Services
 from tests.simulator.mutants import SAFETY_VIOLATIONS
 from tests.simulator.scenario import Scenario, cluster_spec
 from tests.simulator.world import World

@@ -14,9 +14,9 @@ from hamgr.model.effects import AddAddresses, Effect, RunService
 from hamgr.model.events import ServiceScored
 from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, NodeName, Role
-from hamgr.simulation.host import Host
-from hamgr.simulation.services import Services
 from tests.simulator.checks.invariants import InvariantChecker, RunResult
+from tests.simulator.hosts.host import Host
+from tests.simulator.hosts.services import Services
 from tests.simulator.scenario import Fault, Scenario, cluster_spec
 from tests.simulator.world import World
 

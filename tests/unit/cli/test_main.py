@@ -55,7 +55,7 @@ def test_config_check_imports_only_what_it_needs() -> None:
     # Validation loads the service drivers, which use asyncio.
     assert loaded & HEAVY <= {"asyncio"}
     packages = {name.split(".")[1] for name in loaded if name.startswith("hamgr.")}
-    assert not packages & {"agent", "simulation"}
+    assert "agent" not in packages
 
 
 @pytest.mark.parametrize("name", ["agent", "status", "doctor", "explain"])

@@ -5,9 +5,9 @@ import random
 from hamgr.model.effects import Op, Write
 from hamgr.model.events import Event, RecordRead, WriteAnswered
 from hamgr.model.types import Duration, Outcome
-from hamgr.simulation.clock import Scheduler
-from hamgr.simulation.session import SESSION_TIMEOUT, SimulatedSession
-from hamgr.simulation.zookeeper import Ensemble, Server
+from tests.simulator.hosts.clock import Scheduler
+from tests.simulator.hosts.session import SESSION_TIMEOUT, SimulatedSession
+from tests.simulator.hosts.zookeeper import Ensemble, Server
 
 
 class Client:

@@ -7,8 +7,8 @@ from typing import NamedTuple
 from hamgr.model.effects import Op
 from hamgr.model.records import Record
 from hamgr.model.types import Outcome
-from hamgr.simulation.clock import Scheduler
-from hamgr.simulation.zookeeper import Ensemble, Znode
+from tests.simulator.hosts.clock import Scheduler
+from tests.simulator.hosts.zookeeper import Ensemble, Znode
 
 Tree = Mapping[str, Znode]
 Content = Mapping[str, tuple[Record | None, int]]

@@ -3,7 +3,7 @@
 import pytest
 
 from hamgr.model.types import MILLISECOND, NEVER, SECOND
-from hamgr.simulation.clock import Clock, Livelock, Scheduler
+from tests.simulator.hosts.clock import Clock, Livelock, Scheduler
 
 pytestmark = pytest.mark.quick
 

@@ -9,7 +9,7 @@ from hamgr.engine import view
 from hamgr.engine.leader import planner
 from hamgr.model.types import SECOND
 from tests.simulator.checks.growth import collection_sizes
-from tests.simulator.compiled import LIBRARIES
+from tests.simulator.compiled import MODULES, PACKAGES
 from tests.simulator.coverage import RULES, cited_rules, count_rules, rule_functions, table
 from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.sources import source_files
@@ -85,8 +85,8 @@ def test_missing_package_is_an_error() -> None:
 
 
 def test_modules_to_compile_exist() -> None:
-    listed = {f"hamgr.{name}" for names in LIBRARIES.values() for name in names}
-    assert listed <= set(source_files("hamgr"))
+    listed = {name for names in MODULES.values() for name in names}
+    assert listed <= set(source_files(*PACKAGES.values()))
 
 
 def test_growth_check_reaches_nested_engine_state() -> None:

@@ -7,8 +7,6 @@ from msgspec.structs import replace
 
 from hamgr.model.records import REQUESTS, Request
 from hamgr.model.types import MILLISECOND, SECOND, RequestKind, RequestState
-from hamgr.simulation.operator_client import OperatorClient
-from hamgr.simulation.session import SimulatedSession
 from tests.simulator.following import mutants
 from tests.simulator.following.world import (
     GROUP,
@@ -17,6 +15,8 @@ from tests.simulator.following.world import (
     following_scenario,
     scripted,
 )
+from tests.simulator.hosts.operator_client import OperatorClient
+from tests.simulator.hosts.session import SimulatedSession
 from tests.simulator.scenario import Fault
 
 pytestmark = pytest.mark.quick

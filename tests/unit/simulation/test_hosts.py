@@ -21,8 +21,8 @@ from hamgr.model.events import (
     WriteAnswered,
 )
 from hamgr.model.types import MILLISECOND, SECOND, Role
-from hamgr.simulation.deadman import LATENESS_MAX
-from hamgr.simulation.kernel import REAPER_LATENESS, VALID_LFT
+from tests.simulator.hosts.deadman import LATENESS_MAX
+from tests.simulator.hosts.kernel import REAPER_LATENESS, VALID_LFT
 from tests.support.heartbeats import heartbeat
 from tests.unit.simulation.stub import emit, make_active, promote, world_of_stubs
 
@@ -152,7 +152,7 @@ def test_only_the_disk_survives_a_power_loss() -> None:
 
 
 def test_incarnation_restarts_at_one_on_a_new_disk() -> None:
-    from hamgr.simulation.disk import Disk
+    from tests.simulator.hosts.disk import Disk
 
     world = world_of_stubs()
     host = world.hosts["n1"]

@@ -8,9 +8,9 @@ from hamgr.model.effects import Op
 from hamgr.model.events import RecordRead, ZooKeeperChanged
 from hamgr.model.records import Leader, MemberRecord, Request, member_path
 from hamgr.model.types import SECOND, MemberState, Outcome
-from hamgr.simulation.clock import Scheduler
-from hamgr.simulation.session import CALL_DEADLINE
-from hamgr.simulation.zookeeper import ELECTION_MIN, ELECTION_SPREAD, Ensemble
+from tests.simulator.hosts.clock import Scheduler
+from tests.simulator.hosts.session import CALL_DEADLINE
+from tests.simulator.hosts.zookeeper import ELECTION_MIN, ELECTION_SPREAD, Ensemble
 from tests.unit.simulation.client import Client
 
 pytestmark = pytest.mark.quick

@@ -9,10 +9,10 @@ from hamgr.model.effects import Op
 from hamgr.model.events import WriteAnswered, ZooKeeperChanged
 from hamgr.model.records import Leader, MemberRecord, Request
 from hamgr.model.types import MILLISECOND, SECOND, MemberState, Outcome
-from hamgr.simulation.clock import Scheduler
-from hamgr.simulation.session import CALL_DEADLINE, SESSION_TIMEOUT, ConnectionState
-from hamgr.simulation.zookeeper import TICK, Admission, Ensemble, Server
 from tests.integration.zookeeper.sequences import NAMES, Transactions, next_step
+from tests.simulator.hosts.clock import Scheduler
+from tests.simulator.hosts.session import CALL_DEADLINE, SESSION_TIMEOUT, ConnectionState
+from tests.simulator.hosts.zookeeper import TICK, Admission, Ensemble, Server
 from tests.unit.simulation.client import Client
 from tests.unit.simulation.linearizability import Transaction, content, find_serial_order
 

@@ -16,8 +16,6 @@ from hamgr.config.specs import server_nodes
 from hamgr.control import Timeline
 from hamgr.model.event_log import EntryKind
 from hamgr.ports import ServiceDetails
-from hamgr.simulation.initial_state import InitialState
-from hamgr.simulation.prediction import InjectedEvent, predict
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ProblemCode, degraded
@@ -29,6 +27,8 @@ from hamgr.web.monitoring.collector import Collector, Observation
 from hamgr.web.monitoring.event_log import new_entry
 from hamgr.web.monitoring.incidents import incidents
 from hamgr.web.monitoring.plots import plot_image
+from tests.simulator.hosts.initial_state import InitialState
+from tests.simulator.hosts.prediction import InjectedEvent, predict
 from tests.support.dashboard.scenes import CRM, SCENES, VIEWER, Scene
 from tests.support.dashboard.site import RECORDED_S, TOKEN, serve
 

@@ -23,8 +23,6 @@ from hamgr.model.probes import Expectations
 from hamgr.model.records import Grant, GroupPlan, MemberRecord, Plan, Voters
 from hamgr.model.timing import Timing
 from hamgr.model.types import MemberState
-from hamgr.simulation.initial_state import InitialState
-from hamgr.simulation.prediction import InjectedEvent, predict
 from hamgr.status.model import (
     ClusterStatus,
     GroupRow,
@@ -34,6 +32,8 @@ from hamgr.status.model import (
     ProblemCode,
     degraded,
 )
+from tests.simulator.hosts.initial_state import InitialState
+from tests.simulator.hosts.prediction import InjectedEvent, predict
 from tests.unit.status import cluster as agents
 
 pytestmark = pytest.mark.quick

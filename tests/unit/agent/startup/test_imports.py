@@ -11,7 +11,7 @@ pytestmark = pytest.mark.quick
 HEAVY = {
     *("pyroute2.iproute", "pyroute2.ndb", "scapy", "rich", "cryptography", "jinja2", "aiohttp"),
     *("psycopg", "pymysql", "pymongo", "boto3", "google"),
-    *("sqlite3", "unittest", "urllib.request", "email", "tomlkit", "hamgr.simulation"),
+    *("sqlite3", "unittest", "urllib.request", "email", "tomlkit"),
 }
 START = """
 import sys, hamgr.cli.main, hamgr.cli.agent, hamgr.drivers.registry

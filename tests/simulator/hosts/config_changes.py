@@ -26,9 +26,9 @@ from hamgr.model.events import RecordRead
 from hamgr.model.records import CONFIG, ConfigRecord
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, Duration, Instant, Maintenance
-from hamgr.simulation.clock import Action
-from hamgr.simulation.disk import DiskWriter
-from hamgr.simulation.environment import AgentHost
+from tests.simulator.hosts.clock import Action
+from tests.simulator.hosts.disk import DiskWriter
+from tests.simulator.hosts.environment import AgentHost
 
 CHECK_TIME_MAX: Duration = 40 * MILLISECOND
 """Longest time that an agent takes to parse and check a configuration."""

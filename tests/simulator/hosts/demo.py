@@ -8,8 +8,8 @@ from hamgr.model.records import Grant, GroupPlan, MemberRecord, Plan, Voters
 from hamgr.model.spec import ClusterSpec, GroupSpec, NodeSpec
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, MemberState, NodeName
-from hamgr.simulation.initial_state import InitialState
-from hamgr.simulation.prediction import InjectedEvent, Prediction, predict
+from tests.simulator.hosts.initial_state import InitialState
+from tests.simulator.hosts.prediction import InjectedEvent, Prediction, predict
 
 NODES = ("n1", "n2", "n3")
 GROUP = "app"

@@ -21,9 +21,9 @@ from hamgr.model.effects import Write
 from hamgr.model.events import Event, RecordRead, WriteAnswered, ZooKeeperChanged
 from hamgr.model.records import FIXED, member_path
 from hamgr.model.types import MICROSECOND, MILLISECOND, SECOND, Duration, NodeName, Outcome
-from hamgr.simulation.clock import Action, Scheduler
-from hamgr.simulation.connection import FOLDERS, Connection, folder_of
-from hamgr.simulation.zookeeper import MISSING, Admission, Ensemble, Server, Znode
+from tests.simulator.hosts.clock import Action, Scheduler
+from tests.simulator.hosts.connection import FOLDERS, Connection, folder_of
+from tests.simulator.hosts.zookeeper import MISSING, Admission, Ensemble, Server, Znode
 
 CALL_DEADLINE = 1 * SECOND
 SESSION_TIMEOUT = 4 * SECOND

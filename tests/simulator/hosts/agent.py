@@ -33,14 +33,14 @@ from hamgr.model.types import (
     NodeName,
     ObservedState,
 )
-from hamgr.simulation.addresses import SimulatedAddresses
-from hamgr.simulation.clock import Action
-from hamgr.simulation.config_changes import ConfigFollower, spec_of
-from hamgr.simulation.disk import RETRY, DiskWriter
-from hamgr.simulation.environment import AgentHost
-from hamgr.simulation.network import Datagram
-from hamgr.simulation.services import UPWARD
-from hamgr.simulation.session import SimulatedSession
+from tests.simulator.hosts.addresses import SimulatedAddresses
+from tests.simulator.hosts.clock import Action
+from tests.simulator.hosts.config_changes import ConfigFollower, spec_of
+from tests.simulator.hosts.disk import RETRY, DiskWriter
+from tests.simulator.hosts.environment import AgentHost
+from tests.simulator.hosts.network import Datagram
+from tests.simulator.hosts.services import UPWARD
+from tests.simulator.hosts.session import SimulatedSession
 
 LATE: Duration = 5 * MILLISECOND
 """The delay of a tick above which the agent posts `LoopWasLate`."""

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple, Protocol
 
 from hamgr.model.records import MEMBERS, REQUESTS, ROOT
 from hamgr.model.types import MILLISECOND, Duration
-from hamgr.simulation.clock import Action, Scheduler
-from hamgr.simulation.zookeeper import Ensemble, Server
+from tests.simulator.hosts.clock import Action, Scheduler
+from tests.simulator.hosts.zookeeper import Ensemble, Server
 
 RETRANSMISSION = 200 * MILLISECOND
 FOLDERS = (ROOT, MEMBERS, REQUESTS)

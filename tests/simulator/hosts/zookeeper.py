@@ -21,7 +21,7 @@ from hamgr.model.codec import decode, encode
 from hamgr.model.effects import Op
 from hamgr.model.records import ROOT, Record
 from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant, NodeName, OpKind, Outcome
-from hamgr.simulation.clock import Scheduler
+from tests.simulator.hosts.clock import Scheduler
 
 ELECTION_MIN = 1 * SECOND
 ELECTION_SPREAD = 3 * SECOND

@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable
 
 from hamgr.model.types import MILLISECOND, NEVER, SECOND, Duration, GroupName, Instant
-from hamgr.simulation.clock import Clock
+from tests.simulator.hosts.clock import Clock
 
 VALID_LFT: Duration = 2 * SECOND
 """The lifetime of an address that is not renewed (`valid_lft` in RTM_NEWADDR)."""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from hamgr.model.records import ConfigRecord
 from hamgr.model.types import MILLISECOND, SECOND, Duration, Epoch, GroupName
-from hamgr.simulation.clock import Scheduler
+from tests.simulator.hosts.clock import Scheduler
 
 RETRY: Duration = 1 * SECOND
 """The interval at which an agent retries a write to a full disk."""

@@ -19,16 +19,16 @@ from hamgr.model.types import (
     ObservedState,
     ServiceName,
 )
-from hamgr.simulation.agent import SimulatedAgent
-from hamgr.simulation.clock import Action, Clock
-from hamgr.simulation.deadman import SimulatedDeadman
-from hamgr.simulation.devices import FenceDevice
-from hamgr.simulation.disk import Disk
-from hamgr.simulation.environment import Environment, HostObserver, Version
-from hamgr.simulation.kernel import Kernel
-from hamgr.simulation.network import Datagram
-from hamgr.simulation.services import Services
-from hamgr.simulation.zookeeper import Server
+from tests.simulator.hosts.agent import SimulatedAgent
+from tests.simulator.hosts.clock import Action, Clock
+from tests.simulator.hosts.deadman import SimulatedDeadman
+from tests.simulator.hosts.devices import FenceDevice
+from tests.simulator.hosts.disk import Disk
+from tests.simulator.hosts.environment import Environment, HostObserver, Version
+from tests.simulator.hosts.kernel import Kernel
+from tests.simulator.hosts.network import Datagram
+from tests.simulator.hosts.services import Services
+from tests.simulator.hosts.zookeeper import Server
 
 RING_BUFFER = 64
 """The number of datagrams that the network card of a paused host queues."""

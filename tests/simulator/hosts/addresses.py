@@ -20,8 +20,8 @@ from hamgr.model.types import (
     Instant,
     ProbeMode,
 )
-from hamgr.simulation.clock import Scheduler
-from hamgr.simulation.kernel import Kernel
+from tests.simulator.hosts.clock import Scheduler
+from tests.simulator.hosts.kernel import Kernel
 
 RENEWAL: Duration = 500 * MILLISECOND
 PROBE_TIME: Duration = 30 * MILLISECOND

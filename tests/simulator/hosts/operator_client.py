@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from hamgr.model.effects import Op
 from hamgr.model.records import REQUESTS, Request, bind_to_incarnation, member_path
 from hamgr.model.types import OpKind, Outcome
-from hamgr.simulation.environment import Environment
+from tests.simulator.hosts.environment import Environment
 
 
 class OperatorClient:

@@ -14,14 +14,14 @@ from hamgr.model.types import (
     Instant,
     NodeName,
 )
-from hamgr.simulation.disk import Disk
-from hamgr.simulation.initial_state import InitialState
-from hamgr.simulation.prediction_world import (
+from tests.simulator.hosts.disk import Disk
+from tests.simulator.hosts.initial_state import InitialState
+from tests.simulator.hosts.prediction_world import (
     PredictedStep,
     PredictionWorld,
     action_durations,
 )
-from hamgr.simulation.staging import build_world, snapshots
+from tests.simulator.hosts.staging import build_world, snapshots
 
 QUIET: Duration = 8 * SECOND
 """A stage ends after this long without a step. It exceeds any election, lease or retry delay."""

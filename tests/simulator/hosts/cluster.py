@@ -3,9 +3,9 @@
 from hamgr.model.records import PLAN, Plan
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import SECOND, Duration, NodeName
-from hamgr.simulation.environment import Environment, EnvironmentOptions
-from hamgr.simulation.host import Host
-from hamgr.simulation.network import Datagram
+from tests.simulator.hosts.environment import Environment, EnvironmentOptions
+from tests.simulator.hosts.host import Host
+from tests.simulator.hosts.network import Datagram
 
 MANUAL_POWER_ON: Duration = 8 * SECOND
 """The time after which an operator powers on a fenced host, in case the device has not."""

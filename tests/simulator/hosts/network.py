@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.types import MICROSECOND, MILLISECOND, Duration, NodeName
-from hamgr.simulation.clock import Scheduler
+from tests.simulator.hosts.clock import Scheduler
 
 Datagram = bytes | Heartbeat
 """A heartbeat in transit. Most runs skip the encoding to save time."""

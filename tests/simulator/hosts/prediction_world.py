@@ -16,11 +16,11 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Code
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, Instant, NodeName
-from hamgr.simulation.cluster import SimulatedCluster
-from hamgr.simulation.environment import EnvironmentOptions, HostObserver
-from hamgr.simulation.initial_state import InitialState
-from hamgr.simulation.operator_client import OperatorClient
-from hamgr.simulation.zookeeper import Server
+from tests.simulator.hosts.cluster import SimulatedCluster
+from tests.simulator.hosts.environment import EnvironmentOptions, HostObserver
+from tests.simulator.hosts.initial_state import InitialState
+from tests.simulator.hosts.operator_client import OperatorClient
+from tests.simulator.hosts.zookeeper import Server
 
 ASSUMED_ACTION_DURATION: Duration = SECOND
 """The assumed duration of a service action for which there is no measurement."""

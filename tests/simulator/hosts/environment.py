@@ -16,14 +16,14 @@ from hamgr.model.events import Event
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import Duration, Epoch, GroupName, HardwareId, Instant, NodeName
-from hamgr.simulation.clock import Clock, Scheduler
-from hamgr.simulation.deadman import SimulatedDeadman
-from hamgr.simulation.devices import FenceDevice
-from hamgr.simulation.disk import Disk
-from hamgr.simulation.kernel import Kernel
-from hamgr.simulation.network import Datagram, Network
-from hamgr.simulation.services import Services
-from hamgr.simulation.zookeeper import Ensemble, Server
+from tests.simulator.hosts.clock import Clock, Scheduler
+from tests.simulator.hosts.deadman import SimulatedDeadman
+from tests.simulator.hosts.devices import FenceDevice
+from tests.simulator.hosts.disk import Disk
+from tests.simulator.hosts.kernel import Kernel
+from tests.simulator.hosts.network import Datagram, Network
+from tests.simulator.hosts.services import Services
+from tests.simulator.hosts.zookeeper import Ensemble, Server
 
 MakeEngine = Callable[..., Any]
 

@@ -17,7 +17,7 @@ from hamgr.model.types import (
     ServiceAction,
     ServiceName,
 )
-from hamgr.simulation.clock import Scheduler
+from tests.simulator.hosts.clock import Scheduler
 
 Key = tuple[GroupName, ServiceName]
 Answer = Callable[[RunService, bool, str, ObservedState], None]

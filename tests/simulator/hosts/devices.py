@@ -7,7 +7,7 @@ from typing import Protocol
 from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered
 from hamgr.model.types import MILLISECOND, SECOND, DeviceAction, Duration, NodeName, Power
-from hamgr.simulation.clock import Scheduler
+from tests.simulator.hosts.clock import Scheduler
 
 Answer = Callable[[DeviceAnswered], None]
 

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from hamgr.model.types import MICROSECOND, MILLISECOND, NEVER, Duration, GroupName, Instant
-from hamgr.simulation.clock import Clock, Scheduler
+from tests.simulator.hosts.clock import Clock, Scheduler
 
 LATENESS: Duration = 2 * MILLISECOND
 LATENESS_MAX: Duration = 9 * MILLISECOND

@@ -42,8 +42,8 @@ from hamgr.model.types import (
     Outcome,
     RequestKind,
 )
-from hamgr.simulation.initial_state import InitialState
-from hamgr.simulation.prediction_world import PredictionWorld
+from tests.simulator.hosts.initial_state import InitialState
+from tests.simulator.hosts.prediction_world import PredictionWorld
 
 JOINING_MAX: Duration = 15 * SECOND
 """The time allowed for all nodes to join."""
