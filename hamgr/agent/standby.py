@@ -28,19 +28,23 @@ async def checked_standby(
     standby = nodes_in_standby(status)
     if request.node in standby:
         return request
-    if risk := file_copy_risk(status, request.node):
-        return _refused(request, risk)
+    if risk := standby_refusal(status, request.node):
+        return replace(request, state=RequestState.REFUSED, reason=f"{risk}, or use --force")
     members: set[NodeName] = set()
-    for (group, service), summary in database_summaries(status, request.node).items():
-        name = f"{group}/{service}"
-        if summary is None:
-            return _refused(request, f"no node reports the members of {name}; try again")
-        if risk := standby_risk(name, summary, request.node, standby):
-            return _refused(request, risk)
-        if members_needed(summary):
+    for summary in database_summaries(status, request.node).values():
+        if summary and members_needed(summary):
             members |= working_members(summary)
     return replace(request, relies_on=tuple(sorted(members - {request.node, *standby})))
 
 
-def _refused(request: Request, risk: str) -> Request:
-    return replace(request, state=RequestState.REFUSED, reason=f"{risk}, or use --force")
+def standby_refusal(status: AgentStatus, node: NodeName) -> str:
+    """Return why the agent would refuse a standby of a node, or ""."""
+    if risk := file_copy_risk(status, node):
+        return risk
+    for (group, service), summary in database_summaries(status, node).items():
+        name = f"{group}/{service}"
+        if summary is None:
+            return f"no node reports the members of {name}; try again"
+        if risk := standby_risk(name, summary, node, nodes_in_standby(status)):
+            return risk
+    return ""

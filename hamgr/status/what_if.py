@@ -1,13 +1,16 @@
-"""Says what would follow from a failure or a move, for `hamgr explain`, the dashboard and drills.
+"""Says what would follow from a failure, a move, or the removal of a node.
 
-The rules read the plan's successors, the majorities and the state of the replicas. They assume that
+`hamgr explain`, `hamgr node`, drills and the dashboard with its previews all use these rules.
+They read the plan's successors, the majorities and the state of the replicas. They assume that
 fencing and the start of the services succeed, and they predict no times.
 """
 
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from hamgr.control import AgentStatus, database_summaries, nodes_in_standby
+from msgspec.structs import replace
+
+from hamgr.control import AgentStatus, database_summaries, file_copy_risk, nodes_in_standby
 from hamgr.model.database.departure import commit_risk, copy_risk, working_members
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import Summary
@@ -15,7 +18,9 @@ from hamgr.model.probes import ProbeKind
 from hamgr.model.types import GroupName, NodeName, OnFailure
 from hamgr.status.build import ACKING_STATES
 from hamgr.status.formatting import listed
+from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import SEVERITIES, ClusterStatus, GroupRow, Health, NodeState, ProblemCode
+from hamgr.status.peers import reachable_peers
 from hamgr.status.user_impact import can_judge
 
 _PREDICTED = (
@@ -108,17 +113,24 @@ class WhatIf:
             return [Outcome(Health.HEALTHY, f"{node} restarts the service.")]
         return self.group_leaves(group, node)
 
+    def node_enters_standby(self, node: NodeName) -> list[Outcome]:
+        """Return what a standby does to a node's groups. A group that cannot move may stay."""
+        return sorted(self._group_effects(node, self._groups), key=_rank) or [_NO_MOVE]
+
     def group_leaves(self, group: GroupName, node: NodeName) -> list[Outcome]:
         """Return what follows if a group and those that must be with it leave a node."""
+        names = self.moving_with(group)
+        return sorted(self._group_effects(node, names), key=_rank) or [_NO_MOVE]
+
+    def moving_with(self, group: GroupName) -> list[GroupName]:
+        """Return a group, and then those that mandatory colocations make move with it."""
         names = [group]
         for name in names:
             targets = self._spec.colocation_targets(self._specs[name])
-            linked = [
-                *self._spec.dependents.get(name, ()),
-                *(t.name for t in targets if not t.clone),
-            ]
+            linked = [each.name for each in targets if not each.clone]
+            linked += self._spec.dependents.get(name, ())
             names += [each for each in linked if each not in names]
-        return sorted(self._group_effects(node, names), key=_rank) or [_NO_MOVE]
+        return names
 
     def _is_uncertain(self, node: NodeName) -> bool:
         """Return whether the cluster or a group of the node has a problem that the rules ignore.
@@ -223,6 +235,34 @@ class WhatIf:
         }
         remaining = sum(host not in lost for host in servers) - len(stopped)
         return bool(self._status.zookeeper_connected) and 2 * remaining > len(servers)
+
+
+def stopping_risks(status: AgentStatus) -> Iterator[str]:
+    """Yield the risks of stopping the agent that has reported `status`, and its services."""
+    node, plan = status.node, status.snapshot.plan if status.snapshot else None
+    names = plan.voters.names if plan else tuple(n.name for n in status.spec.nodes if n.voter)
+    running = {node, *(peer.node for peer in reachable_peers(status))}.intersection(names)
+    if absent := loses_majority(node, running, len(names), nodes_in_standby(status)):
+        yield f"the voters {', '.join(names)} would have no majority without {absent}"
+    for key, summary in database_summaries(status, node).items():
+        if summary is None or node in working_members(summary):
+            yield from database_risks("/".join(key), summary, [node], status)
+    for each in StatusInputs.from_agent(status).agents.values():
+        if risk := file_copy_risk(replace(each, expected=status.expected), node):
+            yield risk
+            break
+
+
+def database_risks(
+    name: str, summary: Summary | None, leaving: Collection[NodeName], status: AgentStatus | None
+) -> Iterator[str]:
+    """Yield why the database `name` needs one of the `leaving` members, with a remedy."""
+    if summary is None or status is None:
+        yield f"the state of {name} is unknown; run this on a node whose agent reports it"
+        return
+    standby = nodes_in_standby(status)
+    if risk := copy_risk(name, summary, leaving) or commit_risk(name, summary, leaving, standby):
+        yield risk
 
 
 def loses_majority(

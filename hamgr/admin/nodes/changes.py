@@ -34,6 +34,7 @@ from hamgr.control import nodes_in_standby
 from hamgr.model.heartbeat import VOTERS_MAX
 from hamgr.model.records import Request, operation_in_progress
 from hamgr.model.types import SECOND, GroupName, NodeName, RequestKind
+from hamgr.status.what_if import stopping_risks
 
 _POLL_S = 0.5
 _ROOT = Path("/")
@@ -140,7 +141,7 @@ class NodeChanges:
         config = in_use(Changes(_ROOT))
         if host.is_active(host.AGENT_UNITS[-1]) and not self.force:
             status = agent.status(self.run_dir, peers=True)
-            name, found = status.node, [*risks.of_stopping_agent(status)]
+            name, found = status.node, [*stopping_risks(status)]
             standby = nodes_in_standby(status)
         else:
             name, found, standby = host.local_node(config, None), [], ()

@@ -1,4 +1,4 @@
-"""Finds what the cluster would lose without a node: a majority, its commits, or its data.
+"""Collects what the rules in `status.what_if` need to judge a change of the nodes.
 
 A node in standby counts as about to stop. `hamgr node leave` repeats its checks after its own
 standby, so the later of two simultaneous commands sees the earlier one (rule 11.9).
@@ -19,29 +19,9 @@ from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.config.diff import voters
 from hamgr.config.schema import Config
-from hamgr.control import AgentStatus, database_summaries, file_copy_risk, nodes_in_standby
-from hamgr.model.database.departure import commit_risk, copy_risk, working_members
-from hamgr.model.database.summary import Summary
+from hamgr.control import database_summaries
 from hamgr.model.types import NodeName, majority
-from hamgr.status.inputs import StatusInputs
-from hamgr.status.peers import reachable_peers
-from hamgr.status.what_if import loses_majority
-
-
-def of_stopping_agent(status: AgentStatus) -> Iterator[str]:
-    """Yield the risks of stopping the agent that has reported `status`, and its services."""
-    node, plan = status.node, status.snapshot.plan if status.snapshot else None
-    names = plan.voters.names if plan else tuple(n.name for n in status.spec.nodes if n.voter)
-    running = {node, *(peer.node for peer in reachable_peers(status))}.intersection(names)
-    if absent := loses_majority(node, running, len(names), nodes_in_standby(status)):
-        yield f"the voters {', '.join(names)} would have no majority without {absent}"
-    for key, summary in database_summaries(status, node).items():
-        if summary is None or node in working_members(summary):
-            yield from _of_database("/".join(key), summary, [node], status)
-    for each in StatusInputs.from_agent(status).agents.values():
-        if risk := file_copy_risk(replace(each, expected=status.expected), node):
-            yield risk
-            break
+from hamgr.status.what_if import database_risks, loses_majority
 
 
 def of_stopping_server(
@@ -60,7 +40,7 @@ def of_discarding_data(run_dir: Path, node: NodeName) -> Iterator[str]:
     """Yield the risks of replacing a node with an empty machine."""
     status = agent.status(run_dir, peers=True)
     for key, summary in database_summaries(status, node).items():
-        yield from _of_database("/".join(key), summary, [node], status)
+        yield from database_risks("/".join(key), summary, [node], status)
 
 
 def of_change(run_dir: Path, applied: AppliedConfig, old: Config, new: Config) -> Iterator[str]:
@@ -85,7 +65,7 @@ def of_change(run_dir: Path, applied: AppliedConfig, old: Config, new: Config) -
         summaries = database_summaries(status, leaving[0]) if status else {}
         for service in databases:
             summary = summaries.get((name, service))
-            yield from _of_database(f"{name}/{service}", summary, leaving, status)
+            yield from database_risks(f"{name}/{service}", summary, leaving, status)
 
 
 def checked(run_dir: Path, diff: ConfigDiff, *, force: bool) -> ConfigDiff:
@@ -114,14 +94,3 @@ def _server_errors(old: Config, new: Config) -> Iterator[str]:
             "cluster.zookeeper: these are not the members of the ensemble; keep `zookeeper` and "
             "`zookeeper_ids` as they are, and change the servers with `hamgr node`"
         )
-
-
-def _of_database(
-    name: str, summary: Summary | None, leaving: Collection[NodeName], status: AgentStatus | None
-) -> Iterator[str]:
-    if summary is None or status is None:
-        yield f"the state of {name} is unknown; run this on a node whose agent reports it"
-        return
-    standby = nodes_in_standby(status)
-    if risk := copy_risk(name, summary, leaving) or commit_risk(name, summary, leaving, standby):
-        yield risk

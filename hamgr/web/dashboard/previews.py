@@ -13,14 +13,14 @@ from hamgr.admin.operations.groups import (
     StopGroup,
 )
 from hamgr.admin.operations.procedure import Procedure
+from hamgr.agent.standby import standby_refusal
 from hamgr.client.operator_requests import switchover_warnings
-from hamgr.control import file_copy_risk
 from hamgr.engine.inspect import Explanation
-from hamgr.model.database.departure import standby_risk
 from hamgr.model.types import GroupName, NodeName
 from hamgr.status.formatting import listed
 from hamgr.status.inputs import StatusInputs
-from hamgr.status.model import GroupRow
+from hamgr.status.model import GroupRow, Health
+from hamgr.status.what_if import WhatIf
 from hamgr.web.dashboard.cluster import ClusterView
 
 Action = Literal[
@@ -66,11 +66,10 @@ def switchover(
         f"{name} stops on {listed(group.active or ()) or 'its holder'} and starts on {to}.",
         "Its clients are interrupted, and must connect again.",
     ]
-    spec = view.agent.spec
-    for each in spec.groups:
-        if any(target.name == name for target in spec.colocation_targets(each)):
-            result.effects.append(f"{each.name} must be colocated with it, and also moves.")
-            result.watched.append(each.name)
+    result.watched = WhatIf(view.agent, view.status).moving_with(name)
+    result.effects += (
+        f"{each} is colocated with it, and also moves." for each in result.watched[1:]
+    )
     candidates = explanation.decision.candidates if explanation.decision else ()
     result.warnings = [
         *switchover_warnings(explanation),
@@ -124,25 +123,15 @@ def _operation(view: ClusterView, procedure: Procedure) -> Preview:
 
 def _standby(view: ClusterView, node: NodeName) -> Preview:
     result = Preview(f"Put {node} in standby", "standby", {"node": node, "on": True})
-    result.refusal = file_copy_risk(view.agent, node) if view.agent else ""
-    for group in (each for each in view.status.groups if node in (each.active or ())):
-        result.watched.append(group.name)
-        if group.in_maintenance:
-            result.warnings.append(f"{group.name} stays, because it is in maintenance.")
-        elif group.clone and group.active == (node,):
-            result.warnings.append(f"No other node runs {group.name}.")
-        elif group.clone:
-            result.effects.append(f"{group.name} stops on {node}, and continues on other nodes.")
-        elif group.successor:
-            result.effects.append(
-                f"{group.name} moves, normally to {group.successor}. Its clients are interrupted."
-            )
-        else:
-            result.warnings.append(f"{group.name} has no successor, and may stay on {node}.")
-    for name, database, summary, *_ in view.databases:
+    assert view.agent is not None
+    result.refusal = standby_refusal(view.agent, node)
+    result.watched = [each.name for each in view.status.groups if node in (each.active or ())]
+    for level, text in WhatIf(view.agent, view.status).node_enters_standby(node):
+        (result.effects if level is Health.HEALTHY else result.warnings).append(text)
+    if any(not view.groups[name].clone for name in result.watched):
+        result.effects.append("The clients of a group that moves are interrupted.")
+    for name, database, *_ in view.databases:
         if node in view.members[name]:
             result.effects.append(f"The member of {database} on {node} stops.")
-            if summary and (risk := standby_risk(database, summary, node, view.standby)):
-                result.refusal = risk
     result.effects.append(f"{node} gets no groups until you resume it.")
     return result

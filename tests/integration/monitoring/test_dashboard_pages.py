@@ -122,12 +122,12 @@ def test_action_whose_effect_has_changed_needs_another_confirmation(browser, tmp
         visit(browser, site.url + "nodes/n1")
         wait_for(browser, '[data-action="standby"]').click()
         token = wait_for(browser, "#token:focus")
-        assert "crm moves" not in wait_for(browser, "#preview").text
+        assert "takes over crm" not in wait_for(browser, "#preview").text
         site.agent.change(SCENES["healthy"])
         wait_for(browser, "#health.healthy")
         token.send_keys(TOKEN, Keys.ENTER)
         wait_for(browser, "#result.unknown")
-        assert "crm moves" in wait_for(browser, "#preview").text and not site.agent.actions
+        assert "takes over crm" in wait_for(browser, "#preview").text and not site.agent.actions
         wait_for(browser, "#token:focus").send_keys(TOKEN, Keys.ENTER)
         wait_for(browser, "#result.healthy")
         assert len(site.agent.actions) == 1

@@ -29,6 +29,7 @@ from hamgr.model.types import SECOND, Outcome, RequestKind
 from hamgr.ports import ServiceDetails
 from hamgr.status.build import build_status
 from hamgr.status.model import ProblemCode, failed
+from hamgr.status.what_if import stopping_risks
 from tests.unit.admin.changes.trial_configuration import TEXT
 from tests.unit.admin.operations.outcomes import done
 from tests.unit.status.cluster import on_holder
@@ -59,9 +60,9 @@ def test_second_leaving_voter_sees_the_first(start, nodes, is_refused):
     cluster = start(nodes=nodes)
     own = cluster.leader()
     cluster.ask("standby", node=own)
-    assert not [*risks.of_stopping_agent(cluster.status(None))]
+    assert not [*stopping_risks(cluster.status(None))]
     cluster.ask("standby", node="n3")
-    assert any(risks.of_stopping_agent(cluster.status(None))) == is_refused
+    assert any(stopping_risks(cluster.status(None))) == is_refused
 
 
 @pytest.mark.parametrize(
@@ -228,7 +229,7 @@ def test_node_does_not_leave_while_a_copy_of_the_files_is_outdated(warning):
         expected=Expectations(replicated_files=(("crm", "files"),)),
         service_details={"crm": {"files": ServiceDetails(warning=warning)}},
     )
-    assert any("crm/files" in risk for risk in risks.of_stopping_agent(status)) == bool(warning)
+    assert any("crm/files" in risk for risk in stopping_risks(status)) == bool(warning)
     request = Request(id="r", kind="standby", node="n2")
     answer = asyncio.run(checked_standby(lambda: status, None, request))
     assert (answer.state == "refused") == bool(warning)
