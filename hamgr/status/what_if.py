@@ -17,29 +17,12 @@ from hamgr.model.database.summary import Summary
 from hamgr.model.probes import ProbeKind
 from hamgr.model.types import GroupName, NodeName, OnFailure
 from hamgr.status.build import ACKING_STATES
+from hamgr.status.codes import Trait
 from hamgr.status.formatting import listed
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import SEVERITIES, ClusterStatus, GroupRow, Health, NodeState, ProblemCode
 from hamgr.status.peers import reachable_peers
 from hamgr.status.user_impact import can_judge
-
-_PREDICTED = (
-    ProblemCode.NODE_OFFLINE,
-    ProblemCode.ZOOKEEPER_SERVER_STOPPED,
-    ProblemCode.NO_SUCCESSOR,
-    ProblemCode.NO_READY_REPLICA,
-)
-"""The problems whose consequences the rules derive."""
-_UNRELATED = (
-    ProblemCode.ALERTS_FAILING,
-    ProblemCode.JOB_FAILED,
-    ProblemCode.JOB_OVERDUE,
-    ProblemCode.NOT_RECOVERABLE,
-    ProblemCode.ZOOKEEPER_FILTER_FAILED,
-)
-"""The problems that cannot affect a failover."""
-_ENDING_WITH_NODE = (ProblemCode.NOT_REPLICATING, ProblemCode.NODE_INELIGIBLE)
-"""The problems that no longer matter once their node is lost."""
 
 
 class Outcome(NamedTuple):
@@ -135,15 +118,16 @@ class WhatIf:
     def _is_uncertain(self, node: NodeName) -> bool:
         """Return whether the cluster or a group of the node has a problem that the rules ignore.
 
-        Every code counts unless it is listed, so that a new one cannot cause a false promise. The
-        status already reports an outage.
+        Every code counts unless a trait exempts it, so that a new one cannot cause a false promise.
+        The status already reports an outage.
         """
         members = {name: spec.nodes for name, spec in self._specs.items()}
+        exempt = Trait.EFFECT_PREDICTED | Trait.UNRELATED_TO_FAILOVER
         return any(
-            node in members.get(each.subject.partition("/")[0], (node,))
+            node in members.get(each.about.group, (node,))
             for each in self._problems
-            if not (each.is_outage or each.code in _PREDICTED or each.code in _UNRELATED)
-            if not (each.code in _ENDING_WITH_NODE and each.subject.endswith(f"/{node}"))
+            if not (each.is_outage or each.code.has(exempt))
+            if not (each.code.has(Trait.ENDS_WITH_NODE) and each.about.node == node)
         )
 
     def _node_effects(self, node: NodeName) -> Iterator[Outcome]:
@@ -204,9 +188,7 @@ class WhatIf:
         if self._breaks_constraint(row.name, successor):
             return Outcome(Health.FAILED, f"A constraint keeps {{}} from running on {successor}.")
         if any(
-            each.subject.partition("/")[0] == row.name
-            and each.subject.rpartition("/")[2] == successor
-            for each in self._problems
+            each.about.group == row.name and each.about.node == successor for each in self._problems
         ):
             text = f"{successor} is the successor for {{}}, but has a problem."
             return Outcome(Health.DEGRADED, text)
