@@ -21,6 +21,7 @@ PLACE ?=
 PLACED = $(if $(PLACE),--place=$(PLACE))
 JOBS ?= 2
 SEEDS ?= 1000
+FIRST ?=
 HOURS ?= 0
 SCENARIOS ?=
 ROWS ?=
@@ -148,8 +149,8 @@ test-vagrant: $(VENV) ## boot the Vagrant lab under emulation and fail it over (
 test-nightly: $(VENV) ## run everything, or SUITE="seeds lab"; continues from build/nightly.json (needs root)
 	@$(BIN)/python -m tests.ci.nightly $(SUITE)
 
-sim: $(COMPILED) ## simulate SEEDS=1000 new clusters under random faults
-	@$(SIMULATE_COMPILED) --fresh --seeds $(SEEDS) --jobs $(JOBS)
+sim: $(COMPILED) ## simulate SEEDS=1000 new clusters under random faults, or those from FIRST=seed
+	@$(SIMULATE_COMPILED) $(if $(FIRST),--first $(FIRST),--fresh) --seeds $(SEEDS) --jobs $(JOBS)
 
 mutants: $(VENV) ## check that the simulator detects each deliberate bug
 	@$(PYTEST) -n $(JOBS) --dist worksteal tests/unit/simulation/test_mutants.py

@@ -1,7 +1,7 @@
 """`make test-nightly`: run every suite, and record the last result and commit of each.
 
 A run omits the suites that have passed on the present commit, so it continues an interrupted
-one. If all have passed, it runs all again, with new seeds.
+one. If each has a result for that commit, all run again.
 """
 
 import argparse
@@ -33,31 +33,30 @@ class Entry(TypedDict):
     ended: str
     """The time in ISO 8601."""
     seconds: int
-    command: str
+    seed: int
 
 
 def all_suites() -> list[Stage]:
-    """Return the suites, with new seeds."""
-    seed = random.randrange(10**9)
+    """Return the suites. Their commands have {seed} in place of a seed."""
     directories = sorted({path.parent.name for path in ROOT.glob("tests/integration/*/test_*.py")})
     commands = {
         "check": "make check",
         "unit-and-mutants": "make test-unit",
         "models": "make check-models PLACE=",
-        "seeds": "make sim SEEDS=2000",
+        "seeds": "make sim SEEDS=2000 FIRST={seed}",
         "fuzz": "make fuzz",
         **{name: f"make test-integration SUITE={name}" for name in directories},
         "bench": "make test-bench",
         **{
-            f"soak-{name}": f"make crm-soak DATABASE={name} FAULTS={faults} SEED={seed}"
+            f"soak-{name}": f"make crm-soak DATABASE={name} FAULTS={faults} SEED={{seed}}"
             for name, faults in _SOAK_FAULTS.items()
         },
-        "soak-fencing": f"make fence-soak FAULTS=40 SEED={seed}",
+        "soak-fencing": "make fence-soak FAULTS=40 SEED={seed}",
         **{
             f"debian-13-{name}": f"make test-integration SUITE={name} RELEASE=trixie"
             for name in _DEBIAN_13_SUITES
         },
-        "debian-13-soak": f"make crm-soak DATABASE=postgresql FAULTS=20 SEED={seed} RELEASE=trixie",
+        "debian-13-soak": "make crm-soak DATABASE=postgresql FAULTS=20 SEED={seed} RELEASE=trixie",
         "vagrant-up": "make test-vagrant",
     }
     return [Stage(name, command) for name, command in commands.items()]
@@ -69,18 +68,19 @@ def present_commit() -> str:
     return commit if commit and not git("status", "--porcelain") else commit + _UNCOMMITTED
 
 
-def has_passed(entry: Entry | None, commit: str) -> bool:
-    """Whether a suite is known to pass with the present files."""
-    if entry is None or commit.endswith(_UNCOMMITTED):
-        return False
-    return (entry["result"], entry["commit"]) == ("passed", commit)
-
-
 def due(suites: Sequence[Stage], record: Mapping[str, Entry], commit: str) -> list[Stage]:
     """Return the suites to run, beginning with the one that has waited longest."""
-    pending = [each for each in suites if not has_passed(record.get(each.name), commit)]
+    is_known = not commit.endswith(_UNCOMMITTED)
+    results = {k: v["result"] for k, v in record.items() if is_known and v["commit"] == commit}
+    if any(each.name not in results for each in suites):
+        suites = [each for each in suites if results.get(each.name) != "passed"]
     ended = {name: entry["ended"] for name, entry in record.items()}
-    return sorted(pending or suites, key=lambda each: ended.get(each.name, ""))
+    return sorted(suites, key=lambda each: ended.get(each.name, ""))
+
+
+def next_seed(last: Entry | None) -> int:
+    """Return a new seed, unless the last one has failed: a new one would hide that failure."""
+    return last["seed"] if last and last["result"] == "failed" else random.randrange(10**12)
 
 
 def run(suites: Sequence[Stage], file: Path, commit: str, interrupted: threading.Event) -> bool:
@@ -91,8 +91,10 @@ def run(suites: Sequence[Stage], file: Path, commit: str, interrupted: threading
     record: dict[str, Entry] = json.loads(file.read_text()) if file.exists() else {}
     logs, is_ok = file.with_suffix(""), True
     for suite in due(suites, record, commit):
-        say(f"nightly: {suite.name}: {suite.command}")
-        result = stages.run(suite, logs, interrupted)
+        seed = next_seed(record.get(suite.name))
+        stage = suite._replace(command=suite.command.format(seed=int(seed)))
+        say(f"nightly: {stage.name}: {stage.command}")
+        result = stages.run(stage, logs, interrupted)
         if interrupted.is_set():
             say("nightly: interrupted; repeat the command to continue")
             return False
@@ -103,7 +105,7 @@ def run(suites: Sequence[Stage], file: Path, commit: str, interrupted: threading
             commit=commit,
             ended=datetime.now(UTC).isoformat(),
             seconds=round(result.seconds),
-            command=suite.command,
+            seed=seed,
         )
         unfinished = file.with_suffix(".unfinished")
         unfinished.write_text(json.dumps(record, indent=2) + "\n")

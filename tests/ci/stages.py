@@ -14,6 +14,11 @@ from tests.ci.suites import ROOT
 _LOWER_PRIORITY = 'echo 10 2>/dev/null >/proc/self/autogroup; exec nice -n 10 "$@"'
 """With automatic grouping, a nice value counts only within a session (sched(7))."""
 _INTERRUPT_GRACE_S = 120
+_SELECTING_VARIABLES = (
+    *("MAKEFLAGS", "PYTEST_ADDOPTS", "SUITE", "PLACE", "RELEASE"),
+    *("DATABASE", "MODE", "SOAK", "FUZZ", "DATAGRAMS"),
+)
+"""If a stage inherited one of these, it could pass after running only a part of its tests."""
 
 
 class Stage(NamedTuple):
@@ -66,8 +71,7 @@ def run(stage: Stage, logs: Path, interrupted: threading.Event) -> Result:
     logs.mkdir(parents=True, exist_ok=True)
     log, began = logs / f"{stage.name}.log", time.monotonic()
     prefix = ("sh", "-c", _LOWER_PRIORITY, "sh") if stage.is_background else ()
-    # The variables of an outer `make test-nightly SUITE=...` must not reach the stage's own make.
-    environment = {k: v for k, v in os.environ.items() if k not in ("MAKEFLAGS", "SUITE")}
+    environment = {k: v for k, v in os.environ.items() if k not in _SELECTING_VARIABLES}
     with (
         log.open("w") as output,
         subprocess.Popen(

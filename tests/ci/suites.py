@@ -42,7 +42,8 @@ SECONDS = {
 _SELF_ELECTING = ("mariadb", "mysql", "mongodb")
 _DATABASES = ("postgresql", *_SELF_ELECTING)
 _CORE = ("lab", "agent", "field", "fencing", "install", "postgresql")
-_ALL = tuple(SECONDS)
+_ALL = tuple(dict.fromkeys((*_CORE, *SECONDS)))
+_INSTALLED_NODES = ("cluster", "disks", "images", "nodes")
 
 AFFECTED: dict[str, tuple[str, ...]] = {
     "hamgr/adapters": ("agent", "field", "lab", "systemd"),
@@ -50,6 +51,7 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "hamgr/adapters/drill": ("drills",),
     "hamgr/adapters/fence": ("fencing",),
     "hamgr/adapters/net": ("field",),
+    "hamgr/adapters/process": (*_DATABASES, "balancers", "lab", "systemd"),
     "hamgr/adapters/watchdog": ("vm", "agent"),
     "hamgr/adapters/zookeeper": ("zookeeper", "security"),
     "hamgr/admin": ("lab", "operations", "field"),
@@ -77,7 +79,7 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "hamgr/databases/pgbouncer": ("postgresql",),
     "hamgr/databases/postgresql": ("postgresql", "backup"),
     "hamgr/databases/promotion": _DATABASES,
-    "hamgr/databases/runtime": ("postgresql", "backup"),
+    "hamgr/databases/runtime": (*_DATABASES, "backup"),
     "hamgr/databases/self_electing": _SELF_ELECTING,
     "hamgr/deadman.py": ("systemd", "lab", "security"),
     "hamgr/drivers": ("lab", "systemd", "ocf", "balancers", *_DATABASES),
@@ -94,8 +96,8 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "hamgr/placement": ("pacemaker", "lab"),
     "hamgr/status": ("monitoring", "lab"),
     "hamgr/web": ("monitoring",),
-    "hamgr/web/monitoring": ("monitoring",),
     "hamgr": _ALL,
+    ".ci/setup": _ALL,
     ".github": ("workflows",),
     "Makefile": ("workflows",),
     "constraints.txt": _ALL,
@@ -106,14 +108,21 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "packaging/audit.py": ("workflows",),
     "pyproject.toml": _ALL,
     "systemd": ("systemd", "install", "security"),
-    "tests/lab": ("lab", "fencing", "monitoring"),
+    "tests/integration": _ALL,
+    **{f"tests/integration/install/{name}.py": _ALL for name in _INSTALLED_NODES},
+    "tests/integration/lab/harness.py": _ALL,
+    "tests/lab": _ALL,
     "tests/soak": _DATABASES,
     "tests/support": _ALL,
     "tests/support/databases": _SELF_ELECTING,
     "vagrant": ("vagrant",),
+    **{f"tests/integration/{suite}": () for suite in ("acceptance", "deadman", "network")},
     **{f"tests/integration/{suite}": (suite,) for suite in SECONDS},
 }
-"""The suites that a change below a path can affect. The longest path that matches applies."""
+"""The suites that a change below a path can affect, the most affected first.
+
+The longest path that matches applies.
+"""
 
 
 class Plan(NamedTuple):
@@ -133,15 +142,16 @@ def suites_of(file: str) -> tuple[str, ...]:
 def plan(files: Iterable[str], budget_s: float = BUDGET_S) -> Plan:
     """Choose among the suites that the changed files can affect.
 
-    A suite comes first if a file affects few others, so that a change of the core does not
-    displace the suite of a changed driver. The number of files breaks ties.
+    The first suite of each file comes before the others. Among those, a suite comes first if its
+    file affects few others, so that a change of the core does not displace the suite of a changed
+    driver. The number of files breaks ties.
     """
-    breadths: dict[str, list[int]] = {}
+    ranks: dict[str, list[tuple[int, int]]] = {}
     for suites in map(suites_of, files):
-        for suite in suites:
-            breadths.setdefault(suite, []).append(len(suites))
+        for position, suite in enumerate(suites):
+            ranks.setdefault(suite, []).append((position, len(suites)))
     result = Plan([], [])
-    for suite in sorted(breadths, key=lambda s: (min(breadths[s]), -len(breadths[s]), s)):
+    for suite in sorted(ranks, key=lambda s: (min(ranks[s]), -len(ranks[s]), s)):
         if SECONDS[suite] <= budget_s:
             budget_s -= SECONDS[suite]
             result.selected.append(suite)

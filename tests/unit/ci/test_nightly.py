@@ -33,14 +33,22 @@ class Night:
         return {k: (v["result"], v["commit"]) for k, v in json.loads(self.file.read_text()).items()}
 
 
-def test_failure_is_recorded_and_only_that_suite_is_repeated(tmp_path):
-    night = Night(tmp_path)
-    night.second = "false"
+def test_failed_suite_keeps_its_seed_until_it_passes(tmp_path):
+    night, seeds = Night(tmp_path), tmp_path / "seeds"
+    night.second = f"echo {{seed}} >>{seeds}; false"
     assert night.run("1") == (False, "abc")
     assert night.results() == {"a": ("passed", "1"), "b": ("failed", "1"), "c": ("passed", "1")}
-    night.second = "true"
-    assert night.run("1") == (True, "b")
-    assert night.run("1") == (True, "acb")
+    night.second = f"echo {{seed}} >>{seeds}"
+    assert night.run("1") == night.run("1") == (True, "abc")
+    failed, repeated, new = seeds.read_text().split()
+    assert failed == repeated != new
+
+
+def test_suite_inherits_no_selection_of_tests(tmp_path, monkeypatch):
+    monkeypatch.setenv("PLACE", "affected")
+    night = Night(tmp_path)
+    night.second = "! printenv PLACE"
+    assert night.run("1") == (True, "abc")
 
 
 @pytest.mark.parametrize(("commit", "continued"), [("1", "bc"), ("2", "bca")])

@@ -39,6 +39,11 @@ def test_change_selects_only_what_it_can_affect():
     assert plan(["CHANGELOG.md"]) == ([], [])
 
 
+def test_change_of_one_path_selects_its_most_affected_suite():
+    wrong = [k for k, v in AFFECTED.items() if plan([k]).selected[:1] != list(v[:1])]
+    assert wrong == []
+
+
 def test_large_change_keeps_the_budget_and_the_suite_of_a_changed_driver():
     core = [f"hamgr/engine/module_{number}.py" for number in range(30)]
     selected, omitted = plan([*core, DRIVER])
