@@ -25,6 +25,7 @@ from tests.soak.database import Options, running
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(2400)]
 
+UNHEALTHY = ("degraded", "failed", "unknown")
 MAILER = "/usr/local/bin/mailer"
 MAIL_SERVICE = f"""
 [[group.scheduler.service]]
@@ -76,7 +77,7 @@ def test_power_cut_loses_no_record_and_raises_an_alert(crm: ExampleCrm) -> None:
         node.power_off()
         users.wait_served()
         wait_for(lambda: any(node.name in each.title for each in alerts[earlier:]), "an alert")
-        assert all(health.cli_health(each) != "healthy" for each in crm.others(node))
+        assert all(health.cli_health(each) in UNHEALTHY for each in crm.others(node))
 
 
 @pytest.mark.ci("One holder at a time", "PostgreSQL")
@@ -106,6 +107,7 @@ def test_primary_with_a_hung_disk_is_replaced_and_never_called_healthy(crm: Exam
                 crm.holder(other_than=node)
                 crm.wait_written(client)
             users.wait_served()
+            assert all(health.cli_health(each) in UNHEALTHY for each in crm.others(node))
         finally:
             node.repair_disks()
     client.stop()
