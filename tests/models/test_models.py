@@ -19,10 +19,10 @@ SMALL = [
     "lease",
     "grants BUMPS=1 CHANGES=1 FALLBACKS=1",
     "promotion FORGETFUL=4 VERSIONS=1",
-    "promotion VOTERS_MIN=1 BALLOTS=2",
     "promotion RESTORES=1 VERSIONS=0",
 ]
 LARGE = [
+    "promotion VOTERS_MIN=1 BALLOTS=2",
     "grants BUMPS=2 CHANGES=2 FALLBACKS=2",
     "promotion FORGETFUL=7",
     "promotion MEMBERS=3 BALLOTS=2 FORGETFUL=7",
@@ -65,6 +65,19 @@ BUGS = {
     "replaced_data_counted": "promotion RESTORES=1 BALLOTS=4 VERSIONS=0",
     "installed_without_mark": "promotion RESTORES=1 VERSIONS=0",
 }
+SLOW_BUGS = {
+    "old_primary_followed",
+    "too_few_positions",
+    "first_record_from_minority",
+    "members_before_voters",
+    "two_voters_changed",
+    "replaced_data_counted",
+    "installed_without_mark",
+}
+
+
+def nightly(value: str) -> object:
+    return pytest.param(value, marks=pytest.mark.nightly)
 
 
 def search(configuration: str, directory: Path, optimization: str = "-O0") -> str:
@@ -83,9 +96,7 @@ def search(configuration: str, directory: Path, optimization: str = "-O0") -> st
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "configuration", [*SMALL, *(pytest.param(each, marks=pytest.mark.nightly) for each in LARGE)]
-)
+@pytest.mark.parametrize("configuration", [*SMALL, *map(nightly, LARGE)])
 def test_rules_are_safe(configuration: str, tmp_path: Path) -> None:
     report = search(configuration, tmp_path, "-O1" if configuration in LARGE else "-O0")
     assert "errors: 0" in report, report
@@ -94,7 +105,7 @@ def test_rules_are_safe(configuration: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.parametrize("bug", [nightly(bug) if bug in SLOW_BUGS else bug for bug in BUGS])
 def test_bug_is_found(bug: str, tmp_path: Path) -> None:
     report = search(f"{BUGS[bug]} BUG={bug}", tmp_path)
     assert "assertion violated" in report, report
