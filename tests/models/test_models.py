@@ -23,7 +23,9 @@ SMALL = [
 ]
 LARGE = [
     "promotion VOTERS_MIN=1 BALLOTS=2",
-    "grants BUMPS=2 CHANGES=2 FALLBACKS=2",
+    "grants BUMPS=2",
+    "grants CHANGES=2",
+    "grants FALLBACKS=2",
     "promotion FORGETFUL=7",
     "promotion MEMBERS=3 BALLOTS=2 FORGETFUL=7",
     "promotion MEMBERS=3 BALLOTS=2 VOTERS=2 FORGETFUL=4",
