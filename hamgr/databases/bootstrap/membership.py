@@ -198,9 +198,9 @@ class Choice(NamedTuple):
     """What a member outside the group should do."""
 
     step: Step | None = None
-    founder: NodeName = ""
+    founder: NodeName | None = None
     """The member that should bootstrap the group."""
-    problem: str = ""
+    problem: str | None = None
     needs_operator: bool = False
     """Only `accept-loss` or the return of a member resolves `problem`."""
 
@@ -234,22 +234,22 @@ def choose(members: Sequence[NodeName], own: Report, peers: Mapping[NodeName, Re
     return Choice(problem=problem, needs_operator=True)
 
 
-def _founder_of_last_group(present: Sequence[Report]) -> NodeName:
+def _founder_of_last_group(present: Sequence[Report]) -> NodeName | None:
     """Return the most complete member if all of its last group are present with data (M17)."""
     name = most_complete(present)
     with_data = {report.node: report for report in present if report.server.transactions}
     if name not in with_data or with_data[name].is_behind:
-        return ""
+        return None
     component = set(with_data[name].server.component)
-    return name if name in component and component <= with_data.keys() else ""
+    return name if name in component and component <= with_data.keys() else None
 
 
-def most_complete(reports: Sequence[Report]) -> NodeName:
-    """Return the first member that has the transactions of all, or "" if there is none (M2)."""
+def most_complete(reports: Sequence[Report]) -> NodeName | None:
+    """Return the first member that has the transactions of all, or None if there is none (M2)."""
     everything = transactions.union(report.server.transactions for report in reports)
     complete = (r for r in reports if not transactions.subtract(everything, r.server.transactions))
     best = max(complete, key=lambda r: transactions.count(r.server.unreplicated), default=None)
-    return best.node if best else ""
+    return best.node if best else None
 
 
 def errant_transactions(own: Report, working: Sequence[Report]) -> str:
@@ -269,8 +269,8 @@ def _differs(own: Report, peers: Iterable[Report]) -> bool:
 
 def standalone_obstacle(
     members: Sequence[NodeName], own: Report, peers: Mapping[NodeName, Report]
-) -> str:
-    """Return why a server with data would not serve again soon after a restart, or "" (M14)."""
+) -> str | None:
+    """Return why a server with data would not serve again soon after a restart, or None (M14)."""
     if working := [peer for peer in peers.values() if peer.server.phase in WORKING]:
         return _choose_join(own, working).problem
     with_data = [
@@ -286,7 +286,7 @@ def standalone_obstacle(
             f"{', '.join(sorted(report.node for report in with_data))} have different data; put "
             "the nodes with unwanted data in standby, empty their data directories, and resume them"
         )
-    return ""
+    return None
 
 
 def _choose_join(own: Report, working: Sequence[Report]) -> Choice:
@@ -316,7 +316,7 @@ def _choose_join(own: Report, working: Sequence[Report]) -> Choice:
     return Choice(Step(Action.JOIN if own.server.transactions else Action.COPY, source))
 
 
-class Member:
+class SelfElectingMember:
     """The decisions of one member. The caller saves `keeper.record`, and recalls it at a start."""
 
     def __init__(self, node: NodeName, members: Sequence[NodeName], run: str, now: Instant) -> None:
@@ -349,8 +349,8 @@ class Member:
         self._bound_to, self._bound_until = "", now + CONSENT_TTL
         self._has_committed = False
         """Whether `keeper.position` was observed on a primary."""
-        self._error = ""
-        self._exit = ""
+        self._error: str | None = None
+        self._exit: str | None = None
         """Why the server stopped, until it answers again."""
         self._retries: dict[Action | None, tuple[Instant, int]] = {}
         """When each action may be repeated, and the pause that ends then."""
@@ -398,8 +398,8 @@ class Member:
         if report.is_moving:
             self.stall.flush.primary_moves()
 
-    def supervise(self, now: Instant) -> str:
-        """Return why the caller must kill the server now, or "" (M12). Call this twice a second."""
+    def supervise(self, now: Instant) -> str | None:
+        """Return why the caller must kill the server, or None (M12). Call this twice a second."""
         stall = self.stall
         can_spare = bool(self.wanted) and not self.paused and self._can_spare(self.peers(now))
         reason = stall.advance(now, can_spare=can_spare)
@@ -430,13 +430,13 @@ class Member:
         if server.phase is not Phase.UNKNOWN:
             self.stall.is_in_group = server.phase in (*WORKING, Phase.RECOVERING)
             self.stall.is_primary = server.phase is Phase.PRIMARY
-            self._exit = server.problem if server.phase is Phase.STOPPED else ""
+            self._exit = (server.problem or None) if server.phase is Phase.STOPPED else None
         elif self._exit:
             problems = (server.problem, f"before this start, {self._exit}")
             server = replace(server, problem="; ".join(filter(None, problems)))
         self.report = replace(self.report, server=server)
         if server.phase in WORKING:
-            self._error, self._forced_until, self._retries = "", 0, {}
+            self._error, self._forced_until, self._retries = None, 0, {}
 
     def decide(self, now: Instant) -> Step | None:
         """Update `report`, and return the step to begin. Call `completed` when it has ended."""
@@ -476,7 +476,7 @@ class Member:
         if step is not None and step.action is Action.BOOTSTRAP and own.forced:
             keeper.accept_loss()
         obstacle = self.choice.problem or (_BEHIND if own.is_behind else self._error)
-        mismatch = self._foreign(peers) or _DIFFERS * _differs(own, peers.values())
+        mismatch = self._foreign(peers) or (_DIFFERS if _differs(own, peers.values()) else None)
         problems = (mismatch, self.stall.flush.problem, own.server.problem, obstacle)
         self.report = replace(self.report, problem="; ".join(filter(None, problems)))
         if step is not None:
@@ -484,19 +484,26 @@ class Member:
         return step
 
     def completed(
-        self, error: str, server: Observation, now: Instant, comparison: Comparison | None = None
+        self,
+        error: str | None,
+        server: Observation,
+        now: Instant,
+        comparison: Comparison | None = None,
     ) -> None:
-        """Record the end of the action, and an observation that began after it."""
+        """Record the end of the action, and an observation that began after it.
+
+        `error` is None if the action succeeded.
+        """
         action, self.report = self.report.action, replace(self.report, action=None)
         self.observe(server, comparison)
         self._error = error
-        if action is self.operation and (action is Action.SET_ASIDE or not error):
+        if action is self.operation and (action is Action.SET_ASIDE or error is None):
             self.operation = None
         # Success proves nothing, because a server may exit or be expelled right afterwards.
         attempts = self._retries.get(action, (now, 0))[1] + 1
         self._retries[action] = now + RETRY.pause(attempts), attempts
 
-    def score(self, now: Instant) -> tuple[int, str]:
+    def score(self, now: Instant) -> tuple[int, str | None]:
         """Return the promotion score and its reason. Only a working member can be the primary."""
         server = self.report.server
         is_primary = server.phase is Phase.PRIMARY
@@ -505,25 +512,25 @@ class Member:
         is_usable = is_usable and not (self._is_behind(now) or self.keeper.is_unverified)
         peers = self.peers(now)
         if is_usable and not (self._foreign(peers) or _differs(self.report, peers.values())):
-            return int(is_primary), ""
+            return int(is_primary), None
         return -1, self.report.problem or f"the database is {display_state(self.report)}"
 
-    def accept_loss(self, now: Instant) -> str:
-        """Let this member be the primary although it may lack data. Return the refusal."""
+    def accept_loss(self, now: Instant) -> str | None:
+        """Let this member be the primary even if it lacks data. Return a refusal, or None."""
         is_electable = self.report.server.phase in (*WORKING, Phase.ISOLATED)
         if is_electable and self.keeper.lacks_data and not self._has_primary(now):
             self.keeper.accept_loss()
-            return ""
+            return None
         if not self.choice.needs_operator:
             return (
                 "this member is not waiting for an operator; if it has just lost its majority, "
                 "try again when `hamgr database status` shows it as waiting"
             )
         self._forced_until = now + FORCE_TTL
-        return ""
+        return None
 
-    def reinitialize(self, now: Instant) -> str:
-        """Have the data set aside and copied again. Return the refusal, or ""."""
+    def reinitialize(self, now: Instant) -> str | None:
+        """Have the data set aside and copied again. Return a refusal, or None."""
         if not self._has_primary(now):
             return "no other member is a primary, so there is no data to copy"
         peers = self.peers(now)
@@ -534,7 +541,7 @@ class Member:
         if is_voting and len(self.members) > 2 and not self._can_spare(peers):
             return "the database needs this member for its majority; repair the others first"
         self.operation = Action.SET_ASIDE
-        return ""
+        return None
 
     def _has_primary(self, now: Instant) -> bool:
         return any(peer.is_valid_primary for peer in self.peers(now).values())
@@ -658,7 +665,7 @@ class Member:
         has_formed = founder is not None and founder.server.phase in WORKING
         return now < self._bound_until and not has_formed
 
-    def _foreign(self, peers: Mapping[NodeName, Report]) -> str:
+    def _foreign(self, peers: Mapping[NodeName, Report]) -> str | None:
         """Return a problem if the server works in another group than most members do (M6)."""
         own = self.report.server
         groups = Counter(p.server.system for p in peers.values() if p.server.phase in WORKING)
@@ -669,7 +676,7 @@ class Member:
                 f"the server belongs to another group ({own.system}) than its peers; run "
                 "`hamgr database reinit` for the members of the wrong group"
             )
-        return ""
+        return None
 
 
 def _is_healthy(report: Report) -> bool:
@@ -713,7 +720,9 @@ def _lags_far(details: Details) -> bool:
     return (details.lag_s or 0) > 20 or (details.lag_transactions or 0) > 50000
 
 
-def summarize(member: Member, details: Mapping[NodeName, dict[str, str]], now: Instant) -> Summary:
+def summarize(
+    member: SelfElectingMember, details: Mapping[NodeName, dict[str, str]], now: Instant
+) -> Summary:
     """Describe all members, as `member` sees them."""
     reports = {**member.peers(now), member.report.node: member.report}
     parsed = {node: Details.parse(details.get(node, {})) for node in reports}
@@ -746,4 +755,4 @@ def summarize(member: Member, details: Mapping[NodeName, dict[str, str]], now: I
     outside = [reports[node] for node in member.members if node in reports]
     outside = [report for report in outside if report.is_idle_outside]
     newest = most_complete(outside) or ANY_NODE
-    return replace(summary, obstacle=member.choice.problem, newest=newest)
+    return replace(summary, obstacle=member.choice.problem or "", newest=newest)

@@ -33,8 +33,11 @@ class StallMonitor:
         """Record that the server has committed a transaction of any client."""
         self._blocked_for = 0
 
-    def advance(self, now: Instant, *, can_spare: bool) -> str:
-        """Return why the server must be killed, or "". `can_spare`: the others work without it."""
+    def advance(self, now: Instant, *, can_spare: bool) -> str | None:
+        """Return why the server must be killed, or None.
+
+        `can_spare` says whether the other members work without it.
+        """
         # A pause of the caller or its machine does not count against the server.
         step, self._now = 0 if self._now is None else min(now - self._now, SECOND), now
         self._silent_for = self._silent_for + step if self.is_silent else 0
@@ -46,10 +49,10 @@ class StallMonitor:
         self.flush.advance(now, self.timeout, is_primary=self.is_primary, has_successor=can_spare)
         # When a shared fault ends, the members do not all notice that at the same moment.
         if not self.is_in_group or self._spare_for < self.timeout // 2:
-            return ""
+            return None
         if self.flush.should_move if self.is_primary else self.flush.has_failed:
             return "it cannot write to its disk"
         if self._blocked_for >= self.commit_timeout:
             return "its commits have been blocked for commit_timeout, as by a global lock"
         is_hung = self._silent_for >= SILENCE_FACTOR * self.timeout and not self.flush.is_suspect
-        return "it does not answer" if is_hung else ""
+        return "it does not answer" if is_hung else None

@@ -14,7 +14,12 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from hamgr.databases.bootstrap.membership import JOIN_STAGGER, WORKING, Member, Observation
+from hamgr.databases.bootstrap.membership import (
+    JOIN_STAGGER,
+    WORKING,
+    Observation,
+    SelfElectingMember,
+)
 from hamgr.databases.mariadb import checks, options
 from hamgr.databases.mariadb.settings import ARBITRATOR_NAME, arbitrator_node, parse
 from hamgr.databases.runtime.identity import Identity, authority_secrets
@@ -30,7 +35,7 @@ _POLL_S, _RETRY_S, _STOP_S = 0.2, 2.0, 3.0
 class Arbitrator:
     """Keeps `garbd` in the cluster of the working members, if this node is the arbitrator."""
 
-    def __init__(self, config: Callable[[], Configure], member: Member) -> None:
+    def __init__(self, config: Callable[[], Configure], member: SelfElectingMember) -> None:
         """`member` is the worker's, and supplies the reports of the members."""
         self._config, self._member = config, member
         self.error = ""

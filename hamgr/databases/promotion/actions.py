@@ -45,7 +45,7 @@ def poll(member: Member, run: RunService, now: Instant) -> Result | None:
         case ServiceAction.MONITOR:
             return _monitor(member, run, now)
         case ServiceAction.PROMOTE if member.goal is not Goal.PRIMARY:
-            return Result(False, _after_refusal(member), member.failure)
+            return Result(False, _after_refusal(member), member.failure or "")
         case ServiceAction.PROMOTE:
             return Result(True) if member.is_serving else None
         case ServiceAction.STOP:
@@ -110,7 +110,7 @@ def _monitor(member: Member, run: RunService, now: Instant) -> Result | None:
     if member.goal is Goal.UNKNOWN and (seen.ready or not seen.running):
         member.resume_as_primary()
     if member.goal not in (Goal.UNKNOWN, Goal.PRIMARY):
-        return Result(False, ObservedState.FAILED, member.failure)
+        return Result(False, ObservedState.FAILED, member.failure or "")
     if member.is_restoring:
         return Result(True, ObservedState.PROMOTED)
     if member.is_primary and member.flush.is_stalled:
@@ -118,6 +118,7 @@ def _monitor(member: Member, run: RunService, now: Instant) -> Result | None:
     if seen.ready or member.is_restarting:
         return Result(True, ObservedState.PROMOTED)
     # The engine would repeat a monitor that times out, because a timeout proves no fault.
-    if member.silent_since is not None and now - member.silent_since >= run.timeout // 2:
+    silent_since = member.supervisor.silent_since
+    if silent_since is not None and now - silent_since >= run.timeout // 2:
         return Result(False, ObservedState.FAILED, "the server accepts no new connections")
     return None

@@ -26,8 +26,8 @@ REPLACED = "a restore from a backup has replaced the data that this node has"
 class Evaluation(NamedTuple):
     """What stands between a node and its promotion."""
 
-    obstacle: str = ""
-    """Why the node cannot be promoted, or "" if it can."""
+    obstacle: str | None = None
+    """Why the node cannot be promoted, or None if it can."""
     source: Report | None = None
     """The member from which the node must first receive the rest of the log."""
     loss: Loss = Loss.NONE
@@ -179,10 +179,10 @@ def evaluate(
     return Evaluation(source=source, loss=Loss.ACCEPTED) if forced else Evaluation(obstacle)
 
 
-def quicker_member(policy: Policy, own: Report, peers: Sequence[Report]) -> NodeName:
-    """Return a member that could serve sooner than the lagging one that reports `own`, or ""."""
+def quicker_member(policy: Policy, own: Report, peers: Sequence[Report]) -> NodeName | None:
+    """Return a member that could serve sooner than the lagging sender of `own`, or None."""
     if not own.is_lagging or own.sync_set is None:
-        return ""
+        return None
     others = [peer for peer in peers if not is_superseded(peer, own.promised)]
     listed = policy.members if policy.mode is Mode.ASYNCHRONOUS else own.sync_set.members
     for peer in others:
@@ -195,7 +195,7 @@ def quicker_member(policy: Policy, own: Report, peers: Sequence[Report]) -> Node
             and not evaluate(policy, peer, rest, final=False).obstacle
         ):
             return peer.node
-    return ""
+    return None
 
 
 def _can_follow(own: Report, peer: Report) -> bool:

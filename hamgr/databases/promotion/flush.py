@@ -32,17 +32,18 @@ class FlushMonitor:
         self._clock: Duration = 0
         self._checked_at = self._flushed_at = self._device_at = self._waiting_until = 0
         self._offset: int | None = None
-        self._error = self._advice = ""
+        self._error: str | None = None
+        self._advice = ""
         self._successor_since = self._serving_since = 0
         self._move_until: Duration = 0
         self._is_move_unproven = False
         self._is_check_overdue = False
         """Another volume than that of the log may have failed, so the log proves nothing."""
 
-    def checked(self, error: str) -> None:
-        """Record the end of a disk check. `error` is empty if it passed."""
+    def checked(self, error: str | None) -> None:
+        """Record the end of a disk check. `error` is None if it passed."""
         self._error = error
-        if not error:
+        if error is None:
             self._checked_at = self._clock
             if self._clock >= self._waiting_until:
                 self._flushed_at = self._clock
@@ -80,12 +81,12 @@ class FlushMonitor:
         return self.age >= REPORT_AFTER
 
     @property
-    def problem(self) -> str:
-        """The fault that an operator should know of, or ""."""
+    def problem(self) -> str | None:
+        """The fault that an operator should know of, or None."""
         is_late = self._clock - self._checked_at >= REPORT_AFTER
         cause = self._error or "a write or a read on the data disk does not complete"
         if not self.is_stalled:
-            return f"{cause}; check the storage" if is_late else ""
+            return f"{cause}; check the storage" if is_late else None
         if self._clock - self._checked_at < SUSPECT_AFTER:
             cause = "its processes wait for a write"
         return f"the database cannot flush its log: {cause}; check the storage{self._advice}"

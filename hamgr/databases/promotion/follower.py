@@ -34,9 +34,9 @@ class Follower:
     def __init__(self, local: LocalState) -> None:
         self.reinitialize = False
         """An operator has asked for a new copy."""
-        self.error = ""
+        self.error: str | None = None
         """Why the last rewind or copy failed, for as long as one is needed."""
-        self._copy_reason = ""
+        self._copy_reason: str | None = None
         """The diagnosis that the data cannot follow the primary."""
         self._failures = 0
         self._retry_at: Instant = 0
@@ -61,14 +61,14 @@ class Follower:
             and local.seen.streaming == local.stored.history[-1].timeline
         )
 
-    def data_problem(self, now: Instant) -> str:
-        """Return why the local data must not be used or replaced without an operator, or ""."""
+    def data_problem(self, now: Instant) -> str | None:
+        """Return why the local data must not be used or replaced without an operator, or None."""
         local = self._local
         data, seen, expected = local.stored.data, local.seen, local.system(now)
         if not seen.is_changed_by_rewind:
             data = local.stored.before_rewind or data
         if not local.examined or data is Data.REBUILDING or not expected:
-            return ""
+            return None
         if local.is_replaced:
             return (
                 f"{election.REPLACED}; it copies the next primary, so if there is none, start the "
@@ -76,16 +76,16 @@ class Follower:
             )
         if not seen.system:
             missing = f"the data directory is missing or empty; mount its file system, or {_REINIT}"
-            return "" if data is Data.NEW else missing
+            return None if data is Data.NEW else missing
         if seen.system == expected or (data is Data.NEW and (seen.unused or not local.final)):
-            return ""
+            return None
         return (
             f"the data has system identifier {seen.system}, but the cluster has {expected}; "
             f"mount the right file system, or {_REINIT}"
         )
 
-    def loss_problem(self, now: Instant) -> str:
-        """Return a message if this member or the primary has lost data (rules R4, R10), or ""."""
+    def loss_problem(self, now: Instant) -> str | None:
+        """Return a message if this member or the primary has lost data (rules R4, R10), or None."""
         if awaited := ", ".join(self._local.awaited_voters(now)):
             return (
                 "this node is new or has lost its state directory, and neither votes nor "
@@ -105,7 +105,7 @@ class Follower:
                 "cannot be promoted until it has caught up with a primary or the loss is accepted; "
                 "see `hamgr database status`"
             )
-        return ""
+        return None
 
     def request_copy(self) -> None:
         """Copy the primary at once, at an operator's request."""
@@ -118,7 +118,7 @@ class Follower:
             local.store(data=local.stored.before_rewind, before_rewind=None)
         if self._ballot != local.stored.promised or (self.is_streaming and not self.reinitialize):
             self._ballot, self._failures, self._retry_at = local.stored.promised, 0, 0
-            self._copy_reason = self.error = ""
+            self._copy_reason = self.error = None
 
     def note_exit(self) -> None:
         """Record that the server has exited or has failed to start."""
@@ -151,16 +151,16 @@ class Follower:
         self._rebuild_from = primary
         return Fetch(primary.node, reason, self._may_be_only_copy(primary.system, primary.history))
 
-    def _find_copy_reason(self, primary: Report, now: Instant) -> str:
+    def _find_copy_reason(self, primary: Report, now: Instant) -> str | None:
         local = self._local
         if self.reinitialize:
             return "an operator has requested it"
         if election.is_replaced(local.origin, primary.sync_set):
             return "the database was restored from a backup"
         if self.data_problem(now):
-            return ""
+            return None
         if local.stored.before_rewind is not None:
-            return "a rewind was interrupted" if local.seen.is_changed_by_rewind else ""
+            return "a rewind was interrupted" if local.seen.is_changed_by_rewind else None
         if local.stored.data is Data.REBUILDING or not local.seen.system:
             return "the node has no complete copy of the data"
         if local.seen.system != primary.system and local.final:
@@ -231,13 +231,13 @@ class Follower:
         if self.is_streaming and seen.ready and local.stored.data is Data.UNVERIFIED:
             local.store(data=Data.VALID)
         if not (self.is_streaming or seen.problem) and now >= self._retry_at:
-            self._copy_reason = seen.copy_reason
+            self._copy_reason = seen.copy_reason or None
 
-    def back_off(self, error: str, now: Instant) -> None:
+    def back_off(self, error: str | None, now: Instant) -> None:
         """Delay the next rewind or copy, and require a new diagnosis for it."""
         self._failures += 1
         self._retry_at = now + REPAIR_RETRY.pause(self._failures)
-        self._copy_reason, self.error = "", error
+        self._copy_reason, self.error = None, error
 
     def completed(self, action: Fetch | Rewind | Install, now: Instant) -> None:
         """Record that a step of a rebuild has succeeded."""
@@ -247,7 +247,7 @@ class Follower:
             self._pending = Install(keep=self._may_be_only_copy(source.system, source.history))
         else:
             # A repair that succeeds but does not help must not be repeated at once either.
-            self.back_off("", now)
+            self.back_off(None, now)
             self.reinitialize = False
             self._failed_starts = 0 if isinstance(action, Rewind) else None
             self._local.store(

@@ -303,7 +303,9 @@ class LocalState:
         self.detached = self.final = False
         return Follow(source.node)
 
-    def report(self, state: State, problem: str = "", *, is_recovering: bool = False) -> Report:
+    def report(
+        self, state: State, problem: str | None = None, *, is_recovering: bool = False
+    ) -> Report:
         """Return this node's report."""
         seen, stored = self.seen, self.stored
         return Report(
@@ -325,7 +327,7 @@ class LocalState:
             examined=self.examined,
             serves_copies=seen.serves_copies,
             primary_position=self.primary_position,
-            problem=problem,
+            problem=problem or "",
             is_impaired=bool(seen.problem),
             authored=stored.authored,
             was_stopped=self._was_stopped,

@@ -32,8 +32,8 @@ class Promotion:
 
     def __init__(self, local: LocalState, ballot: Ballot, now: Instant) -> None:
         self.ballot = ballot
-        self.failure = ""
-        """Why the attempt has failed, or ""."""
+        self.failure: str | None = None
+        """Why the attempt has failed, or None."""
         self.unusable: set[NodeName] = set()
         """The members whose log this node has failed to receive."""
         self.is_complete = False

@@ -19,8 +19,8 @@ WAIT_MAX: Duration = 10 * SECOND
 """How long a restore waits for the voters after the server has stopped."""
 
 
-def obstacle(local: LocalState, timeline: int, now: Instant) -> str:
-    """Return why this node cannot install restored data with this timeline now, or ""."""
+def obstacle(local: LocalState, timeline: int, now: Instant) -> str | None:
+    """Return why this node cannot install restored data with this timeline now, or None."""
     reports = [local.report(State.WAITING), *local.peers(now)]
     record = election.newest_sync_set(reports)
     if primary := local.primary(now):
@@ -31,7 +31,7 @@ def obstacle(local: LocalState, timeline: int, now: Instant) -> str:
         return f"most of {', '.join(record.voters)} do not answer; start them"
     if timeline <= newest_timeline(local, now):
         return "a promotion has used the timeline of the restored data"
-    return ""
+    return None
 
 
 def newest_timeline(local: LocalState, now: Instant) -> int:
@@ -49,7 +49,7 @@ class Restore:
     """One attempt to install the staged data. An ordinary promotion follows it."""
 
     def __init__(self, local: LocalState, ballot: Ballot) -> None:
-        self.failure = ""
+        self.failure: str | None = None
         self.is_installed = False
         self.is_complete = False
         """The record names the restored data."""

@@ -16,7 +16,7 @@ def _end(report: Report) -> Position:
     return election.rank(report)
 
 
-def _replay_problem(policy: Policy, report: Report) -> str:
+def _replay_problem(policy: Policy, report: Report) -> str | None:
     left = f"{report.backlog / (1 << 20):.1f} MB of the log"
     if report.is_replaying and report.backlog:
         return f"{left} are left to replay; wait for the replay to finish"
@@ -28,7 +28,7 @@ def _replay_problem(policy: Policy, report: Report) -> str:
             f"the replay lags ({left} left), which can {effect}; check the node's disk, "
             "load and long queries"
         )
-    return ""
+    return None
 
 
 def summarize(
@@ -54,7 +54,7 @@ def summarize(
             and not (report and report.is_lagging)
             and (policy.mode is Mode.ASYNCHRONOUS or bool(record and node in record.members)),
             backlog=report.backlog if report else 0,
-            problem=report.problem or _replay_problem(policy, report) if report else "",
+            problem=(report.problem or _replay_problem(policy, report) or "") if report else "",
             details=details.get(node, {}) if report else {},
         )
         for node in policy.members
@@ -66,7 +66,7 @@ def summarize(
         report.node: election.evaluate(
             policy, report, [peer for peer in reports.values() if peer is not report], final=False
         ).obstacle
-        or ("it is listed in never_promote" if report.node in policy.never_promote else "")
+        or ("it is listed in never_promote" if report.node in policy.never_promote else None)
         for report in ready
     }
     # An operator must not be advised to accept a loss before all reachable data is known.
@@ -83,7 +83,7 @@ def summarize(
     unknown = {*policy.members} - {report.node for report in known}
     return Summary(
         members=members,
-        obstacle=obstacles.get(newest.node, obstacles[ready[0].node]),
+        obstacle=obstacles.get(newest.node, obstacles[ready[0].node]) or "",
         newest=newest.node,
         all_compared=not unknown and reports.keys() >= {*policy.voters},
     )

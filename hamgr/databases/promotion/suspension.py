@@ -22,15 +22,15 @@ class Suspension:
         self.is_resuming = False
         """Whether the node has a new grant, and waits for the voters."""
 
-    def obstacle(self, now: Instant) -> str:
-        """Return why the server must stop instead of waiting, or ""."""
+    def obstacle(self, now: Instant) -> str | None:
+        """Return why the server must stop instead of waiting, or None."""
         if self._local.policy.mode is Mode.ASYNCHRONOUS:
             return "an asynchronous primary can commit after it has been replaced"
         if self._local.seen.has_local_clients:
             return "a client uses the Unix socket, whose traffic cannot be held"
         if now >= self._until:
             return f"the suspended primary could not resume within {SUSPENSION_MAX // SECOND} s"
-        return ""
+        return None
 
     def resume(self) -> None:
         """Ask the voters to confirm the ballot by storing a new version of the same record.

@@ -84,12 +84,12 @@ class SyncSetManager:
         """Whether commits wait, because no synchronous replica is streaming."""
         return self._waiting_since is not None
 
-    def problem(self, policy: Policy, record: SyncSet, now: Instant) -> str:
+    def problem(self, policy: Policy, record: SyncSet, now: Instant) -> str | None:
         """Return a message if commits have waited for longer than the sync set takes to shrink."""
         if self._waiting_since is None or now - self._waiting_since < (
             policy.replica_timeout + JOIN_LAG
         ):
-            return ""
+            return None
         replicas = [node for node in policy.members if node not in policy.never_promote]
         replicas = [node for node in replicas if node != record.primary]
         remedy = (

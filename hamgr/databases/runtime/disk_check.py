@@ -45,7 +45,8 @@ class DiskCheck:
                 if before is not None and writes is not None and writes > before:
                     flush.device_progressed()
                 before = writes
-            flush.checked(error := task.result())
+            error = task.result()
+            flush.checked(error or None)
             await asyncio.sleep(CHECK_INTERVAL / SECOND)
 
     def run(self) -> str:

@@ -10,7 +10,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import abandonable, run_blocking
-from hamgr.databases.promotion import actions
+from hamgr.databases.promotion import actions, scoring
 from hamgr.databases.promotion.actions import Result
 from hamgr.databases.promotion.election import is_superseded
 from hamgr.databases.promotion.local import REPORT_INTERVAL, without_offsets
@@ -121,7 +121,7 @@ class Runtime(BaseRuntime[Report, Server]):
             asyncio.get_running_loop().call_later(REOPEN_S, exit_worker, disk_error)
         super().__init__(configure, Report, handler)
         self._member = Member(configure.node, configure.policy, stored)
-        self._member.disk_error = disk_error
+        self._member.disk_error = disk_error or None
         self._last_published: object = None
         self._logged: tuple[object, ...] = (None, "", None)
         self._changed_at = time.monotonic()
@@ -150,7 +150,7 @@ class Runtime(BaseRuntime[Report, Server]):
             if (server := self._open_server()) is None:
                 member.error = self._unavailable
             else:
-                member.error = ""
+                member.error = None
                 if (backups := self._opener.backups) is not None:
                     tasks = BackupTasks(backups, member, self._thread, self._note_command)
                     self._handle_task = tasks.handle
@@ -207,11 +207,11 @@ class Runtime(BaseRuntime[Report, Server]):
             return "the group is in maintenance"
         match operation:
             case Operation.ACCEPT_LOSS:
-                refusal = member.accept_loss(now)
+                refusal = member.accept_loss(now) or ""
             case Operation.REINITIALIZE:
                 refusal = await self._reinitialize(self._server)
             case Operation.RESTART:
-                refusal = member.restart()
+                refusal = member.restart() or ""
         if not refusal:
             log.info("%s: an operator requested %s", self._config.name, operation)
         self._observe_soon()
@@ -229,7 +229,7 @@ class Runtime(BaseRuntime[Report, Server]):
                 pass  # The copy repeats the check.
             except (ServerError, OSError) as error:
                 return str(error)
-        return self._member.reinitialize(time.monotonic_ns())
+        return self._member.reinitialize(time.monotonic_ns()) or ""
 
     def _note_command(self) -> None:
         self._observe_soon()
@@ -258,7 +258,7 @@ class Runtime(BaseRuntime[Report, Server]):
             took = f"{self._config.name}: {describe(action)} took {time.monotonic() - began:.3f} s"
             if not error or error != self._member.error:
                 log.info("%s", f"{took} and failed: {error}" if error else took)
-            self._member.completed(error, time.monotonic_ns())
+            self._member.completed(error or None, time.monotonic_ns())
             self._observe_soon()
             self._publish()
 
@@ -331,7 +331,7 @@ class Runtime(BaseRuntime[Report, Server]):
         try:
             if self._file is not None:
                 self._file.write(member.stored)
-                member.disk_error = ""
+                member.disk_error = None
         except OSError as error:
             member.disk_error = f"cannot write {self._config.state_file}: {error}"
         report = member.report(now)
@@ -341,16 +341,16 @@ class Runtime(BaseRuntime[Report, Server]):
             self._log_changes(report)
         if is_changed or periodic:
             self._send()
-        score = member.score(now)
+        score = scoring.score(member, now)
         status = Status(
             score=score.value,
-            score_reason=score.reason,
+            score_reason=score.reason or "",
             is_primary=member.is_primary,
-            failure=member.failure,
+            failure=member.failure or "",
             is_suspended=member.is_suspended,
             admits_clients=member.admits_clients,
             replica_connections=member.local.seen.replica_connections,
-            progress=member.progress,
+            progress=member.recovery.progress,
             is_settled=member.local.final,
             observed=actions.observed_state(member),
             serves_reads=actions.serves_reads(member, now),
@@ -389,7 +389,7 @@ class Runtime(BaseRuntime[Report, Server]):
         if report.problem and report.problem != problem:
             log.error("%s: %s", name, report.problem)
         if reason := self._member.suspension_failure:
-            self._member.suspension_failure = ""
+            self._member.suspension_failure = None
             log.warning("%s: the primary stops instead of resuming: %s", name, reason)
         if members and members != logged_members:
             log.info("%s: the sync set is %s", name, ", ".join(members))

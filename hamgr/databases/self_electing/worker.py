@@ -1,4 +1,4 @@
-"""The worker process of a self-electing database: connects a `Member` to its server and peers."""
+"""The worker process of a self-electing database: connects a member to its server and peers."""
 
 import asyncio
 import contextlib
@@ -19,10 +19,10 @@ from hamgr.databases.bootstrap.data_record import Comparison, DataRecord
 from hamgr.databases.bootstrap.membership import (
     WORKING,
     Action,
-    Member,
     Observation,
     Phase,
     Report,
+    SelfElectingMember,
     Step,
     display_state,
     summarize,
@@ -104,7 +104,9 @@ class Runtime(BaseRuntime[Report, Server]):
             open_error = error
         super().__init__(configure, Report, handler)
         members = configure.policy.members
-        self._member = Member(configure.node, members, secrets.token_hex(8), time.monotonic_ns())
+        self._member = SelfElectingMember(
+            configure.node, members, secrets.token_hex(8), time.monotonic_ns()
+        )
         self._observing = asyncio.Lock()
         """Keeps an earlier observation from replacing a later one."""
         self._is_observed = False
@@ -227,7 +229,7 @@ class Runtime(BaseRuntime[Report, Server]):
             await asyncio.wait_for(self._until(lambda: condition() or None), within_s)
 
     async def _execute(self, operation: Operation) -> str:
-        member, now, refusal = self._member, time.monotonic_ns(), ""
+        member, now, refusal = self._member, time.monotonic_ns(), None
         if self._server is None:
             return self._unavailable
         if member.paused:
@@ -243,7 +245,7 @@ class Runtime(BaseRuntime[Report, Server]):
         if not refusal:
             log.info("%s: an operator requested %s", self._config.name, operation)
         self._publish()
-        return refusal
+        return refusal or ""
 
     async def _watch(self, server: Server) -> None:
         member = self._member
@@ -339,7 +341,9 @@ class Runtime(BaseRuntime[Report, Server]):
             if completed is None:
                 self._member.observe(observation, comparison)
             else:
-                self._member.completed(completed, observation, time.monotonic_ns(), comparison)
+                self._member.completed(
+                    completed or None, observation, time.monotonic_ns(), comparison
+                )
         self._is_observed = True
         self._publish()
 
@@ -425,7 +429,7 @@ class Runtime(BaseRuntime[Report, Server]):
         score, reason = member.score(now)
         return Status(
             score=score,
-            score_reason=reason,
+            score_reason=reason or "",
             is_primary=score > 0,
             failure="",
             summary=summarize(member, details, now).with_traffic(self._transport.traffic()),

@@ -14,7 +14,7 @@ from dataclasses import replace as replace_fields
 
 from msgspec.structs import replace
 
-from hamgr.databases.promotion import election, restore
+from hamgr.databases.promotion import election, restore, scoring
 from hamgr.databases.promotion.model import Data as DataState
 from hamgr.databases.promotion.model import Mode, Policy
 from hamgr.databases.promotion.stages import Goal
@@ -160,7 +160,7 @@ class Adversary:
         if not (refusal := member.restore(timeline, self.now)):
             self.trace.append(f"{self.now / SECOND:.2f} restore a backup on {name}")
             self.site.servers[name].stage_restore(backup, timeline)
-        return refusal
+        return refusal or ""
 
     def suspend(self, name: NodeName) -> None:
         if (member := self.site.nodes[name].member) is not None:
@@ -240,7 +240,9 @@ class Adversary:
         members = {name: self.site.nodes[name].member for name in self.site.policy.members}
         running = {name: member for name, member in members.items() if member is not None}
         if all(member.goal is not Goal.PRIMARY for member in running.values()):
-            eligible = [name for name, each in running.items() if each.score(self.now).value >= 0]
+            eligible = [
+                name for name, each in running.items() if scoring.score(each, self.now).value >= 0
+            ]
             if eligible:
                 self.promote(self.rng.choice(eligible))
 

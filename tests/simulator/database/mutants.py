@@ -257,7 +257,7 @@ def suspension_unbounded(stack: ExitStack) -> None:
 
 def asynchronous_primary_suspended(stack: ExitStack) -> None:
     """A primary that commits alone keeps running while it is replaced."""
-    stack.enter_context(patch.object(Suspension, "obstacle", lambda *_: ""))
+    stack.enter_context(patch.object(Suspension, "obstacle", lambda *_: None))
 
 
 def sync_set_shrunk_while_suspended(stack: ExitStack) -> None:

@@ -139,7 +139,7 @@ class Site:
             raise Violation("two primaries", f"{node.name} is a primary, but counts as demoted")
         if server.hangs:
             return
-        member.flush.checked("")
+        member.flush.checked(None)
         if (action := member.action) is not None:
             if member.is_obsolete(action, now):
                 if not isinstance(action, Rewind) and self._rng.random() < 0.5:
@@ -149,7 +149,7 @@ class Site:
                 node.busy_ticks -= 1
             else:
                 was_demoted = member.is_demoted
-                member.completed(server.finish(action), now)
+                member.completed(server.finish(action) or None, now)
                 if was_demoted and server.primary:
                     raise Violation("two primaries", f"{node.name} starts after its demotion")
                 if self._rng.random() < 0.5:

@@ -5,7 +5,7 @@ The group has the `stop_within` that the driver declares: 0 unless replication i
 
 from msgspec.structs import replace
 
-from hamgr.databases.promotion import actions
+from hamgr.databases.promotion import actions, scoring
 from hamgr.databases.promotion.actions import Result
 from hamgr.databases.promotion.member import Member
 from hamgr.databases.promotion.model import Mode, Policy
@@ -154,7 +154,7 @@ class DatabaseServices(Services):
         self._site.tick(host.name, now)
         if self._node.server is None:
             return
-        score = member.score(now)
+        score = scoring.score(member, now)
         if (score, member.is_suspended, host.agent.engine) != self._posted:
             self._posted = score, member.is_suspended, host.agent.engine
             self._post(

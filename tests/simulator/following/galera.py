@@ -5,7 +5,7 @@ A change of the members is a transaction. Only the writer and a donor are certai
 
 from msgspec.structs import replace
 
-from hamgr.databases.bootstrap.membership import Action, Member, Observation, Step
+from hamgr.databases.bootstrap.membership import Action, Observation, SelfElectingMember, Step
 from tests.simulator.following.membership import NODES, Model
 
 
@@ -19,7 +19,7 @@ class GaleraModel(Model):
         """The members at each transaction."""
         self._away: list[str] = []
 
-    def _new_member(self, node: str) -> Member:
+    def _new_member(self, node: str) -> SelfElectingMember:
         member = super()._new_member(node)
         member.joins_in_turn = True
         return member

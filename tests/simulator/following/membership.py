@@ -10,7 +10,14 @@ import random
 from dataclasses import dataclass
 
 from hamgr.databases.bootstrap.data_record import Comparison, DataPosition, DataRecord
-from hamgr.databases.bootstrap.membership import Action, Member, Observation, Phase, Report, Step
+from hamgr.databases.bootstrap.membership import (
+    Action,
+    Observation,
+    Phase,
+    Report,
+    SelfElectingMember,
+    Step,
+)
 from hamgr.model.types import MILLISECOND, SECOND, Instant
 
 TICK = 250 * MILLISECOND
@@ -44,8 +51,8 @@ class Model:
         self._in_flight: list[tuple[Instant, int, str, Report]] = []
         self._cut: set[tuple[str, str]] = set()
 
-    def _new_member(self, node: str) -> Member:
-        member = Member(node, NODES, f"run{next(self._numbers)}", self.now)
+    def _new_member(self, node: str) -> SelfElectingMember:
+        member = SelfElectingMember(node, NODES, f"run{next(self._numbers)}", self.now)
         member.wanted, member.voters = True, NODES
         member.keeper.recall(self.saved[node])
         return member
@@ -121,7 +128,7 @@ class Model:
         if node in self._steps and self._steps[node][1] <= self.now:
             step, _ = self._steps.pop(node)
             error = "failed" if faults and self.rng.random() < 0.1 else self._perform(node, step)
-            member.completed(error, self._observe(node), self.now)
+            member.completed(error or None, self._observe(node), self.now)
         member.observe(self._observe(node), self._compare(node))
         if self.now % SECOND == 0:
             self.saved[node] = member.keeper.record

@@ -155,7 +155,7 @@ def test_hung_join_delays_the_next_start_but_not_the_stop(call, tmp_path, monkey
         join = asyncio.create_task(runtime._run_step(server, Step(Action.JOIN)))
         await until(call.entered.is_set)
         with monkeypatch.context() as patch:
-            patch.setattr(self_electing.Member, "must_interrupt", True)
+            patch.setattr(self_electing.SelfElectingMember, "must_interrupt", True)
             runtime._publish()
         await join
         await runtime._run_step(server, Step(Action.STOP))

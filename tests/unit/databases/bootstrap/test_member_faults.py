@@ -7,7 +7,14 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.databases.bootstrap.data_record import Comparison, DataPosition, DataRecord
-from hamgr.databases.bootstrap.membership import WORKING, Action, Member, Observation, Phase, choose
+from hamgr.databases.bootstrap.membership import (
+    WORKING,
+    Action,
+    Observation,
+    Phase,
+    SelfElectingMember,
+    choose,
+)
 from hamgr.model.types import SECOND
 from tests.unit.databases.promotion import member_reports
 from tests.unit.databases.promotion.member_reports import report
@@ -25,7 +32,7 @@ class Group:
 
     def __init__(self, seed=0, **fields):
         self.random, self.now = random.Random(seed), 0
-        self.members = {node: Member(node, NODES, node, 0) for node in NODES}
+        self.members = {node: SelfElectingMember(node, NODES, node, 0) for node in NODES}
         self.servers = {n: replace(PRIMARY if n == "n1" else REPLICA, **fields) for n in NODES}
         self.hung_disks, self.restored, self.elected = set(), set(), set()
         self.killed, self.stopped, self.steps, self.fewest = [], [], {}, 3
@@ -62,11 +69,11 @@ class Group:
             if step.action is Action.STOP:
                 self.servers[node] = STOPPED
                 self.stopped.append(node)
-            member.completed("", self.servers[node], self.now)
+            member.completed(None, self.servers[node], self.now)
         is_intact = node not in self.restored
         member.observe(self.servers[node], Comparison(RECORD, is_intact, RECORD.position))
         if node not in self.hung_disks:
-            member.stall.flush.checked("")
+            member.stall.flush.checked(None)
         if member.supervise(self.now):
             self.servers[node] = STOPPED
             self.killed.append(node)
@@ -178,7 +185,7 @@ def test_restored_members_wait_for_each_others_reports():
 )
 def test_scenario_holds_and_fails_without_its_rule(scenario, rule):
     assert all(map(scenario, range(8)))
-    with patch.object(Member, rule, return_value=True):
+    with patch.object(SelfElectingMember, rule, return_value=True):
         assert not all(map(scenario, range(8)))
 
 

@@ -9,7 +9,13 @@ from msgspec.structs import replace
 
 from hamgr.databases.bootstrap import membership, transactions
 from hamgr.databases.bootstrap.data_record import Comparison, DataPosition, DataRecord, RecordKeeper
-from hamgr.databases.bootstrap.membership import Action, Member, Observation, Phase, Report
+from hamgr.databases.bootstrap.membership import (
+    Action,
+    Observation,
+    Phase,
+    Report,
+    SelfElectingMember,
+)
 from hamgr.model.types import SECOND
 from tests.simulator.following.membership import NODES, Model, Violation
 from tests.unit.databases.promotion.member_reports import choice, member, report
@@ -43,7 +49,7 @@ def test_member_with_all_transactions_is_the_founder():
 )
 def test_missing_or_diverged_member_needs_an_operator(third):
     result = choice(report("n1", has="g:1-5"), report("n2", has="g:1-5"), *third)
-    assert (result.step, result.founder, result.needs_operator) == (None, "", True)
+    assert (result.step, result.founder, result.needs_operator) == (None, None, True)
 
 
 @pytest.mark.parametrize(
@@ -52,7 +58,7 @@ def test_missing_or_diverged_member_needs_an_operator(third):
 def test_member_joins_unless_it_has_errant_transactions(has, action):
     result = choice(report("n1", has=has), report("n2", Phase.PRIMARY, "g:1-9"))
     assert (result.step and result.step.action) == action
-    assert ("own:1" in result.problem) == (action is None)
+    assert ("own:1" in (result.problem or "")) == (action is None)
 
 
 def test_operator_lets_the_running_members_bootstrap():
@@ -82,7 +88,7 @@ def test_reinit_needs_another_primary_and_stops_the_server_first():
     assert not replica.reinitialize(0)
     for action in (Action.STOP, Action.SET_ASIDE, Action.START):
         assert replica.decide(0).action is action
-        replica.completed("", Observation(phase=Phase.STOPPED), 0)
+        replica.completed(None, Observation(phase=Phase.STOPPED), 0)
 
 
 def test_maintenance_prevents_every_action():
@@ -114,7 +120,7 @@ def test_replica_with_a_full_disk_is_ineligible_and_stops_unless_the_majority_ne
 @pytest.mark.parametrize(("own", "others"), [("", "g"), ("g", "")])
 def test_unknown_group_is_not_another_group(own, others):
     peers = (report(node, Phase.REPLICA, "g:1", system=others) for node in ("n2", "n3"))
-    assert member(report("n1", Phase.PRIMARY, "g:1", system=own), *peers).score(0) == (1, "")
+    assert member(report("n1", Phase.PRIMARY, "g:1", system=own), *peers).score(0) == (1, None)
 
 
 def test_primary_of_the_wrong_group_can_be_reinitialized():
@@ -127,7 +133,7 @@ def test_server_that_exits_after_each_start_is_restarted_ever_more_slowly():
     for second in range(30):
         if failing.decide(second * SECOND):
             starts.append(second)
-            failing.completed("", Observation(), second * SECOND)
+            failing.completed(None, Observation(), second * SECOND)
             failing.observe(Observation(phase=Phase.STOPPED))
     assert starts == [0, 1, 3, 7, 15]
 
@@ -142,7 +148,7 @@ def test_cause_of_an_exit_is_shown_until_the_server_answers():
 
 
 def test_running_server_is_left_alone_until_the_agent_wants_it():
-    new = Member("n1", NODES, "run", 0)
+    new = SelfElectingMember("n1", NODES, "run", 0)
     new.observe(Observation(phase=Phase.FAILED))
     assert new.decide(60 * SECOND) is None
 
@@ -181,7 +187,7 @@ def test_one_group_with_all_transactions_is_formed_after_any_faults(seed):
     "mutant",
     [
         patch.object(membership, "most_complete", lambda reports: reports[0].node),
-        patch.object(Member, "_has_consent", lambda self, peers: True),
+        patch.object(SelfElectingMember, "_has_consent", lambda self, peers: True),
     ],
     ids=["first member bootstraps", "consent is not awaited"],
 )
@@ -214,7 +220,7 @@ def test_restored_or_empty_members_bootstrap_only_after_an_accepted_loss(seed):
     assert model.working() == list(NODES)
 
 
-def receive_without_record(self, peer, now, receive=Member.receive):
+def receive_without_record(self, peer, now, receive=SelfElectingMember.receive):
     receive(self, replace(peer, record=DataRecord()), now)
 
 
@@ -222,7 +228,7 @@ def receive_without_record(self, peer, now, receive=Member.receive):
     "mutant",
     [
         patch.object(RecordKeeper, "advance", lambda self: None),
-        patch.object(Member, "receive", receive_without_record),
+        patch.object(SelfElectingMember, "receive", receive_without_record),
     ],
     ids=["position is not recorded", "records of peers are ignored"],
 )
@@ -277,7 +283,7 @@ def test_outdated_replica_also_abstains_in_maintenance(phase, expected):
 
 
 def test_new_worker_ends_an_abstention_only_after_a_comparison_and_the_peers_reports():
-    new, later = Member("n1", NODES, "run", 0), membership.REPORT_TTL
+    new, later = SelfElectingMember("n1", NODES, "run", 0), membership.REPORT_TTL
     new.observe(Observation(phase=Phase.RECOVERING))
     assert new.must_abstain(later) is None
     new.observe(Observation(phase=Phase.REPLICA), Comparison(RECORD, True))

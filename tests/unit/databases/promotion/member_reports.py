@@ -2,7 +2,14 @@
 
 from typing import Any
 
-from hamgr.databases.bootstrap.membership import Choice, Member, Observation, Phase, Report, choose
+from hamgr.databases.bootstrap.membership import (
+    Choice,
+    Observation,
+    Phase,
+    Report,
+    SelfElectingMember,
+    choose,
+)
 from hamgr.model.types import SECOND
 from tests.simulator.following.membership import NODES
 
@@ -15,8 +22,8 @@ def choice(own: Report, *peers: Report) -> Choice:
     return choose(NODES, own, {peer.node: peer for peer in peers})
 
 
-def member(own: Report, *peers: Report) -> Member:
-    result = Member(own.node, NODES, "run", -60 * SECOND)
+def member(own: Report, *peers: Report) -> SelfElectingMember:
+    result = SelfElectingMember(own.node, NODES, "run", -60 * SECOND)
     result.wanted = True
     result.observe(own.server)
     for peer in peers:

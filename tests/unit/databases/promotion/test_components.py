@@ -20,10 +20,10 @@ pytestmark = pytest.mark.quick
     [
         (("n1", "n2"), "g:1-4", "n1"),
         (("n1",), "", "n1"),
-        (("n1", "n3"), "g:1-4", ""),
-        (("n1", "n2"), "", ""),  # The lost data may have had a later component.
-        (("n2",), "g:1-4", ""),  # The data is a backup of another member.
-        ((), "g:1-4", ""),
+        (("n1", "n3"), "g:1-4", None),
+        (("n1", "n2"), "", None),  # The lost data may have had a later component.
+        (("n2",), "g:1-4", None),  # The data is a backup of another member.
+        ((), "g:1-4", None),
     ],
 )
 def test_founder_needs_the_members_of_its_last_component(component, peer_has, founder):

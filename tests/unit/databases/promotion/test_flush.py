@@ -5,6 +5,7 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
+from hamgr.databases.promotion import scoring
 from hamgr.databases.promotion.flush import FlushMonitor
 from hamgr.databases.promotion.model import Mode, Policy
 from hamgr.model.types import SECOND
@@ -23,7 +24,7 @@ pytestmark = pytest.mark.quick
 
 
 def is_eligible(run: Adversary, name: str) -> bool:
-    return member(run, name).score(run.now).value >= 0
+    return scoring.score(member(run, name), run.now).value >= 0
 
 
 def move_from_hung_disk(run: Adversary, source: str, target: str) -> None:
@@ -83,12 +84,12 @@ def test_wait_for_replicas_is_no_disk_fault() -> None:
 def slow_disk(monitor: FlushMonitor, second: int) -> None:
     monitor.observed(second // 6, is_waiting=True)
     if second % 60 == 0:
-        monitor.checked("")
+        monitor.checked(None)
 
 
 def blocked_log(monitor: FlushMonitor, second: int) -> None:
     monitor.observed(1, is_waiting=True)
-    monitor.checked("")
+    monitor.checked(None)
 
 
 @pytest.mark.parametrize(
@@ -101,7 +102,7 @@ def blocked_log(monitor: FlushMonitor, second: int) -> None:
         (slow_disk, None),
         # The log has its own volume, and the volume of the data hangs.
         (lambda monitor, second: monitor.observed(second, is_waiting=False), 71),
-        (lambda monitor, second: monitor.checked(""), None),
+        (lambda monitor, second: monitor.checked(None), None),
     ],
 )
 def test_evidence(evidence: Callable[[FlushMonitor, int], None], moves_at: int | None) -> None:

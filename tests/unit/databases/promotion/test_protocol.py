@@ -6,8 +6,8 @@ from contextlib import ExitStack
 import pytest
 from msgspec.structs import replace
 
-from hamgr.databases.promotion import actions
-from hamgr.databases.promotion.member import RECOVERY_WAIT, SAVE_INTERVAL, Member, Score
+from hamgr.databases.promotion import actions, scoring
+from hamgr.databases.promotion.member import SAVE_INTERVAL, Member
 from hamgr.databases.promotion.model import (
     Data,
     Fetch,
@@ -23,6 +23,8 @@ from hamgr.databases.promotion.model import (
     Stored,
 )
 from hamgr.databases.promotion.promotion import LOSS_WAIT
+from hamgr.databases.promotion.recovery import RECOVERY_WAIT
+from hamgr.databases.promotion.scoring import Score
 from hamgr.databases.promotion.summarize import summarize
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import Summary
@@ -125,7 +127,7 @@ def test_replica_tries_streaming_between_failed_copies(log_returns: bool) -> Non
     assert run.recover() == ""
     run.wait(1)
     assert copies(run, "n2") == (not log_returns)
-    assert member(run, "n2").problem(run.now) == ""
+    assert member(run, "n2").problem(run.now) is None
 
 
 def test_lagging_successor_catches_up_before_its_promotion() -> None:
@@ -166,13 +168,13 @@ def test_outdated_replica_needs_an_operator_and_the_lost_branch_is_kept() -> Non
     run.heal()
     run.switch_off("n1")
     run.wait(5)
-    assert member(run, "n2").score(run.now).value < 0
+    assert scoring.score(member(run, "n2"), run.now).value < 0
     assert summary(run, "n3").newest == "n2"
     run.promote("n2")
     assert commits_during(run, 10) == 0
     assert member(run, "n2").failure
 
-    assert member(run, "n2").accept_loss(run.now) == ""
+    assert member(run, "n2").accept_loss(run.now) is None
     run.site.ledger.acknowledged.clear()
     run.promote("n2")
     assert commits_during(run, 5)
@@ -198,7 +200,7 @@ def test_one_of_three_members_cannot_be_promoted_but_any_two_can() -> None:
     run.switch_off("n1")
     run.switch_off("n3")
     run.wait(5)
-    assert member(run, "n2").score(run.now).value < 0
+    assert scoring.score(member(run, "n2"), run.now).value < 0
     run.heal()
     run.switch_off("n1")
     run.wait(3)
@@ -212,7 +214,11 @@ def test_remote_replica_streams_but_is_neither_synchronous_nor_eligible() -> Non
     assert (remote.state, remote.in_sync_set) == (State.STREAMING, False)
     run.switch_off("n1")
     run.wait(3)
-    assert member(run, "n4").score(run.now).value < 0 < member(run, "n2").score(run.now).value
+    assert (
+        scoring.score(member(run, "n4"), run.now).value
+        < 0
+        < scoring.score(member(run, "n2"), run.now).value
+    )
 
 
 @pytest.mark.parametrize(("maximum_lag", "is_eligible"), [(1000, True), (10, False)])
@@ -224,7 +230,7 @@ def test_asynchronous_failover_loses_at_most_maximum_lag(
     run.wait(3)
     run.switch_off("n1")
     run.wait(3)
-    assert (member(run, "n2").score(run.now).value > 0) is is_eligible
+    assert (scoring.score(member(run, "n2"), run.now).value > 0) is is_eligible
     run.promote("n2")
     if is_eligible:
         with pytest.raises(Violation, match="lost commit"):
@@ -250,13 +256,13 @@ def test_existing_database_is_adopted_instead_of_the_empty_ones() -> None:
 
 def test_two_existing_databases_are_left_to_the_operator() -> None:
     run = with_existing_data(n1="one", n3="other")
-    assert all(member(run, name).score(run.now).value < 0 for name in THREE.members)
-    assert member(run, "n3").accept_loss(run.now) == ""
+    assert all(scoring.score(member(run, name), run.now).value < 0 for name in THREE.members)
+    assert member(run, "n3").accept_loss(run.now) is None
     run.promote("n3")
     run.wait(10)
     assert member(run, "n1").problem(run.now)
     assert run.site.servers["n1"].observe().system == "one"
-    assert member(run, "n1").reinitialize(run.now) == ""
+    assert member(run, "n1").reinitialize(run.now) is None
     assert run.recover() == ""
 
 
@@ -275,7 +281,7 @@ def test_member_that_lost_its_state_does_not_count_until_it_has_rejoined() -> No
     run.site.power_off("n2")
     run.site.nodes["n2"].disk = Stored()
     run.wait(3)
-    assert all(member(run, name).score(run.now).value < 0 for name in ("n2", "n3"))
+    assert all(scoring.score(member(run, name), run.now).value < 0 for name in ("n2", "n3"))
     run.heal()
     assert run.recover() == ""
     assert member(run, "n2").stored.data is Data.VALID
@@ -358,7 +364,7 @@ def fail_over_while_superseded_primary_reports() -> None:
         run._promote_if_needed()
         run.wait(0.25)
     if not commits_during(run, 1):
-        raise Violation("no recovery", member(run, "n2").score(run.now).reason)
+        raise Violation("no recovery", scoring.score(member(run, "n2"), run.now).reason or "")
 
 
 def test_superseded_primary_is_not_shown_and_does_not_prevent_accept_loss() -> None:
@@ -368,7 +374,7 @@ def test_superseded_primary_is_not_shown_and_does_not_prevent_accept_loss() -> N
     run.wait(5)
     member(run, "n2").receive(report, run.now)
     assert summary(run, "n2").members[0].state is None and summary(run, "n2").obstacle
-    assert member(run, "n2").accept_loss(run.now) == ""
+    assert member(run, "n2").accept_loss(run.now) is None
 
 
 def promote_replica_that_missed_a_change() -> None:
@@ -510,11 +516,11 @@ def test_operator_chooses_between_a_restored_primary_and_the_intact_copy(
     run = rejoin_restored_machine(earlier_timeline)
     assert summary(run, "n1").members[1].problem
     if discarded == "n2":
-        assert member(run, "n2").reinitialize(run.now) == ""
+        assert member(run, "n2").reinitialize(run.now) is None
     else:
         member(run, "n1").stop()
         run.wait(3)
-        assert member(run, "n2").accept_loss(run.now) == ""
+        assert member(run, "n2").accept_loss(run.now) is None
         assert try_promotion(run, "n2")
         member(run, "n1").run_as_replica()
     actions = set()
@@ -531,7 +537,7 @@ def test_operator_can_promote_restored_data() -> None:
     run.switch_off("n2")
     run.wait(3)
     run.site.ledger.acknowledged.clear()
-    assert member(run, "n1").accept_loss(run.now) == ""
+    assert member(run, "n1").accept_loss(run.now) is None
     assert try_promotion(run, "n1")
     run.heal()
     assert run.recover() == ""
@@ -561,7 +567,7 @@ def test_restored_holder_is_advised_and_accepted_between_two_promotions() -> Non
     member(run, "n2").stop()
     run.wait(3)
     assert member(run, "n2").accept_loss(run.now)
-    assert member(run, "n1").accept_loss(run.now) == ""
+    assert member(run, "n1").accept_loss(run.now) is None
     member(run, "n2").run_as_replica()
     assert try_promotion(run, "n1")
 
@@ -572,9 +578,9 @@ def test_last_primary_does_not_wait_forever_for_a_hung_replica() -> None:
     for name in run.site.nodes:
         run.site.power_off(name)
     run.wait(5)
-    assert member(run, "n1").score(run.now).value < 0
+    assert scoring.score(member(run, "n1"), run.now).value < 0
     run.wait(RECOVERY_WAIT / SECOND)
-    assert member(run, "n1").score(run.now).value > 0
+    assert scoring.score(member(run, "n1"), run.now).value > 0
 
 
 @pytest.mark.parametrize("reboot", [False, True])
@@ -705,10 +711,10 @@ def test_remembered_positions_block_no_failover_without_a_restore(event: str, mo
         run.switch_off("n1")
         run.wait(3)
         if event == "accept-loss":
-            assert member(run, "n2").accept_loss(run.now) == ""
+            assert member(run, "n2").accept_loss(run.now) is None
         assert try_promotion(run, "n2")
     elif event == "reinit":
-        assert member(run, "n2").reinitialize(run.now) == ""
+        assert member(run, "n2").reinitialize(run.now) is None
     else:
         for node in [site.nodes["n2"]] if event == "replace" else site.nodes.values():
             site.power_off(node.name)
@@ -848,14 +854,14 @@ def fail_over_while_lagging_member_receives() -> None:
 def test_lagging_member_is_reported_and_ranks_lower_for_a_while() -> None:
     run = lagging("n2")
     slow, current = member(run, "n2"), member(run, "n3")
-    assert slow.score(run.now).value < 0 < current.score(run.now).value
+    assert scoring.score(slow, run.now).value < 0 < scoring.score(current, run.now).value
     assert [each.node for each in summary(run, "n1").members if each.problem] == ["n2"]
     run.heal()
     run.wait(10)
     assert not any(each.problem for each in summary(run, "n1").members)
-    assert 0 < slow.score(run.now).value < current.score(run.now).value
+    assert 0 < scoring.score(slow, run.now).value < scoring.score(current, run.now).value
     run.wait(60)
-    assert slow.score(run.now) == current.score(run.now)
+    assert scoring.score(slow, run.now) == scoring.score(current, run.now)
 
 
 def test_lagging_candidate_gives_way_to_a_current_member() -> None:
@@ -864,7 +870,11 @@ def test_lagging_candidate_gives_way_to_a_current_member() -> None:
     run.promote("n2")
     run.wait(1)
     assert member(run, "n2").failure
-    assert member(run, "n2").score(run.now).value < 0 < member(run, "n3").score(run.now).value
+    assert (
+        scoring.score(member(run, "n2"), run.now).value
+        < 0
+        < scoring.score(member(run, "n3"), run.now).value
+    )
 
 
 def test_only_replica_reports_progress_while_it_replays() -> None:
@@ -872,9 +882,9 @@ def test_only_replica_reports_progress_while_it_replays() -> None:
     run.switch_off("n1")
     run.promote("n2")
     for replays in (True, False, True):
-        run.site.servers["n2"].replays, before = replays, member(run, "n2").progress
+        run.site.servers["n2"].replays, before = replays, member(run, "n2").recovery.progress
         run.wait(10)
-        assert (member(run, "n2").progress > before) is replays
+        assert (member(run, "n2").recovery.progress > before) is replays
         assert not summary(run, "n3").obstacle
     assert commits_during(run, 90)
 
@@ -1031,7 +1041,7 @@ def test_candidate_waits_for_a_voter_that_the_empty_witness_cannot_reach(returns
     assert (summary(run, "n2").newest, summary(run, "n2").all_compared) == ("n2", False)
     if not returns:
         run.switch_off("n1")
-        assert member(run, "n2").accept_loss(run.now) == ""
+        assert member(run, "n2").accept_loss(run.now) is None
         run.site.ledger.acknowledged.clear()
         run.promote("n2")
         assert commits_during(run, 5)
@@ -1173,20 +1183,20 @@ def test_any_restored_member_can_be_chosen_while_the_holder_retries(
         for name in THREE.members
     )
     world = DatabaseWorld(Scenario(seed=1, groups=("replicas",), faults=cuts))
-    site, score = world.site, Member.score
+    site, score = world.site, scoring.score
     snapshots: list[Snapshot] = []
     actions: list[object] = []
 
-    def late_score(self: Member, now: int) -> Score:
+    def late_score(own: Member, now: int) -> Score:
         """n1 becomes the holder before its score shows the loss."""
-        is_late = self.local.node == "n1" and self.stored.promised == snapshots[0].stored.promised
-        return Score(100) if is_late else score(self, now)
+        is_late = own.local.node == "n1" and own.stored.promised == snapshots[0].stored.promised
+        return Score(100) if is_late else score(own, now)
 
     def restore() -> None:
         for snapshot in snapshots:
             site.restore(snapshot)
         site.ledger.acknowledged.clear()
-        monkeypatch.setattr(Member, "score", late_score)
+        monkeypatch.setattr(scoring, "score", late_score)
         monkeypatch.setattr(site.servers["n1"], "begin", actions.append)
 
     def accept() -> None:
@@ -1195,7 +1205,7 @@ def test_any_restored_member_can_be_chosen_while_the_holder_retries(
         assert found.stored.promised.attempt > 2
         assert actions.count(Start()) == 1
         assert not site.ledger.acknowledged
-        assert found.accept_loss(world.now) == ""
+        assert found.accept_loss(world.now) is None
 
     world.scheduler.after(14 * SECOND, lambda: snapshots.extend(map(site.snapshot, site.nodes)))
     world.scheduler.after(19 * SECOND, restore)
@@ -1242,7 +1252,7 @@ def test_operator_lets_a_primary_continue_without_the_other_voters() -> None:
     run.switch_off("n3")
     run.wait(10)
     assert commits_during(run, 1) == 0
-    assert member(run, "n1").accept_loss(run.now) == ""
+    assert member(run, "n1").accept_loss(run.now) is None
     run.promote("n1")
     assert commits_during(run, 5)
     run.heal()
@@ -1360,7 +1370,7 @@ def test_primary_reports_that_commits_wait(policy: Policy, waits: bool) -> None:
         run.wait(0.5)
         problems.add(member(run, "n1").problem(run.now))
     assert any(problems) is waits
-    assert member(run, "n1").score(run.now).value > 0
+    assert scoring.score(member(run, "n1"), run.now).value > 0
     run.heal()
     assert run.recover() == ""
     assert not member(run, "n1").problem(run.now)
@@ -1376,7 +1386,7 @@ def test_voter_that_lost_its_state_does_not_confirm_an_outdated_sync_set(policy:
     run.heal()
     run.switch_off("n1")
     run.wait(3)
-    assert member(run, "n2").score(run.now).value < 0
+    assert scoring.score(member(run, "n2"), run.now).value < 0
     run.promote("n2")
     assert commits_during(run, 10) == 0
     run.heal()
@@ -1421,7 +1431,7 @@ def test_failover_does_not_depend_on_an_impaired_replica() -> None:
     run = started()
     run.site.servers["n3"].problem = "the configuration files are invalid"
     run.wait(2)
-    assert member(run, "n3").score(run.now).value < 0
+    assert scoring.score(member(run, "n3"), run.now).value < 0
     run.site.servers["n3"].finish = lambda action: "the files are invalid"  # type: ignore[method-assign]
     run.switch_off("n1")
     run.promote("n2")
@@ -1442,7 +1452,7 @@ def test_data_that_adoption_would_damage_is_left_alone() -> None:
     existing.adoption_problem = "an unlogged table has rows"
     run.wait(10)
     assert not existing.running
-    assert all(member(run, name).score(run.now).value < 0 for name in THREE.members)
+    assert all(scoring.score(member(run, name), run.now).value < 0 for name in THREE.members)
     existing.adoption_problem = ""
     assert run.recover() == ""
     assert existing.observe().system == "old"
@@ -1455,14 +1465,14 @@ def test_remote_replica_is_promoted_only_by_an_operator() -> None:
     remote = member(run, "n4")
     remote.promote(9, run.now)
     assert commits_during(run, 4) == 0
-    assert remote.accept_loss(run.now) == ""
+    assert remote.accept_loss(run.now) is None
     remote.promote(9, run.now)
     assert commits_during(run, 8)
 
 
 def test_promotion_cancels_a_requested_copy() -> None:
     run = started()
-    assert member(run, "n2").reinitialize(run.now) == ""
+    assert member(run, "n2").reinitialize(run.now) is None
     run.switch_off("n1")
     run.promote("n2")
     assert commits_during(run, 5)
@@ -1474,15 +1484,15 @@ def test_stop_during_a_start_waits_for_the_server() -> None:
     replica.run_as_replica()
     assert replica.decide(Observation(system="1"), 0) == Start()
     replica.stop()
-    replica.completed("", 0)
+    replica.completed(None, 0)
     assert not replica.is_stopped
     assert isinstance(replica.decide(Observation(system="1", running=True), 0), Stop)
-    replica.completed("", 0)
+    replica.completed(None, 0)
     assert replica.is_stopped
 
 
 def test_primary_stopped_in_maintenance_fails_alike_after_a_worker_restart() -> None:
-    def failure(*restarted: str) -> str:
+    def failure(*restarted: str) -> str | None:
         run = started()
         member(run, "n1").paused = True
         restart_in_maintenance(run, *restarted)
@@ -1494,4 +1504,4 @@ def test_primary_stopped_in_maintenance_fails_alike_after_a_worker_restart() -> 
         run.wait(1)
         return member(run, "n1").failure
 
-    assert failure("n1") == failure() != ""
+    assert failure("n1") == failure() is not None
