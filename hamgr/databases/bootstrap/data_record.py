@@ -1,5 +1,8 @@
 """The identity and position of a self-electing database, as all nodes remember them (rule M10).
 
+Invariant: within a generation, a node's record never decreases, and only data that contains the
+record advances it.
+
 As in rule R10, every node keeps the highest value that it has learned of, passes it on in its
 reports, and saves it without waiting. Only the driver can tell whether data contains a position.
 """
@@ -70,18 +73,22 @@ class RecordKeeper:
 
     def recall(self, record: DataRecord) -> None:
         """Take note of a saved record or a peer's."""
+        # A node whose state was restored with its data learns of the loss only from its peers.
         self.record = max(self.record, record)
 
     def observe(self, comparison: Comparison | None, *, is_stopped: bool) -> None:
         """Store a comparison. Without one, the last remains valid while the server runs."""
+        # The data of a stopped server can be replaced, and would pass on the earlier comparison.
         if is_stopped or comparison is not None:
             self._comparison, self._was_stopped = None if is_stopped else comparison, is_stopped
 
     def advance(self) -> None:
         """Record what the local primary has committed, unless it lacks what is recorded."""
+        # A restored primary that went on writing would overtake the record, and hide the loss.
         if self.is_current and self.position.text:
             self.recall(DataRecord(self.record.generation, self.position))
 
     def accept_loss(self) -> None:
         """Replace the record with the position of the local data."""
+        # Without a new generation, the peers' higher position would replace this one again.
         self.record = DataRecord(self.record.generation + 1, self.position)

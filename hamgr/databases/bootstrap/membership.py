@@ -1,5 +1,8 @@
 """Decides when a member of a self-electing database starts, joins or bootstraps its group.
 
+Invariant: a member bootstraps only while no other group exists, and only with every committed
+transaction. Only an operator can accept a loss.
+
 The database replicates and elects by itself. It cannot decide which member forms the group at the
 first start or after a total outage. docs/reference/self-electing.md has the rules, cited as "M1".
 """
@@ -217,17 +220,21 @@ def choose(members: Sequence[NodeName], own: Report, peers: Mapping[NodeName, Re
         for node in members
         if node in reports and reports[node].server.phase is not Phase.STOPPED
     ]
+    # Such a member may be in a group or about to form one, and a bootstrap would make a second.
     if busy := [report.node for report in present if not report.is_idle_outside]:
         return Choice(problem=f"waiting for {', '.join(busy)}")
     if forced := [report.node for report in present if report.forced]:
         return Choice(founder=forced[0])
+    # The missing member may have outlived the others, and have commits that they lack.
     if missing := [node for node in members if all(each.node != node for each in present)]:
         if founder := _founder_of_last_group(present):
             return Choice(founder=founder)
         problem = f"{', '.join(missing)} may have newer transactions, but the server is not running"
         return Choice(problem=problem, needs_operator=True)
+    # All members are restored or empty. The most complete one still lacks committed data.
     if all(report.is_behind for report in present):
         return Choice(problem=_ALL_BEHIND, needs_operator=True)
+    # Any other founder would begin the group without transactions that a member has.
     if founder := most_complete(present):
         return Choice(founder=founder)
     problem = "no member has all the data of the others"
@@ -238,9 +245,13 @@ def _founder_of_last_group(present: Sequence[Report]) -> NodeName | None:
     """Return the most complete member if all of its last group are present with data (M17)."""
     name = most_complete(present)
     with_data = {report.node: report for report in present if report.server.transactions}
+    # Restored data names an earlier group, whose members can all be present although a later group
+    # has committed more.
     if name not in with_data or with_data[name].is_behind:
         return None
     component = set(with_data[name].server.component)
+    # A member of that group that is absent or empty may have continued it, or admitted another.
+    # Data whose group lacks its own member is a backup of another member.
     return name if name in component and component <= with_data.keys() else None
 
 
@@ -279,6 +290,7 @@ def standalone_obstacle(
         if report.server.transactions and report.server.phase in (Phase.OUTSIDE, Phase.FAILED)
     ]
     ready = {r.node for r in (own, *peers.values()) if r in with_data or r.is_idle_outside}
+    # The server would be stopped for a bootstrap that then waits for the missing member.
     if missing := ", ".join(node for node in members if node not in ready):
         return f"waiting for the server on {missing}; to continue without it, stop this server"
     if not most_complete(with_data):
@@ -290,13 +302,16 @@ def standalone_obstacle(
 
 
 def _choose_join(own: Report, working: Sequence[Report]) -> Choice:
+    # This member would give its vote to a group that has lost commits, or copy its data.
     if all(peer.is_behind for peer in working):
         return Choice(problem="the running group lacks committed data; see `hamgr database status`")
+    # A join would leave the members with different data, or overwrite the only copy of it.
     if errant := errant_transactions(own, working):
         return Choice(
             problem=f"this member has data that the group lacks ({errant[:_SHOWN_MAX]}); recover "
             "what you need from it, and then run `hamgr database reinit`"
         )
+    # A join before the expulsion fails only after minutes.
     if any(own.server.server_id in peer.server.listed_ids for peer in working):
         return Choice(
             problem="waiting until the group has expelled this member's previous process; if that "
@@ -345,7 +360,8 @@ class SelfElectingMember:
         self._peers: dict[NodeName, tuple[Report, Instant]] = {}
         self._proposed_at: Instant = 0
         self._forced_until: Instant = 0
-        # An earlier process of this member may have given a consent.
+        # An earlier process of this member may have given a consent. If this one joined a group at
+        # once, the founder could use that consent to form a second group.
         self._bound_to, self._bound_until = "", now + CONSENT_TTL
         self._has_committed = False
         """Whether `keeper.position` was observed on a primary."""
@@ -441,6 +457,8 @@ class SelfElectingMember:
     def decide(self, now: Instant) -> Step | None:
         """Update `report`, and return the step to begin. Call `completed` when it has ended."""
         peers, keeper = self.peers(now), self.keeper
+        # Otherwise a restored primary that has not heard the voters, or the primary of another
+        # group, could replace the record with its own position.
         if self._has_committed and self._knows_record(now) and not self._foreign(peers):
             keeper.advance()
         own = self.report = replace(
@@ -466,6 +484,8 @@ class SelfElectingMember:
         if is_new and own.server.phase is Phase.FAILED and own.server.transactions:
             self.choice = Choice(problem=standalone_obstacle(self.members, own, peers))
         needs_record = self.choice.founder == own.node or own.server.phase is Phase.ISOLATED
+        # This member's record may have been restored with its data, so that only an absent voter
+        # knows that commits are missing.
         if needs_record and not (own.forced or self._knows_record(now)):
             problem = f"{', '.join(self.absent_voters(now))} may know of newer data"
             self.choice = Choice(problem=problem, needs_operator=True)
@@ -538,6 +558,7 @@ class SelfElectingMember:
         if all(donor.server.donor_problem for donor in donors):
             return f"{donors[0].node} cannot be copied: {donors[0].server.donor_problem}"
         is_voting = self.report.server.phase is Phase.REPLICA and not self._foreign(peers)
+        # Stopping this replica would take the majority from the group, which then commits nothing.
         if is_voting and len(self.members) > 2 and not self._can_spare(peers):
             return "the database needs this member for its majority; repair the others first"
         self.operation = Action.SET_ASIDE
@@ -560,6 +581,8 @@ class SelfElectingMember:
         founder, proposal, consent = self.choice.founder, "", ""
         if founder == self.report.node:
             proposal = self.report.proposal
+            # A consent binds only for CONSENT_TTL. With an older proposal, a delayed consent would
+            # count although its sender has joined another group since.
             if not proposal or now - self._proposed_at >= PROPOSAL_TTL:
                 self._proposals += 1
                 proposal, self._proposed_at = f"{self._run}.{self._proposals}", now
@@ -586,6 +609,8 @@ class SelfElectingMember:
         if phase in (Phase.STOPPED, Phase.FAILED, Phase.ISOLATED, *WORKING):
             return self._process_step(peers, now)
         if self.report.proposal:
+            # The record can have advanced since the data was compared with it, so `choose` may not
+            # know yet that the founder is behind.
             has_data = self.keeper.is_current or self.report.forced
             absent = tuple(n for n in self.members if n != self.report.node and n not in peers)
             step = Step(Action.BOOTSTRAP, absent=absent, is_forced=self.report.forced)
@@ -595,6 +620,7 @@ class SelfElectingMember:
     def _awaits_turn(self, now: Instant) -> bool:
         """Return whether another member may be about to join (M21)."""
         earlier = list(takewhile(lambda node: node != self.report.node, self.members))
+        # Galera can split when two members connect at the same moment.
         return self.joins_in_turn and now - self._joinable_since <= len(earlier) * JOIN_STAGGER
 
     def _process_step(self, peers: Mapping[NodeName, Report], now: Instant) -> Step | None:
@@ -612,6 +638,7 @@ class SelfElectingMember:
 
     def _may_have_network(self, peers: Mapping[NodeName, Report], now: Instant) -> bool:
         """Return whether the server cannot be elected without the recorded position (M15)."""
+        # Otherwise restored members that start together would elect one of themselves.
         if self._has_primary(now) or _intact(peers) >= majority(self.members):
             return True
         return self.keeper.is_current and (self.report.forced or self._knows_record(now))
@@ -624,6 +651,7 @@ class SelfElectingMember:
             and (node in earlier or bool(peer.action) or peer.server.phase is not Phase.ISOLATED)
             for node, peer in peers.items()
         )
+        # A majority of members that are behind could elect one of themselves.
         has_place = self.report.is_behind and ahead + 1 < majority(self.members)
         return self.report.server.phase is Phase.ISOLATED and bool(_intact(peers)) and has_place
 
@@ -637,10 +665,12 @@ class SelfElectingMember:
         ]
         waiting = [report for report in ready if report.server.is_outside_unit]
         first = min(waiting, key=lambda r: r.server.phase is Phase.PRIMARY, default=None)
+        # A restart while another member is down or restarting could cost the group its majority.
         return len(ready) == len(self.members) and first is self.report
 
     def _can_spare(self, peers: Mapping[NodeName, Report]) -> bool:
         """Return whether a majority of the members works without this one."""
+        # Otherwise a fault of shared storage would make every member kill its server.
         healthy = [peer.server for peer in peers.values() if _is_healthy(peer)]
         return len(healthy) + any(each.has_arbitrator for each in healthy) >= majority(self.members)
 
@@ -656,6 +686,8 @@ class SelfElectingMember:
 
     def _has_consent(self, peers: Mapping[NodeName, Report]) -> bool:
         """Return whether all running members consent. `choose` has judged the others (M3)."""
+        # Reports can be outdated. Without a consent to this proposal, a member that was reported as
+        # idle may have formed or joined a group since.
         running = (peer for peer in peers.values() if peer.server.phase is not Phase.STOPPED)
         return all(peer.consent == self.report.proposal for peer in running)
 
@@ -663,6 +695,8 @@ class SelfElectingMember:
         """Return whether a consent could still let another member bootstrap (M4)."""
         founder = peers.get(self._bound_to)
         has_formed = founder is not None and founder.server.phase in WORKING
+        # If this member joined another group now, the founder would use its consent to form a
+        # second one.
         return now < self._bound_until and not has_formed
 
     def _foreign(self, peers: Mapping[NodeName, Report]) -> str | None:

@@ -1,5 +1,7 @@
 """Decides when a member of a self-electing database kills its hung server (rule M12).
 
+Invariant: a server is killed only while the other members are a working majority without it.
+
 Such a database detects only members that are unreachable. A server that waits for its
 disk or a lock keeps its role, and a replica can hold up the primary through flow control.
 """

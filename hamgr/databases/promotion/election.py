@@ -1,5 +1,8 @@
 """Decides from the members' reports whether a node can be promoted safely (rules R4 to R6).
 
+Invariant: an evaluation without an obstacle or a loss means that the node, or its source, has every
+acknowledged commit. This holds for final positions.
+
 A candidate applies these functions to the reports of the nodes that have promised its ballot.
 Replicas apply them to all current reports, to predict the outcome for their promotion scores.
 """
@@ -41,20 +44,23 @@ def newest_sync_set(reports: Iterable[Report]) -> SyncSet | None:
 
 def is_superseded(report: Report, promised: Ballot) -> bool:
     """Return whether the report is that of a primary which a later ballot has ended (rule R1)."""
+    # Replicas that rated themselves against such a primary would block the failover.
     return report.state is State.PRIMARY and report.promised < promised
 
 
 def is_replaced(origin: Ballot | None, record: SyncSet | None) -> bool:
     """Return whether data with this origin no longer belongs to the database (rule R14)."""
+    # Data of another origin has none of the commits that the record describes, however long its log
+    # is.
     return record is not None and origin not in (None, record.origin)
 
 
 def has_majority(record: SyncSet, reports: Iterable[Report]) -> bool:
-    """Return whether the reports are certain to include the last committed sync set (rule R4).
-
-    A voter without a record may have lost that one with its disk, so it does not count.
-    """
+    """Return whether the reports are certain to include the last committed sync set (rule R4)."""
+    # A voter without a record does not count. If n1 and n3 committed a record and n3 then lost its
+    # disk, n2 and n3 would take n2's older record for the newest.
     informed = sum(each.node in record.voters and each.sync_set is not None for each in reports)
+    # A minority can have missed the record with which the primary began to commit alone.
     return informed >= majority(record.voters)
 
 
@@ -74,6 +80,8 @@ def has_every_commit(record: SyncSet, nodes: Collection[NodeName]) -> bool:
 
     Once they are detached, no earlier primary can get an acknowledgement either.
     """
+    # A commit is only on the primary and one other member. With n1 and n2 absent, n3 can lack a
+    # commit that both have, and n2 can acknowledge further commits of n1.
     present = sum(member in nodes for member in record.members)
     return record.primary in nodes or present >= max(1, len(record.members) - 1)
 
@@ -87,6 +95,8 @@ def has_successor(policy: Policy, record: SyncSet, peers: Iterable[Report]) -> b
 
 def rank(report: Report) -> Position:
     """Return a key that is greater for the member with the newer data."""
+    # The ballot is compared before the offset. Otherwise the longer log of a former primary would
+    # win, although it lacks the commits of the later one.
     return report.position or NO_POSITION
 
 
@@ -107,11 +117,15 @@ def relies_on_restarted_member(record: SyncSet, reports: Sequence[Report]) -> bo
 def awaited_members(own: Report, peers: Sequence[Report]) -> list[NodeName]:
     """Return the starting members whose positions may show that another has lost data (R5)."""
     record = newest_sync_set((own, *peers))
+    # A member that was stopped may have been restored from a snapshot. If it were promoted while
+    # the others start, the commits since the snapshot would be lost.
     if record and relies_on_restarted_member(record, (own, *peers)):
         # A member with a longer log must also be able to send it.
         usable = [peer for peer in peers if peer.final and (peer.ready or rank(peer) <= rank(own))]
         starting = (peer for peer in peers if peer.is_recovering and peer not in usable)
         return sorted(peer.node for peer in starting if peer.node in record.members)
+    # The last primary alone satisfies R5, so a restored one would be promoted before any replica
+    # could show that it has more of the log.
     replicas = {*record.members} - {record.primary} if record else set()
     reports = [peer for peer in peers if peer.node in replicas]
     known = (peer.position and (peer.final or not peer.is_recovering) for peer in reports)
@@ -146,11 +160,17 @@ def evaluate(
     record = newest_sync_set(reports)
     if record is None:
         return Evaluation(loss=Loss.ACCEPTED) if forced else _evaluate_setup(policy, own, peers)
+    # Promoting this data would undo the restore, so not even an accepted loss allows it.
     if is_replaced(own.origin, record):
         return Evaluation(REPLACED)
+    # A member that is not detached can acknowledge a commit of the former primary after it has
+    # reported its position. The candidate would lack that commit.
     known = [peer for peer in peers if peer.position and (peer.final or (peer.ready and not final))]
     lost = sorted(report.node for report in reports if _has_lost_data(report, reports))
+    # A member with restored data would count as a copy of commits that it no longer has.
     known = [p for p in known if p.node not in lost and not is_replaced(p.origin, record)]
+    # A higher position counts only if this node can receive that log. Otherwise it would be
+    # promoted without the commits that only that member has.
     usable = [
         peer
         for peer in known
@@ -223,12 +243,15 @@ def _evaluate_setup(policy: Policy, own: Report, peers: Sequence[Report]) -> Eva
         or not members[node].examined
         or (members[node].system and not members[node].final)
     ]
+    # The absent member may have the existing database, and an empty one would take its place.
     if missing:
         return Evaluation(f"waiting for {', '.join(missing)} to report what data exists")
     used = [report for report in members.values() if report.system and not report.unused]
+    # Positions of different databases cannot be compared, so either choice could discard data.
     if len({report.system for report in used}) > 1:
         return Evaluation(f"{', '.join(report.node for report in used)} hold different databases")
     newest = max(used, key=lambda report: (report.timeline, report.offset), default=own)
+    # An unused database or an older copy would become the primary of the newest data.
     if used and (own not in used or (own.timeline, own.offset) < (newest.timeline, newest.offset)):
         return Evaluation(f"{newest.node} has the newest existing data")
     return Evaluation(loss=Loss.POSSIBLE)

@@ -1,4 +1,8 @@
-"""Makes a replica follow the primary, after a rewind or from a new copy if needed (rule R8)."""
+"""Makes a replica follow the primary, after a rewind or from a new copy if needed (rule R8).
+
+Invariant: a repair needs a diagnosis or an operator's request, and keeps the data that may be the
+only copy of a commit. Data that is partly replaced is never used.
+"""
 
 from hamgr.databases.promotion import election, history
 from hamgr.databases.promotion.history import Relation
@@ -114,6 +118,8 @@ class Follower:
     def observe(self, seen: Observation) -> None:
         """Withdraw the decisions that an observation or a new ballot has made obsolete."""
         local = self._local
+        # None is no evidence. An interrupted rewind may have changed some files, and the member
+        # would run on damaged data.
         if local.stored.before_rewind is not None and seen.is_changed_by_rewind is False:
             local.store(data=local.stored.before_rewind, before_rewind=None)
         if self._ballot != local.stored.promised or (self.is_streaming and not self.reinitialize):
@@ -138,6 +144,7 @@ class Follower:
             action, self._pending = self._pending, None
             local.final = False
             before = local.stored.data if isinstance(action, Rewind) else None
+            # Without this mark, half-replaced data would count as valid after a crash.
             local.store(data=Data.REBUILDING, before_rewind=before)
             return action
         self._pending = None
@@ -157,6 +164,7 @@ class Follower:
             return "an operator has requested it"
         if election.is_replaced(local.origin, primary.sync_set):
             return "the database was restored from a backup"
+        # A missing or wrong mount looks like this, and a copy would go to the wrong file system.
         if self.data_problem(now):
             return None
         if local.stored.before_rewind is not None:
@@ -198,6 +206,8 @@ class Follower:
         if relation is Relation.PREFIX:
             return local.follow(primary)
         offset, loss = history.divergence(local.history, primary.history)
+        # The primary was restored from a snapshot. A rewind would discard what may be the only copy
+        # of the commits since then.
         if loss is not Loss.ACCEPTED and self._has_lost_commits(end, primary, now):
             local.store(is_protected=True)
             return None
@@ -230,6 +240,8 @@ class Follower:
         seen = local.seen
         if self.is_streaming and seen.ready and local.stored.data is Data.UNVERIFIED:
             local.store(data=Data.VALID)
+        # Only the driver's evidence counts. A replica that merely cannot connect would otherwise be
+        # copied, and have no position until it streams.
         if not (self.is_streaming or seen.problem) and now >= self._retry_at:
             self._copy_reason = seen.copy_reason or None
 

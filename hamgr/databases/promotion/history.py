@@ -1,4 +1,8 @@
-"""Compares the logs of two members by their histories (rules R3, R8 and R10)."""
+"""Compares the logs of two members by their histories (rules R3, R8 and R10).
+
+Invariant: a log counts as a prefix of another only if the same ballots have written both up to its
+end. Timeline numbers and offsets alone do not show that.
+"""
 
 from collections.abc import Collection
 from enum import Enum, auto
@@ -53,12 +57,14 @@ def is_ambiguous(own: History, other: History) -> bool:
 
 def relation(own: History, end: Position | None, other: History) -> Relation:
     """Compare a log with history `own` that ends at `end` to a log with history `other`."""
+    # A rewind would take the two branches for one, and leave a part of the wrong one in the data.
     if is_ambiguous(own, other):
         return Relation.AMBIGUOUS
     ballots = [branch.ballot for branch in other]
     if end is None or end.ballot not in ballots or own[-1].ballot not in ballots:
         return Relation.DIVERGED
     later = other[ballots.index(end.ballot) + 1 :]
+    # A log that continues past the next promotion has writes that the other log lacks.
     return Relation.DIVERGED if later and end.offset > later[0].start else Relation.PREFIX
 
 

@@ -1,4 +1,8 @@
-"""What one node knows: its stored state, its own server, and the reports of its peers."""
+"""What one node knows: its stored state, its own server, and the reports of its peers.
+
+Invariant: the node stores no further record and follows no primary below its promise, and reports a
+position only if its log has everything up to that position (rules R1 to R4 and R10).
+"""
 
 from collections.abc import Mapping
 
@@ -78,6 +82,8 @@ class LocalState:
 
     def recall(self, reached: Mapping[NodeName, Position]) -> None:
         """Take note of positions that the members' logs have had, such as a saved `reached`."""
+        # The positions of the other members are kept too, because a restore of a whole machine also
+        # resets what that member remembers of itself.
         self.reached = self.reached | {
             node: position
             for node, position in reached.items()
@@ -135,6 +141,8 @@ class LocalState:
 
     def accepts(self, record: SyncSet) -> bool:
         """Return whether storing the record is compatible with this node's promise."""
+        # Otherwise a former primary could commit a record, and then commit alone, after a candidate
+        # has read the previous record from this node.
         return record.ballot >= self.stored.promised
 
     def observe(self, seen: Observation) -> None:
@@ -151,11 +159,17 @@ class LocalState:
             if self.final:
                 seen = replace(seen, offset=before.offset, unused=before.unused)
         else:
+            # Until the server has settled, it can still receive and acknowledge a commit that a
+            # candidate would not find in its position.
             self.final = self.detached and seen.settled and not seen.primary
+        # The end of a log that can still grow would be reported as a final position.
         self.seen = seen if self.detached or seen.end is None else replace(seen, end=None)
+        # Otherwise those writes would pass for the primary's, and give this member a position.
         if self._may_have_foreign_writes:
             self.store(history=())
         self.recall({self.node: self._durable_position()})
+        # A replica acknowledges what it has flushed. If only its replay were remembered, a snapshot
+        # that lacks the commits in between would not be noticed.
         if seen.record_ends and seen.primary and self._end is not None:
             self.recall(self._flushed_positions())
 
@@ -206,6 +220,7 @@ class LocalState:
     def primary(self, now: Instant) -> Report | None:
         """Return the report of the primary of the promised ballot, if there is one."""
         for report in self.peers(now):
+            # Following a superseded primary would acknowledge commits that its successor lacks.
             if report.state is State.PRIMARY and report.promised == self.stored.promised:
                 return report
         return None
@@ -213,7 +228,8 @@ class LocalState:
     def upstream(self, now: Instant) -> Report | None:
         """Return the report of the primary that this node may follow or copy, if there is one.
 
-        A node without a record may have forgotten that it promised a higher ballot (rule R4).
+        A node without a record may have forgotten that it promised a higher ballot (rule R4). It
+        would then acknowledge the commits of a superseded primary.
         """
         return self.primary(now) if self.stored.sync_set is not None else None
 
@@ -266,6 +282,8 @@ class LocalState:
             and record is not None
             and position is not None
             and record.primary == self.node
+            # Otherwise a new worker would take charge of a superseded primary, and report it as the
+            # primary of its successor's ballot.
             and record.ballot == position.ballot == self.stored.promised
         )
 
@@ -283,6 +301,8 @@ class LocalState:
     @property
     def _end(self) -> Position | None:
         stored, seen = self.stored, self.seen
+        # Data that is being rebuilt, or has not streamed since, can lack commits that this member
+        # has acknowledged. A candidate would count it as a copy of them.
         if stored.data is not Data.VALID or not stored.sync_set or self.is_replaced:
             return None
         end = seen.end if self.is_replaying else None

@@ -1,5 +1,8 @@
 """One node's state machine for one replicated database.
 
+Invariant: the server is a primary only after a `Promotion` under the ballot that the node still
+promises, or else it is being stopped. It counts as demoted only when it cannot be a primary.
+
 The caller observes the server, passes the observation to `Member.decide`, performs the returned
 action, reports its result to `Member.completed`, and repeats. Reports of peers and commands may
 arrive at any time. After every call, the caller must write a changed `Member.stored` to disk before
@@ -158,6 +161,8 @@ class Member:
         """Whether the server is certain not to be a primary."""
         if self.is_killed:
             return True
+        # The last observation does not show a promotion that is in progress or has failed halfway.
+        # The engine would release the grant while this server becomes a primary.
         return self.local.examined and not (self._may_be_primary or self.local.seen.primary)
 
     @property
@@ -171,6 +176,8 @@ class Member:
     def is_serving(self) -> bool:
         """Whether clients may be admitted. Their commits wait until a replica has connected."""
         seen = self.local.seen
+        # A suspended primary is excluded, or it would remove the replicas that it cannot reach from
+        # the sync set.
         return self._stage is Stage.PRIMARY and seen.ready and seen.primary
 
     @property
@@ -181,6 +188,7 @@ class Member:
     @property
     def admits_clients(self) -> bool:
         """Whether the driver may end a hold of the clients."""
+        # A superseded primary that has yet to stop would answer with outdated rows.
         return self._stage is Stage.PRIMARY or self.is_demoted
 
     @property
@@ -298,6 +306,7 @@ class Member:
             self._suspension.resume()
             return
         self._step_down(StageEvent.DEMOTE, clean=False)
+        # The lower ballot would replace the promise, on which another candidate may rely.
         if epoch < promised.epoch:
             self.failure = (
                 f"epoch {epoch} has been superseded by epoch {promised.epoch}; if the cluster was "
@@ -414,6 +423,8 @@ class Member:
         )
         if not (is_awaited and is_managed):
             return None
+        # A restart of the primary that waits for the disk would create its process after the kill,
+        # when the engine already counts the server as demoted.
         if self._may_start_server():
             return None
         return Shutdown.CLEAN if self.is_demoted or self._stop_cleanly else Shutdown.IMMEDIATE
@@ -432,6 +443,8 @@ class Member:
         self.local.receive(report, now)
         if report.should_move:
             self.flush.primary_moves()
+        # Otherwise this node would go on as a candidate or primary beside that of the higher
+        # ballot, and its reports would name that ballot.
         if self._uses_ballot and self.stored.promised > self._ballot:
             self._fail(f"superseded by a promotion under epoch {self.stored.promised.epoch}")
         if report.state is State.PRIMARY and report.promised == self.stored.promised:
@@ -531,6 +544,8 @@ class Member:
         if suspension is not None and manager is not None:
             if obstacle := suspension.obstacle(now):
                 self._fail(obstacle)
+            # With a disk error, this node would count its own copy of a record that it has not
+            # saved.
             elif suspension.is_confirmed(now) and not self.disk_error:
                 self._apply(StageEvent.RESUMED)
                 # With a new manager, the interruption does not count towards `replica_timeout`.
@@ -539,6 +554,7 @@ class Member:
 
     def _next_action(self, now: Instant) -> Action | None:
         seen = self.local.seen
+        # A promise or record that is not on disk would be forgotten at the next restart.
         if self.disk_error and self.goal is Goal.PRIMARY:
             self._fail(self.disk_error)
         if self._manager is not None:
@@ -549,6 +565,8 @@ class Member:
             return Stop(clean=False)
         if self._restore is not None and not self._restore.is_complete:
             return self._continue_restore(self._restore, now)
+        # A primary is demoted only by a stop. Releasing its waiting commits would acknowledge
+        # writes that no replica has.
         if seen.running and (seen.primary or self._may_be_primary):
             # A database that is being adopted is still in use, and has no successor to wait for.
             return Stop(clean=self._stop_cleanly or self.stored.data is Data.NEW)
@@ -574,6 +592,7 @@ class Member:
             self._repair_began = now
             return action
         problem = follower.data_problem(now)
+        # A server that started on the files of an unfinished rewind or copy would use damaged data.
         if local.stored.data is Data.REBUILDING or (local.system(now) and not seen.system):
             problem = problem or "the node has no complete copy of the data"
         if promotion is not None and local.stored.data is Data.UNVERIFIED and not seen.ready:

@@ -1,4 +1,8 @@
-"""Takes a detached replica through the steps of a promotion (rules R4 to R6)."""
+"""Takes a detached replica through the steps of a promotion (rules R4 to R6).
+
+Invariant: the server is promoted only after it has received the log of the best member, and a
+majority of the voters has stored a record under this ballot.
+"""
 
 from msgspec.structs import replace
 
@@ -58,11 +62,14 @@ class Promotion:
         if self._goal is not None and self._is_catching_up(self._goal, now):
             return None
         self._goal = None
+        # An attached server could acknowledge commits of the former primary during the election.
         if local.seen.system and not local.final:
             return local.detach()
         record = local.stored.sync_set
         if record is None or record.ballot != self.ballot:
             return self._elect(now, forced)
+        # Otherwise the next candidate could read the previous record from a majority, and be
+        # promoted without the commits of this primary.
         if not is_committed(record, [local.report(State.PROMOTING), *local.peers(now)]):
             return None
         branch = Branch(self.ballot, local.seen.offset, local.seen.timeline + 1, self._loss)
@@ -86,6 +93,8 @@ class Promotion:
         """Catch up with the newest data, and then store the sync set under the new ballot."""
         local = self._local
         own, peers = local.report(State.PROMOTING), local.peers(now)
+        # A node that has not promised this ballot can still acknowledge the former primary's
+        # commits, or store the record with which that primary commits alone.
         promised = [peer for peer in peers if peer.promised == self.ballot]
         evaluation = election.evaluate(
             local.policy, own, promised, final=True, forced=forced, unusable=self.unusable
@@ -102,9 +111,12 @@ class Promotion:
         if not forced and election.awaited_members(own, peers):
             return None
         is_awaited = any(peer not in promised or (peer.system and not peer.final) for peer in peers)
+        # A reachable member that has yet to detach may have the commits that would be lost.
         if evaluation.loss and is_awaited and now - self._began < LOSS_WAIT:
             return None
         self._elected_at = self._elected_at or now
+        # The record says that its author has every acknowledged commit. If it were stored before
+        # the catch-up, the next candidate would trust this node's shorter log.
         if evaluation.source is not None:
             self._goal, self._progress = evaluation.source, (own.offset, now)
             return local.follow(evaluation.source)

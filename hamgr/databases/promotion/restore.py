@@ -1,4 +1,8 @@
-"""Replaces the database with data that the driver has restored from a backup (rule R14)."""
+"""Replaces the database with data that the driver has restored from a backup (rule R14).
+
+Invariant: the restored data has no position until it is stored with its own origin, so an
+interrupted restore never passes for a copy of the earlier commits.
+"""
 
 from hamgr.databases.promotion import election
 from hamgr.databases.promotion.local import LocalState
@@ -42,6 +46,7 @@ def newest_timeline(local: LocalState, now: Instant) -> int:
 
 def restored_history(ballot: Ballot, timeline: int) -> History:
     """Attribute the whole log to the restore, which puts it above every remembered position."""
+    # With its earlier ballots, the restored log would count as lost data (rule R10).
     return (Branch(ballot, 0, timeline, Loss.ACCEPTED),)
 
 
@@ -80,10 +85,13 @@ class Restore:
         reports = [local.report(State.PROMOTING)]
         reports += [peer for peer in local.peers(now) if peer.promised == ballot]
         self._previous = election.newest_sync_set(reports)
+        # A minority can have an outdated record, whose voters the new record would inherit.
         if self._previous is None or not election.has_majority(self._previous, reports):
             if now - self._stopped_at > WAIT_MAX:
                 self.failure = "most voters do not answer, so the data was not replaced"
             return None
         local.final = False
+        # Without this mark, a member that is interrupted would offer the backup as its copy of the
+        # acknowledged commits.
         local.store(data=Data.REBUILDING, before_rewind=None)
         return Install(keep=True)

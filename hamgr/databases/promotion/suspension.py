@@ -1,4 +1,8 @@
-"""Decides whether a primary whose lease has expired may wait for a new one (rule R11)."""
+"""Decides whether a primary whose lease has expired may wait for a new one (rule R11).
+
+Invariant: a suspended primary answers no client until it has a new grant, and a majority of the
+voters has known of no higher ballot since.
+"""
 
 from msgspec.structs import replace
 
@@ -26,8 +30,10 @@ class Suspension:
         """Return why the server must stop instead of waiting, or None."""
         if self._local.policy.mode is Mode.ASYNCHRONOUS:
             return "an asynchronous primary can commit after it has been replaced"
+        # That client could read outdated rows after another member has been promoted.
         if self._local.seen.has_local_clients:
             return "a client uses the Unix socket, whose traffic cannot be held"
+        # The kernel ends the hold after a fixed time, and clients would then reach this server.
         if now >= self._until:
             return f"the suspended primary could not resume within {SUSPENSION_MAX // SECOND} s"
         return None
@@ -39,6 +45,7 @@ class Suspension:
         """
         record = self._local.stored.sync_set
         assert record is not None
+        # Reports with the present version can be older than a promotion of another member.
         self._local.store(sync_set=replace(record, version=record.version + 1))
         self.is_resuming = True
 
@@ -47,4 +54,6 @@ class Suspension:
         local, record = self._local, self._local.stored.sync_set
         assert record is not None
         reports = [local.report(State.PRIMARY), *local.peers(now)]
+        # Without the grant, the server would admit clients while another node is the holder.
+        # Without the majority, it could have been replaced before it got the grant.
         return self.is_resuming and is_committed(record, reports)

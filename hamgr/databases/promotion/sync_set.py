@@ -1,4 +1,8 @@
-"""Changes the sync set on the primary as replicas fail and return (rule R7)."""
+"""Changes the sync set on the primary as replicas fail and return (rule R7).
+
+Invariant: every record that a candidate can read from a majority is true. If it has several
+members, each acknowledged commit is on at least two of them.
+"""
 
 from collections.abc import Collection, Iterable, Mapping
 
@@ -40,6 +44,8 @@ def needs_barrier(current: Collection[NodeName], target: Collection[NodeName]) -
     The new record then promises more than the old one: that fewer members suffice to find every
     commit, or that commits are on a second member. Otherwise the record changes first.
     """
+    # If {n1} became {n1, n2} first, n2 could be promoted without what n1 has committed alone. If
+    # {n1, n2, n3} became {n1, n2} first, it could lack what only n3 has acknowledged.
     return len(target) > 1 and (len(current) == 1 or len(target) < len(current))
 
 
@@ -123,6 +129,8 @@ class SyncSetManager:
             self._waiting_since = None
         elif self._waiting_since is None:
             self._waiting_since = now
+        # Otherwise an isolated primary would commit alone, while the majority still has the record
+        # that lets a replica be promoted without it.
         if record != self._committed and not is_committed(record, reports.values()):
             return None
         self._committed = record
@@ -134,12 +142,15 @@ class SyncSetManager:
         if wanted != self.sync_replicas:
             self.sync_replicas = self._barrier = None
             return SetSyncReplicas(wanted)
-        # The voters come first. After a setup, only this node would store the change (rule R4).
+        # The voters come first. After a setup, only this node would store a change of the members,
+        # and would lose it with its disk (rule R4).
         if changed := _change_voters(policy, record, reports):
             return changed
         if target == current:
             self._barrier = None
             return None
+        # The setting covers only later commits. Before the barrier, the replicas of the new record
+        # can lack earlier ones, and one of them could be promoted.
         if with_barrier and not self._has_passed_barrier(wanted, seen):
             return None
         return replace(record, version=record.version + 1, members=tuple(sorted(target)))
@@ -191,7 +202,8 @@ def _change_voters(
 ) -> SyncSet | None:
     """Return a record whose voters are one node closer to the configured ones, or None.
 
-    Majorities of two sets that differ by one node always overlap.
+    Majorities of two sets that differ by one node always overlap. After a larger change, a majority
+    of the former voters could promote a candidate without knowing the later records.
     """
     # A node without a record might not store the new one (rule R4).
     present = [node for node, report in reports.items() if report.sync_set is not None]
@@ -203,6 +215,7 @@ def _change_voters(
         voters = tuple(node for node in record.voters if node != removed[0])
     else:
         return None
+    # Such a record could not be committed, and would block every further change.
     if sum(node in present for node in voters) < majority(voters):
         return None
     return replace(record, version=record.version + 1, voters=voters)
