@@ -277,6 +277,8 @@ class Agent:
         self._ended = asyncio.get_running_loop().create_future()
         if cause := await self._run_steps(
             ("end the previous incarnation", self._drain_previous_engine),
+            # Peers take the first heartbeat of an incarnation as the release of all earlier grants.
+            # Leftovers would then run beside the next holder (rule 21.1).
             ("clean up leftover VIPs and services", self._clean_up),
             ("discard former configurations", self._config.prune_after_cleanup),
             ("start a new incarnation", partial(self._create_engine, above)),

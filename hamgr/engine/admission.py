@@ -72,6 +72,8 @@ class Admission:
         if not self.has_address or member_path(view.node) not in view.records.versions:
             return False
         member = self._other_boot()
+        # A copy of a running machine that overwrote the live record at once would displace the
+        # original: its higher incarnation ends the original's (rule 21.4).
         return member is None or (
             member.record.claim == self._claim and now >= self._unanswered_at(member)
         )
@@ -159,6 +161,8 @@ class Admission:
         """Refuse a claim on a machine that is running, or remove an acknowledged duplicate."""
         record = member.record
         if record.claim and record.state in (MemberState.ONLINE, MemberState.ZK_LEASE):
+            # Unless it is refused, the claim of a duplicate succeeds after the wait, and the
+            # duplicate displaces the running machine.
             if self._has_run_since_claim(node, member):
                 refused = replace(record, claim="", duplicate=record.claim)
                 return self._write(node, member, refused, now)

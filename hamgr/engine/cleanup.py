@@ -23,8 +23,8 @@ def target_role(group: GroupSpec, service: ServiceSpec, *, is_orphan: bool = Fal
     """Return the highest role that a service may keep during the agent's startup cleanup.
 
     None means that the service is left alone, as in a clone. Replicas keep running too, because
-    they need no permission from the leader. A service that was removed from the configuration
-    (`is_orphan`) is always stopped.
+    they need no grant. A service that was removed from the configuration (`is_orphan`) is always
+    stopped.
     """
     if is_orphan:
         return Role.STOPPED

@@ -153,8 +153,8 @@ class GroupController:
         """Return whether this node may go back to renewing its current lease through ZooKeeper.
 
         The leader must have begun to renumber this node's lease, which clears the voters' outdated
-        suspicions that the node has failed. No other node may be prepared to take over this node's
-        groups, and no withdrawn permission to run them may be outstanding (protocol rule 19).
+        suspicions that the node has failed. This node's groups must have no successor, and no
+        revoked grant may be outstanding (protocol rule 19).
         """
         plan = self._view.plan
         if plan is None or plan.generation_bump != self._view.node:
@@ -201,7 +201,7 @@ class GroupController:
         return wake
 
     def _plan(self, name: GroupName) -> GroupPlan | None:
-        """Return the leader's node assignment for a group.
+        """Return the plan of a group.
 
         Returns None until the assignments have been read and the local configuration has been
         checked.
@@ -228,7 +228,7 @@ class GroupController:
     def adopt(self, in_place: Mapping[GroupName, Epoch], now: Instant) -> None:
         """Resume control of the groups that the previous agent process left running in maintenance.
 
-        `in_place` maps each group to the fencing token under which it runs (protocol rule 22.6).
+        `in_place` maps each group to the epoch under which it runs (protocol rule 22.6).
         """
         for name, epoch in in_place.items():
             if name in self.groups:
@@ -240,7 +240,7 @@ class GroupController:
         """Update the local groups to match the current cluster configuration.
 
         A group that is no longer configured for this node is stopped normally. Its state is kept,
-        because its past fencing tokens still matter if it is configured again.
+        because its past epochs still matter if it is configured again.
         """
         cluster = self._view.spec
         specs = {spec.name: spec for spec in cluster.groups if self._view.node in spec.nodes}
@@ -251,6 +251,8 @@ class GroupController:
         for name, spec in specs.items():
             if name not in self.groups:
                 self._add_group(spec)
+        # A group that the configuration no longer has stays here until it has stopped. Forgotten,
+        # it would keep running, also beside a new holder if it is added again (rule 17.6).
         for name, group in self.groups.items():
             local = group.local
             spec = specs.get(name) or replace(local.spec, nodes=())
@@ -496,9 +498,9 @@ class GroupController:
         """Request an immediate heartbeat if a group has changed in a way that peers wait for.
 
         That is a change in this node's eligibility or primary term, in whether a group that others
-        start after is up, or the return of the permission to run a stopped group, which is also
-        recorded here. Other changes wait for the next regular heartbeat. Otherwise starting a
-        thousand groups would send a thousand heartbeats.
+        start after is up, or the release of a stopped group's grant, which is also recorded here.
+        Other changes wait for the next regular heartbeat. Otherwise starting a thousand groups
+        would send a thousand heartbeats.
         """
         # Paused poolers wait for the group too.
         is_awaited = group.dependency_depth > 0 or group.local.spec.quiesce_timeout > 0
@@ -588,7 +590,7 @@ class GroupController:
         )
 
     def _start_if_granted(self, group: ManagedGroup, plan: GroupPlan, now: Instant) -> list[Effect]:
-        """Start a stopped group if this node has permission to run it and nothing delays it."""
+        """Start a stopped group if this node has a grant and nothing delays it."""
         view, spec = self._view, group.local.spec
         activation = group.grants.find_activation(plan, view, self._lease_manager, now)
         if activation is None:
@@ -668,7 +670,7 @@ class GroupController:
     def _step_down_if_needed(
         self, group: ManagedGroup, plan: GroupPlan, now: Instant
     ) -> list[Effect]:
-        """Stop a group that is unhealthy here, so that its designated failover node takes over.
+        """Stop a group that is unhealthy here, so that its successor takes over.
 
         The leader is not involved (protocol rule 12.4). A group that is colocated with another
         leaves only after that other group. For its own failures it relies on the leader, which
@@ -717,10 +719,12 @@ class GroupController:
     def _fence(self, now: Instant, own_stop_failed: bool) -> list[Effect]:
         """Start or continue the fencing of peers that this node must perform.
 
-        If this node has no valid lease, or the voters consider it failed, cancel the fencing
-        instead (protocol rule 13.9).
+        If this node has no valid lease, or is evicted, cancel the fencing instead (protocol rule
+        13.9).
         """
         view, lease = self._view, self._lease_manager
+        # An isolated node suspects all its peers. If it could fence without a lease, it would power
+        # off the healthy majority (rule 13.9).
         if lease.is_valid(now) and not own_eviction(view, lease, now):
             request_as_voter(
                 self._intents, view, self.fencing, now, own_stop_failed=own_stop_failed
@@ -786,8 +790,8 @@ class GroupController:
     def _adopt_generation_bump(self) -> None:
         """Switch to the new lease number (generation) that the leader has given this node.
 
-        The switch waits until ZooKeeper shows the new number both in this node's membership record
-        and in its group assignments (protocol rule 19).
+        The switch waits until ZooKeeper shows the new generation both in this node's member record
+        and in its grants (protocol rule 19).
         """
         lease, plan = self._lease_manager, self._view.plan
         generation = lease.bumped_generation() if lease.state is LeaseState.ZK_LEASE else 0

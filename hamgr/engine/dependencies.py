@@ -105,8 +105,8 @@ def may_step_down(
 ) -> bool:
     """Return whether this node may stop a group now so that another node takes it over.
 
-    The node chosen in advance to take over must be ready. If this node could not read the leader's
-    latest choice, any node that can run the group is enough (protocol rules 12.4 to 12.6).
+    The successor must be ready. If this node could not read the leader's latest choice, any node
+    that can run the group is enough (protocol rules 12.4 to 12.6).
     """
     if plan.holder is None or plan.holder.epoch != group.local.epoch:
         return False
@@ -293,8 +293,8 @@ def _is_last_instance(spec: GroupSpec, view: ClusterView, now: Instant) -> bool:
 def _is_assigned_here(name: GroupName, groups: Groups, view: ClusterView) -> bool:
     """Return whether a group runs on this node, or the leader has assigned it to this node.
 
-    An assignment that this node has given up does not count, because without ZooKeeper the local
-    copy of the assignments may be outdated.
+    A grant that this node has abandoned does not count, because without ZooKeeper the local copy of
+    the plan may be outdated.
     """
     group, holder = groups.get(name), view.planned.get(name, UNPLANNED).holder
     if group is None:

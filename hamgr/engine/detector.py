@@ -45,17 +45,18 @@ class Quorum(NamedTuple):
         return sum(voter in nodes for voter in self.names) >= self.majority
 
     def evicts(self, node: NodeName, suspecters: Collection[NodeName]) -> bool:
-        """Return whether so many voters consider `node` failed that it cannot renew its lease.
+        """Return whether the suspicions of `suspecters` evict `node` (rule 9.1).
 
-        Renewal needs heartbeat acknowledgements from a majority, and the `suspecters` refuse them
-        (protocol rule 9.1). While the voter set changes, this must hold in both the old and the new
-        set (protocol rule 23.5).
+        While the voter set changes, this must hold in both the old and the new set (rule 23.5).
         """
+        # A node that has not read the new set still takes its lease from a majority of the old one.
         sets = (self.names, self.outgoing) if self.outgoing else (self.names,)
         return all(_evicts(voters, node, suspecters) for voters in sets)
 
 
 def _evicts(voters: tuple[NodeName, ...], node: NodeName, suspecters: Collection[NodeName]) -> bool:
+    # With one suspicion fewer, the other voters are still a majority. They would keep extending the
+    # holder's lease while the successor starts.
     needed = len(voters) - majority(voters) + 1
     return sum(voter in suspecters and voter != node for voter in voters) >= needed
 
@@ -134,7 +135,7 @@ class Peer:
 
     @property
     def is_suspected(self) -> bool:
-        """Whether this node considers the peer failed and refuses to renew its latest lease."""
+        """Whether this node suspects the peer's highest known lease ID."""
         return self.suspected >= self.known and self.suspected != NO_LEASE_ID
 
     def is_newer(self, heartbeat: Heartbeat) -> bool:
@@ -147,7 +148,7 @@ class Peer:
         return (heartbeat.incarnation, heartbeat.sequence) > (last.incarnation, last.sequence)
 
     def continues(self, heartbeat: Heartbeat, cluster_id: str) -> bool:
-        """Return whether a heartbeat comes from the same agent run as the last accepted one."""
+        """Return whether a heartbeat comes from the same incarnation as the last accepted one."""
         last = self.heartbeat
         return (
             last is not None
@@ -158,6 +159,8 @@ class Peer:
 
     def has_restarted_after(self, incarnation: int) -> bool:
         """Return whether a later agent sends heartbeats in the same boot as `incarnation`."""
+        # Only an agent in the same boot has cleaned up after its predecessor. One on a replacement
+        # machine would release the grants of a partitioned holder that still runs (rule 26.5).
         heartbeat, joined = self.heartbeat, self.joined
         return (
             heartbeat is not None
@@ -171,16 +174,13 @@ class Peer:
         return self.unjoined_at is not None and self.unjoined_at >= since
 
     def echo_for(self, incarnation: int) -> Echo | None:
-        """Return the peer's latest receipt (echo) for a heartbeat from this node, or None.
-
-        A receipt counts only if it refers to the given run (`incarnation`) of the local agent.
-        """
+        """Return the peer's latest echo of a heartbeat from this node's `incarnation`, or None."""
         echo = self.heartbeat.echo if self.heartbeat is not None else None
         return echo if echo is not None and echo.incarnation == incarnation else None
 
 
 class FailureDetector:
-    """Tracks which peers are reachable and which are considered failed, for one agent run."""
+    """Tracks which peers are reachable and which are suspected, for one incarnation."""
 
     def __init__(
         self,
@@ -301,6 +301,9 @@ class FailureDetector:
         peer.rings[ring] = now
         last = peer.heartbeat
         if last is None or last.incarnation != heartbeat.incarnation:
+            # The wait of rule 2.3 starts here. Counted from this voter's start, it could pass
+            # during a partition, before the voter has learned that a higher epoch is in use. The
+            # voter would then acknowledge a former holder that resumes.
             peer.first_seen_at, peer.is_ackable = now, False
         elif heartbeat.sequence > last.sequence + 1:
             peer.missed_at = now
@@ -359,6 +362,8 @@ class FailureDetector:
 
     def _timeout_for(self, heartbeat: Heartbeat) -> Duration:
         """Return `failure_timeout`, raised if needed to outlast the sender's lease (rule 24.2)."""
+        # A peer that has not read a change of the timing may use a longer lease than the plan's. It
+        # would be evicted while that lease is valid.
         return max(self.timing.failure_timeout, min_failure_timeout(heartbeat.lease))
 
     def set_timing(self, timing: Timing, now: Instant) -> None:
@@ -372,13 +377,14 @@ class FailureDetector:
             self._earlier_timeout = now, self.timing.failure_timeout
         increase = timing.failure_timeout - self.timing.failure_timeout
         self.timing = timing
+        # A running timeout could otherwise end before a lease of the new length.
         self.extend_timeouts(max(0, increase))
 
     def learn(self, node: NodeName, lease_id: LeaseId, now: Instant) -> None:
         """Record the ID of a peer's lease. For a newer lease, restart the peer's failure timeout.
 
-        A rejoining node's membership record in ZooKeeper can arrive shortly before its first
-        heartbeat (protocol rule 8.2).
+        A rejoining node's member record in ZooKeeper can arrive shortly before its first heartbeat
+        (protocol rule 8.2).
         """
         peer = self.peers.get(node)
         if peer is not None and lease_id > peer.known:
@@ -388,8 +394,8 @@ class FailureDetector:
     def begin_voting(self, now: Instant) -> None:
         """Restart the per-peer waiting periods when this node becomes a voter.
 
-        Until they end, this node neither acknowledges a peer's heartbeats nor considers it failed
-        (protocol rules 2.3, 8.2).
+        Until they end, this node neither acknowledges a peer's heartbeats nor suspects it (protocol
+        rules 2.3, 8.2).
         """
         self._was_non_voter = True
         for peer in self.peers.values():
@@ -402,20 +408,18 @@ class FailureDetector:
             peer.suspect_at += delay
 
     def suspect_unreachable(self, now: Instant) -> list[Suspicion]:
-        """Mark the peers whose heartbeats have timed out as suspected of failure (protocol rule
-        8.1).
-
-        Returns an entry for each newly suspected peer.
-        """
+        """Suspect the peers whose timeout has passed, and return the new suspicions (rule 8.1)."""
         suspicions = []
         for peer in self.peers.values():
             if peer.suspect_at <= now and not peer.is_suspected and peer.known != NO_LEASE_ID:
+                # This is never withdrawn. A successor may already have counted the suspicion, and a
+                # new ack would extend the holder's lease while the successor runs (rule 8.3).
                 peer.suspected = peer.known
                 suspicions.append(Suspicion(peer.node, *peer.known))
         return suspicions
 
     def timeouts(self) -> list[Instant]:
-        """Return when each peer not yet considered failed will time out if it sends nothing."""
+        """Return when each peer that is not yet suspected will time out if it sends nothing."""
         return [
             peer.suspect_at
             for peer in self.peers.values()
@@ -425,16 +429,15 @@ class FailureDetector:
     def evaluation_interval(self) -> Duration:
         """Return how often the engine evaluates its state when nothing changes.
 
-        The result is the heartbeat interval while any node is suspected of failure, and
-        `failure_timeout` otherwise.
+        The result is the heartbeat interval while any node is suspected, and `failure_timeout`
+        otherwise.
         """
         if self._suspecting or any(peer.is_suspected for peer in self.peers.values()):
             return self.timing.interval
         return self.timing.failure_timeout
 
     def is_stale(self, peer: Peer, now: Instant) -> bool:
-        """Return whether a peer is unreachable, or its reports of failed nodes are too old to
-        count.
+        """Return whether a peer is unreachable, or its suspicions are no longer fresh.
 
         The next heartbeat of such a peer can affect decisions even if its content is unchanged.
         """
@@ -450,6 +453,8 @@ class FailureDetector:
         """
         heartbeat = peer.heartbeat
         return heartbeat is not None and (
+            # A successor may still count a suspicion that this voter forgot in a restart. An
+            # earlier ack would extend the holder's lease while the successor starts.
             peer.is_ackable or now - peer.first_seen_at >= self._timeout_for(heartbeat) * 22 // 10
         )
 
@@ -464,6 +469,8 @@ class FailureDetector:
             for peer in self.peers.values()
             if peer.heartbeat is not None and not self.may_ack(peer, now)
         ]
+        # One peer that has not received this incarnation could still evict the holder with the
+        # previous incarnation's suspicion, while this one acknowledges the holder.
         if not waiting or self._was_non_voter or not self._is_known_to_all(now):
             return []
         return [each for each in waiting if not self.suspecters(each.sender, each.lease_id, now)]
@@ -517,14 +524,15 @@ class FailureDetector:
         )
 
     def suspecters(self, node: NodeName, lease_id: LeaseId, now: Instant) -> tuple[NodeName, ...]:
-        """Return the nodes, including this one, that consider `node` failed under the given lease.
+        """Return the nodes, including this one, that suspect a lease ID of `node`.
 
-        A peer counts only if it has confirmed a recent heartbeat from this node, which proves that
-        its report is current (protocol rule 9.2).
+        A peer's suspicion counts only while it is fresh (rule 9.2).
         """
         target = self.peers.get(node)
         suspecters = [self.node] if target is not None and target.suspected >= lease_id else []
         for peer in self._suspecting:
+            # Since an older suspicion, the voter may have restarted, ended its wait (rule 2.3) and
+            # extended the lease again.
             if peer.suspicions.get(node, NO_LEASE_ID) >= lease_id and self.is_fresh(peer, now):
                 suspecters.append(peer.node)
         return tuple(suspecters)
@@ -536,10 +544,7 @@ class FailureDetector:
         )
 
     def is_fresh(self, peer: Peer, now: Instant) -> bool:
-        """Return whether a peer has confirmed receiving a recent heartbeat from this node.
-
-        The heartbeat must have been sent within the last `failure_timeout` (protocol rule 9.2).
-        """
+        """Return whether a peer echoes a heartbeat sent within `failure_timeout` (rule 9.2)."""
         echo = peer.echo_for(self.incarnation)
         if echo is None:
             return False

@@ -183,7 +183,7 @@ class Eligibility:
         return self.node_failure or self.service_ineligibility() or self._backoff.ineligibility(now)
 
     def start_refusal(self, *, has_successor: bool) -> Reason | None:
-        """Return why this node declines to start a group that it is permitted to run, or None.
+        """Return why this node declines to start a group for which it has a grant, or None.
 
         If no other node is designated to take over (`has_successor` is false), only a negative
         promotion score prevents the start (protocol rules 10.4, 10.5).

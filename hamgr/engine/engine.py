@@ -69,7 +69,7 @@ LOSSY_HEARTBEATS = 3
 
 
 class Engine:
-    """A node's decision logic for one run of its agent: turns events into actions, without I/O."""
+    """A node's decision logic for one incarnation: turns events into effects, without I/O."""
 
     def __init__(
         self,
@@ -89,12 +89,11 @@ class Engine:
         machine: str = "",
         has_address: bool = True,
     ) -> None:
-        """Create the engine. `incarnation` numbers this agent run, and must exceed all earlier
-        ones.
+        """Create the engine. `incarnation` must exceed all earlier ones.
 
         `known_cluster` and `known_revision` are the values of the last `SaveClusterState`.
-        `in_place` gives the fencing token of each group that still runs here in maintenance
-        (protocol rule 22.6). `fresh_cluster_id` is used if this node initializes the cluster.
+        `in_place` gives the epoch of each group that still runs here in maintenance (protocol rule
+        22.6). `fresh_cluster_id` is used if this node initializes the cluster.
 
         `boot` identifies the current boot of this machine, `hardware_id` identifies the machine
         across boots, and `machine` describes it to operators.
@@ -246,6 +245,9 @@ class Engine:
         if lease_manager.state in LEASED_STATES and (peer := self.view.records.superseded_by):
             self._end_generation(Code.ZK_RECOVERY(node=peer), effects)
         fenced = self.view.is_fenced(self.node, lease_manager.lease_id)
+        # Expiry is final. The deadman acts at the deadline, and the successor may start afterwards,
+        # so a late ack must not revive the generation (rule 4.4). Peers rely on a confirmed fence
+        # in the same way, even if the device switched off the wrong machine (rule 13.20).
         if lease_manager.state in LEASED_STATES and (fenced or now >= lease_manager.deadline):
             reason = Code.NO_ACKS() if lease_manager.generation else Code.NO_LEASE()
             self._end_generation(Code.SELF_FENCED() if fenced else reason, effects)
@@ -396,6 +398,8 @@ class Engine:
             # The deadline normally comes first, so that no group is armed under an old deadline. If
             # it was lowered and all groups have stopped, it comes last, after they are disarmed.
             at = 0 if deadline > before or self.controller.has_exclusive_groups() else len(effects)
+            # An earlier deadline is passed on too. With an outdated later one, the deadman of a
+            # frozen agent would keep the VIPs after the successor has added them (rule 4.2).
             effects.insert(at, fx.SetDeadline(deadline=deadline, serial=self._number()))
 
     def _receive(
@@ -540,7 +544,7 @@ class Engine:
         self._save_cluster_state(effects)
 
     def _on_new_plan(self, now: Instant) -> None:
-        """Adopt the lease length from the group assignments that the leader has just written.
+        """Adopt the lease length from the plan that the leader has just written.
 
         If the assignments name this node, also send a heartbeat at once to show that it has read
         them.
@@ -585,8 +589,8 @@ class Engine:
             effects.append(self._report(codes[after](generation=self.lease_manager.generation)))
 
     def _loop_delayed(self, lateness: Duration, effects: list[fx.Effect]) -> None:
-        # The extra millisecond lets the agent read queued heartbeats before any suspicion (rule
-        # 8.4).
+        # The extra millisecond lets the agent read queued heartbeats before any suspicion
+        # (rule 8.4).
         self.view.detector.extend_timeouts(lateness + MILLISECOND)
         self._deadlines.extend(lateness + MILLISECOND)
         self.heartbeats.lateness = lateness
@@ -602,7 +606,7 @@ class Engine:
         effects.append(self._report(Code.ZOOKEEPER_UP() if connected else Code.ZOOKEEPER_DOWN()))
 
     def _suspect_unreachable(self, now: Instant, effects: list[fx.Effect]) -> None:
-        """Mark timed-out peers as suspected of failure, and tell all peers (protocol rule 8.3)."""
+        """Mark timed-out peers as suspected, and tell all peers (protocol rule 8.3)."""
         detector = self.view.detector
         for suspicion in detector.suspect_unreachable(now):
             self._send_now = self._changed = True
@@ -626,8 +630,8 @@ class Engine:
         """Give up the lease of a node that runs no groups, if that is needed and safe.
 
         A new lease clears a voter's outdated suspicion that the node has failed (protocol rule
-        19.2). Ending the lease also voids any group assignments that the node cannot read from
-        ZooKeeper (protocol rule 18.13).
+        19.2). Ending the lease also ends any grants that the node cannot read from ZooKeeper
+        (protocol rule 18.13).
         """
         suspecters = self.heartbeats.stale_suspicions(now)
         # A node that is about to start a group would lose it, so the leader bumps its generation.
@@ -665,8 +669,8 @@ class Engine:
     def _shut_down(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Advance a clean shutdown (protocol rules 21.5, 21.6).
 
-        The node stops its groups, waits until no peer needs its heartbeat acknowledgements, records
-        its departure in ZooKeeper, stops replicas and clones, and exits.
+        The node stops its groups, waits until no peer needs its acks, records its departure in
+        ZooKeeper, stops replicas and clones, and exits.
         """
         lease_manager = self.lease_manager
         if self.controller.has_exclusive_groups():

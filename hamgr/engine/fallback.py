@@ -40,6 +40,8 @@ def may_fall_back(view: ClusterView) -> bool:
 def _has_read_fallback(grant: Grant, view: ClusterView) -> bool:
     peer = view.detector.peers.get(grant.node)
     heartbeat = peer.heartbeat if peer is not None else None
+    # A successor that has not read the fallback starts on the holder's eviction, although the
+    # holder continues under a ZooKeeper lease (rule 20.5).
     return (
         view.plan is not None
         and heartbeat is not None

@@ -74,12 +74,17 @@ class UncleanGrants:
             ):
                 wait = wait or Code.STILL_STOPPING(node=grant.node)
             elif needs_fencing:
+                # A holder that has stalled, or failed to stop, may still run its services although
+                # its lease has expired. Only fencing keeps them from running on two nodes
+                # (rule 13.1).
                 reason = Code.MAY_STILL_RUN(group=spec.name)
                 if grant.node != view.node:  # The voters fence this node's earlier boot (26.5).
                     _add_intent(intents, grant, reason, view.timing.interval, view, now)
                 message = Code.WAITING_FOR_FENCING(peer=grant.node)
                 wait = Code.UNFENCED(node=grant.node)
             elif now < since + spec.stop_within:
+                # An expired lease removes only the VIPs at once. The services of a stalled holder
+                # run until its deadman kills them, and would overlap with this start (rule 14.5).
                 self.wake = min(self.wake, since + spec.stop_within)
                 wait_ms = spec.stop_within // MILLISECOND
                 message = Code.WAITING_FOR_STOP(peer=grant.node, wait_ms=wait_ms)
@@ -326,6 +331,7 @@ def is_first_fencer(target: NodeName, view: ClusterView, now: Instant) -> bool:
     The nodes that take over groups from `target` line up in the order of those groups. In a large
     cluster they may not exchange heartbeats, so the first reachable voter is chosen instead.
     """
+    # If every waiting node began the fence, several would operate the same device at once.
     if view.spec.is_sparse:
         return first_fencing_voter(target, view, now) == view.node
     for group, plan in view.planned.items():

@@ -196,6 +196,7 @@ class Fencing:
         because the other can renew its lease through ZooKeeper.
         """
         total, voters = len(self._view.remaining_voters(now)), self._effective_voters(now)
+        # Nodes that all report `stop_failed` could otherwise power off the voters' majority.
         return total > 2 and node in voters and len(voters) - 1 < (total + 1) // 2
 
     def _effective_voters(self, now: Instant) -> list[NodeName]:
@@ -220,6 +221,8 @@ class Fencing:
 
     def _other_fencer(self, node: NodeName, now: Instant) -> NodeName:
         """Return a peer with a valid lease that reports fencing `node`, or an empty string."""
+        # Without these reports, two nodes would fence the same target at once, or two nodes with
+        # failed stops would power each other off (rules 13.9, 13.12).
         for heartbeat in self._view.detector.reachable_heartbeats(now):
             for report in heartbeat.fences:
                 if report.node == node and not report.confirmed and not heartbeat.expired:
@@ -315,6 +318,8 @@ class Fencing:
     def _must_be_fenced_first(self, node: NodeName, now: Instant) -> bool:
         """Return whether fencing `node` could close a cycle of power-offs (rule 26.10)."""
         view = self._view
+        # Rejoined nodes could otherwise power each other off in a cycle, and none would remain to
+        # restore the power (rule 26.10).
         return (
             view.node < node
             and view.detector.is_reachable(node, now)
@@ -461,6 +466,7 @@ class Fencing:
 
     def _cancel_commands(self, job: FenceJob) -> list[Effect]:
         """Cancel the power-offs that have not begun. Each command still returns a result."""
+        # A delayed command would otherwise power off a node that has returned in the meantime.
         return [
             CancelDevice(run=run)
             for run, command in job.pending.items()

@@ -29,7 +29,7 @@ from hamgr.model.types import (
 
 
 class Activation(NamedTuple):
-    """A permission to run a group that this node may use now, and how to start the group."""
+    """A grant that this node may use now, and how to start the group."""
 
     grant: Grant
     cause: Cause
@@ -39,11 +39,10 @@ class Activation(NamedTuple):
 
 
 class GrantState:
-    """Tracks which permissions to run one group this node has given up since the agent started.
+    """Tracks which grants of one group this incarnation has abandoned and released.
 
-    Permissions are numbered by epoch (a fencing token). Those up to `abandoned` will not be used
-    again. For those up to `released`, the group is also verified to be stopped. Both values only
-    increase.
+    Grants up to the epoch `abandoned` will not be used again. For those up to `released`, the group
+    is also verified to be stopped. Both values only increase.
     """
 
     def __init__(self, local: LocalGroup) -> None:
@@ -52,17 +51,17 @@ class GrantState:
         self.released: Epoch = 0
 
     def abandon(self, epoch: Epoch) -> None:
-        """Give up all permissions to run the group whose fencing token is `epoch` or lower."""
+        """Abandon all grants of the group up to and including `epoch`."""
         self.abandoned = max(self.abandoned, epoch)
 
     def abandon_unusable(
         self, plan: GroupPlan, view: ClusterView, lease: LeaseManager, *, condition_failed: bool
     ) -> None:
-        """Give up the permissions to run the group that this node cannot or should not use.
+        """Abandon the grants that this node cannot or should not use.
 
-        These are permissions tied to a lease that has ended, and unused ones that other nodes are
-        waiting to get back (protocol rule 11.3). `condition_failed` means that a local precondition
-        of the group, such as carrier, is unmet.
+        These are grants for a lease ID that has ended, and unused ones whose release other nodes
+        await (rule 11.3). `condition_failed` means that a local precondition of the group, such as
+        carrier, is unmet.
         """
         local, holder = self._local, plan.holder
         if plan.maintenance is Maintenance.ON:
@@ -89,13 +88,13 @@ class GrantState:
                 self.abandon(grant.epoch)
 
     def release_abandoned(self, successor: Grant | None, view: ClusterView, now: Instant) -> bool:
-        """Hand back the permissions to run the group that this node has given up and no longer
-        uses.
+        """Release the abandoned grants that are no longer in use. Return whether there were any.
 
-        Heartbeats then tell the other nodes that they may take over. Returns whether any permission
-        was handed back.
+        Heartbeats then tell the other nodes that they may take over.
         """
         epoch = self.abandoned
+        # The successor starts as soon as it sees the release. While the group is still stopping
+        # here, it would then be active on both nodes (rule 11.2).
         if self._local.is_active:
             # A release covers all lower epochs, so it must stay below the epoch in use.
             epoch = min(epoch, self._local.epoch - 1)
@@ -107,14 +106,15 @@ class GrantState:
     def find_activation(
         self, plan: GroupPlan, view: ClusterView, lease: LeaseManager, now: Instant
     ) -> Activation | None:
-        """Return the permission under which this node may start the group now, or None.
+        """Return the grant under which this node may start the group now, or None (rule 10).
 
-        Either the leader has assigned the group to this node, or this node was chosen in advance to
-        take over and the previous node has stopped the group or failed (protocol rule 10).
+        Either this node is the holder, or it is the successor and the holder has released its grant
+        or is evicted.
         """
         if plan.maintenance in (Maintenance.ON, Maintenance.ENDING):
             return None
         holder, successor, group = plan.holder, plan.successor, self._local.spec.name
+        # Without a lease, or once evicted, this node may already have been replaced (rule 10.1).
         if holder is None or not lease.is_valid(now) or own_eviction(view, lease, now):
             return None
         if must_delay_start(view, group, now):
@@ -144,6 +144,8 @@ class GrantState:
             if view.may_survive_reboot(holder, group):
                 unclean = (*unclean, holder)
             return Activation(successor, cause, ProbeMode.NONE, unclean)
+        # The holder may have fallen back to a ZooKeeper lease, which an eviction does not end. It
+        # would keep running beside this node (rule 20.4).
         if is_fallback_allowed(holder.node, view):
             return None
         if voters := view.evicted_by(holder.node, holder.lease_id, now):
@@ -153,10 +155,7 @@ class GrantState:
         return None
 
     def _is_usable(self, grant: Grant, view: ClusterView) -> bool:
-        """Return whether a permission to run the group is still good (protocol rule 10.1).
-
-        It is not if this node has given it up, or if a newer permission is known to have been used.
-        """
+        """Return whether a grant is neither abandoned nor superseded by a higher epoch (10.1)."""
         group = self._local.spec.name
         return (
             grant.epoch > max(self.released, self.abandoned)
@@ -169,7 +168,7 @@ class GrantState:
 
 
 def own_grants(view: ClusterView, plan: GroupPlan) -> list[Grant]:
-    """Return the permissions to run a group that were issued to this node's current agent run."""
+    """Return the grants of a group that name this node's current incarnation."""
     return [
         grant
         for grant in plan.grants
@@ -178,15 +177,16 @@ def own_grants(view: ClusterView, plan: GroupPlan) -> list[Grant]:
 
 
 def _names_own_lease(grant: Grant, view: ClusterView, lease: LeaseManager) -> bool:
+    # The leader considers the grants of an earlier generation ended, and may have named another
+    # holder. A successor that rejoins as the holder fails would start beside it (rule 17.1).
     return grant.node == view.node and grant.lease_id == lease.lease_id
 
 
 def own_eviction(view: ClusterView, lease: LeaseManager, now: Instant) -> tuple[NodeName, ...]:
-    """Return the voters that consider this node failed, if they suffice to end its lease.
+    """Return the voters that suspect this node if it is evicted, or else an empty tuple.
 
-    Otherwise the tuple is empty. It is also empty while the node renews its lease through
-    ZooKeeper, because no peer may then take over its groups on the voters' suspicion (protocol rule
-    19).
+    The tuple is also empty while the node has a ZooKeeper lease, because no successor may then
+    start on an eviction (rule 19).
     """
     if lease.state is LeaseState.ZK_LEASE:
         return ()
@@ -205,6 +205,7 @@ def stop_reason(
     """Return why an active group must stop on this node, or None if it may continue (rule 11)."""
     if in_maintenance:
         return None
+    # The voters may evict this node next, and the successor then starts without a release.
     if not lease.is_valid(now):
         return Code.LEASE_LOST()
     # While maintenance ends, the plan may still name the incarnation that entered it (rule 22.8).
@@ -216,6 +217,8 @@ def stop_reason(
         return Code.HANDOVER()
     if plan.holder is not None and plan.holder.epoch > local.epoch:
         return Code.NEWER_HOLDER(epoch=plan.holder.epoch)
+    # The clock of a paused virtual machine stops too. After it resumes, its lease appears valid
+    # although the successor has taken over. The next two conditions stop it (rule 11.1).
     highest_epoch = view.groups.epochs.get(local.spec.name, 0)
     if highest_epoch > local.epoch:
         return Code.NEWER_EPOCH(epoch=highest_epoch)
@@ -234,10 +237,7 @@ def is_superseded(
 
 
 def is_successor_ready(successor: Grant, group: GroupName, view: ClusterView, now: Instant) -> bool:
-    """Return whether the node chosen to take over a group reports that it could start it at once.
-
-    See protocol rule 12.5.
-    """
+    """Return whether the successor reports that it could start the group at once (rule 12.5)."""
     report = view.report(successor, group)
     heartbeat = view.detector.last_heartbeat(successor.node, now)
     return (
@@ -252,7 +252,7 @@ def is_successor_ready(successor: Grant, group: GroupName, view: ClusterView, no
 
 
 def is_stranded(successor: Grant, view: ClusterView, now: Instant) -> bool:
-    """Return whether a group's failover node is late with heartbeats and depends on this node.
+    """Return whether a group's successor is late with heartbeats and depends on this node.
 
     It depends on this node if it cannot renew its lease without this node's vote. The group is not
     handed to such a node until it is reachable or declared dead. It then cannot have started the

@@ -300,6 +300,8 @@ class LocalGroup:
 
     def is_verified_by_stop(self, service: LocalService) -> bool:
         """Return whether only a stop can confirm a service's state after maintenance (31.3)."""
+        # An operator may have started such a service during maintenance, and no probe would find
+        # it. Unless it is stopped, it runs beside the holder's instance (rule 31.3).
         return not service.spec.has_status and self.spec.needs_confirmed_stop(service.spec)
 
     def wake(self) -> Instant:
@@ -315,7 +317,7 @@ class LocalGroup:
     # Commands from the controller
 
     def start(self, epoch: Epoch, cause: Cause, probe: ProbeMode, now: Instant) -> list[fx.Effect]:
-        """Begin to start a stopped group, with `epoch` as its fencing token.
+        """Begin to start a stopped group, under `epoch`.
 
         First arms the deadman, the process that kills the group if this node's lease expires.
         """
@@ -381,8 +383,8 @@ class LocalGroup:
         """Take the group out of use, because its database has stopped being the primary here.
 
         `service` is a database that elects its own primary. The VIPs are removed, the services that
-        start after it are stopped, and it is demoted. This node keeps its permission to run the
-        group, and waits for the database's next election (protocol rule 30.4).
+        start after it are stopped, and it is demoted. This node keeps its grant, and waits for the
+        database's next election (protocol rule 30.4).
         """
         if self.state in _DOWNWARD and service in self._services_to_stop():
             return []
@@ -785,6 +787,8 @@ class LocalGroup:
         action = service.action
         if service.is_optional and action in UP_ACTIONS and self.state in _UPWARD:
             service.begin_new_period(now)
+        # A failed stop or demotion leaves the service's state unknown. If it counted as a stop, the
+        # grant would be released while the service still runs (rules 11.2, 31.1).
         ok = service.end(event.ok, event.reason, event.found)
         if not ok and not (action in UP_ACTIONS and self.state in _DOWNWARD):
             service.record_error(event.reason, now)

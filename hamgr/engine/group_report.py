@@ -24,8 +24,8 @@ def build_report(
 ) -> GroupReport | None:
     """Return the heartbeat entry for a group, or None if there is nothing to report.
 
-    Peers read a missing entry as: this node could run the group, but does not, has no permission
-    to, and has no scores for it.
+    Peers read a missing entry as: this node could run the group, but does not, has no grant, and
+    has no scores for it.
     """
     local, eligibility = group.local, group.eligibility
     plan = view.planned.get(group.name, UNPLANNED)

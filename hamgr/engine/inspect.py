@@ -344,9 +344,8 @@ def _successors(
 ) -> tuple[NodeName, ...]:
     """Return the nodes that would take over the group after a failure, in order.
 
-    The node that the leader chose in advance comes first if it would start the group and could keep
-    its lease without the current node. While the leader cannot change assignments, no other node
-    can take over.
+    The successor comes first if it would start the group and could keep its lease without the
+    holder. While the leader cannot change assignments, no other node can take over.
     """
     heartbeat, ranked = heartbeat_of(successor), decision.assignment.successors
     would_start = (
@@ -386,7 +385,7 @@ def _excluded_successors(decision: Decision, view: ClusterView, placer: Placer) 
 
 
 def _would_take_over(group: GroupName, heartbeat: Heartbeat) -> bool:
-    """Return whether a designated failover node's heartbeat shows that it would start the group.
+    """Return whether a successor's heartbeat shows that it would start the group.
 
     See protocol rule 10.
     """
@@ -806,9 +805,9 @@ def _instances(engine: Engine, name: GroupName, now: Instant) -> Iterator[Instan
 def _is_online(view: ClusterView, node: NodeName, now: Instant) -> bool:
     """Return whether service drivers should see a node as online.
 
-    It is online if it is reachable, or if it is still a cluster member that the voters do not
-    consider failed and that has not been fenced. A single broken link must not make the primary
-    look offline, or its replicas would elect another primary.
+    It is online if it is reachable, or if it is still a cluster member that is not evicted and that
+    has not been fenced. A single broken link must not make the primary look offline, or its
+    replicas would elect another primary.
     """
     if view.detector.is_reachable(node, now):
         return True
@@ -855,7 +854,7 @@ def _service_locations(
 def _epoch_and_eligibility(
     engine: Engine, node: NodeName, group: GroupName, now: Instant
 ) -> tuple[Epoch, bool]:
-    """Return the fencing token under which a node runs a group, and whether it is fit to run it.
+    """Return the epoch under which a node runs a group, and whether it is fit to run it.
 
     The token is 0 if the node does not run the group.
     """

@@ -43,8 +43,7 @@ STABLE_INTERVALS = 10
 class Lease:
     """Computes when this node's lease, its time-limited right to run groups, expires.
 
-    The lease is extended by heartbeat acknowledgements from a majority of the voters, or by writes
-    to ZooKeeper.
+    The lease is extended by acks from a majority of the voters, or by writes to ZooKeeper.
     """
 
     def __init__(self, length: Duration) -> None:
@@ -65,7 +64,7 @@ class Lease:
         self._lengths.append((now, length))
 
     def reset(self) -> None:
-        """Forget all heartbeat acknowledgements and ZooKeeper renewals of an ended lease."""
+        """Forget all acks and ZooKeeper renewals of an ended lease."""
         self._acks.clear()
         self.zk_deadline = 0
         self._cached = None
@@ -73,9 +72,10 @@ class Lease:
     def add_ack(self, voter: NodeName, sent: Instant) -> None:
         """Record that a voter acknowledged the heartbeat that this node sent at `sent`.
 
-        The acknowledgement lasts for the lease length announced in that heartbeat (protocol rule
-        24.1).
+        The ack lasts for the lease length announced in that heartbeat (protocol rule 24.1).
         """
+        # The voter's timeout starts when it receives the heartbeat. Counted from the arrival of a
+        # delayed ack, the lease could outlast that timeout, and so the eviction.
         expiry = sent + next(length for since, length in reversed(self._lengths) if sent >= since)
         if expiry > self._acks.get(voter, 0):
             self._acks[voter] = expiry
@@ -86,11 +86,11 @@ class Lease:
         self.zk_deadline = max(self.zk_deadline, until)
 
     def drop_zk_lease(self) -> None:
-        """Renew the lease by heartbeats alone, no longer through ZooKeeper (protocol rule 7.2)."""
+        """Give up the ZooKeeper lease, and rely on acks alone (rule 7.2)."""
         self.zk_deadline = 0
 
     def ack_deadline(self, quorum: Quorum, node: NodeName) -> Instant:
-        """Return until when `node` has valid heartbeat acknowledgements from a majority of voters.
+        """Return until when `node` has valid acks from a majority of voters.
 
         The node counts itself if it votes. The result is NEVER if the node alone is a majority, and
         0 if too few voters have acknowledged.
@@ -111,18 +111,17 @@ class Lease:
     def deadline(self, quorum: Quorum, node: NodeName) -> Instant:
         """Return when the lease expires (protocol rule 4.1).
 
-        This is the later of the times secured by heartbeat acknowledgements and by ZooKeeper
-        writes.
+        This is the later of the times secured by acks and by ZooKeeper writes.
         """
         return max(self.zk_deadline, self.ack_deadline(quorum, node))
 
     def ackers(self, now: Instant) -> tuple[NodeName, ...]:
-        """Return the voters whose acknowledgements of this node's heartbeats have not expired."""
+        """Return the voters whose acks have not expired."""
         return tuple(voter for voter, expiry in self._acks.items() if expiry > now)
 
 
 class WriteKind(str, Enum):
-    """The purpose of a write to this node's membership record in ZooKeeper."""
+    """The purpose of a write to this node's member record in ZooKeeper."""
 
     ACQUIRE = "acquire"
     """Acquire a ZooKeeper lease in a new generation (rule 5)."""
@@ -139,7 +138,7 @@ class WriteKind(str, Enum):
 
 
 class PendingWrite(NamedTuple):
-    """A write to this node's membership record that ZooKeeper has not answered yet."""
+    """A write to this node's member record that ZooKeeper has not answered yet."""
 
     write: int
     kind: WriteKind
@@ -148,7 +147,7 @@ class PendingWrite(NamedTuple):
 
 
 class LeaseManager:
-    """Acquires, renews and ends this node's lease, and writes its ZooKeeper membership record."""
+    """Acquires, renews and ends this node's lease, and writes its ZooKeeper member record."""
 
     def __init__(self, view: ClusterView, number: Callable[[], int]) -> None:
         """Start in state JOINING. `number` returns a unique ID for each write."""
@@ -183,7 +182,7 @@ class LeaseManager:
 
     @property
     def lease_id(self) -> LeaseId:
-        """The ID of this node's latest lease: (agent run number, lease number within that run)."""
+        """This node's current lease ID, or its last one if it has no lease."""
         return LeaseId(self._view.incarnation, self.generation)
 
     @property
@@ -209,6 +208,8 @@ class LeaseManager:
         """Return whether this node can never again hold a lease under this ID (rules 4.4, 5.3)."""
         if lease_id.incarnation != self._view.incarnation:
             return True
+        # Once a node asks for a new generation, the leader may take the record as proof that the
+        # old grants have ended, and name another holder (rules 5.3, 17.1).
         return lease_id.generation < self.generation or (
             lease_id.generation == self.generation and self.state not in LEASED_STATES
         )
@@ -243,21 +244,21 @@ class LeaseManager:
         self._next_write = 0
 
     def forget(self) -> None:
-        """Discard the cached version of this node's membership record, so that it is read again.
+        """Discard the cached version of this node's member record, so that it is read again.
 
         This is needed after ZooKeeper's data was replaced (protocol rule 25).
         """
         self._version = None
 
     def is_past(self, version: int) -> bool:
-        """Return whether `version` of this node's membership record is older than one seen before.
+        """Return whether `version` of this node's member record is older than one seen before.
 
         That reveals that ZooKeeper was restored from a backup.
         """
         return self._version is not None and 0 <= version < self._version
 
     def on_member_record(self, now: Instant) -> None:
-        """Update the lease state from this node's membership record in ZooKeeper."""
+        """Update the lease state from this node's member record in ZooKeeper."""
         member = self._view.members.get(self._view.node)
         if rejected := self._view.records.rejected.get(member_path(self._view.node)):
             rejection, version = rejected
@@ -306,12 +307,10 @@ class LeaseManager:
             self.end_reason, self.end_incarnation = reason, incarnation
 
     def bumped_generation(self) -> int:
-        """Return the new number (generation) that the leader has given this node's lease, or 0.
+        """Return the generation to which the leader has bumped this node, or 0 (rule 19.4).
 
-        The leader renumbers a lease in the node's ZooKeeper record to clear outdated suspicions of
-        failure without stopping groups (protocol rule 19.4). In state SETTLING, the node first
-        renews its lease through ZooKeeper and then adopts the number. The heartbeat
-        acknowledgements for the old number cover that time.
+        In state SETTLING, the node first renews its ZooKeeper lease and then adopts the generation.
+        The acks for the old generation cover that time.
         """
         record = self.record
         if record is None or self.state not in (LeaseState.ZK_LEASE, LeaseState.SETTLING):
@@ -323,10 +322,7 @@ class LeaseManager:
         return record.generation if is_bumped else 0
 
     def adopt(self, generation: int) -> None:
-        """Continue this node's lease under the new number (`generation`) that the leader gave it.
-
-        Time secured by ZooKeeper writes is kept, but heartbeat acknowledgements are discarded.
-        """
+        """Continue in the bumped `generation`. Keep the ZooKeeper lease, and discard the acks."""
         assert self.state is LeaseState.ZK_LEASE and generation == self.generation + 1
         until = self.lease.zk_deadline
         self.lease.reset()
@@ -367,10 +363,13 @@ class LeaseManager:
         return True
 
     def _written(self, pending: PendingWrite, version: int) -> None:
-        """Update the lease after ZooKeeper confirms a write to this node's membership record."""
+        """Update the lease after ZooKeeper confirms a write to this node's member record."""
         kind, generation = pending.kind, pending.record.generation
         if self._version is None or version > self._version:
             self._version, self.record = version, pending.record
+        # The leader's wait starts when it reads this version (rule 17.2). Counted from a late
+        # response, the lease could still be valid when the leader declares the node dead. No read
+        # extends it, because a server without a quorum can still answer reads (rule 6.3).
         valid_until = pending.sent + self._view.timing.zk_lease_validity
         if kind is WriteKind.ACQUIRE:
             self.state, self.generation = LeaseState.ZK_LEASE, generation
@@ -454,6 +453,9 @@ class LeaseManager:
             return self._renew(now)
         if self.state is LeaseState.SETTLING and self.bumped_generation():
             return self._renew(now)
+        # An `online` holder gets a successor, which starts on an eviction. If this agent then
+        # froze, a deadman with the ZooKeeper lease's later deadline would leave the VIPs up on both
+        # nodes (rule 7.2).
         if self.state is LeaseState.SETTLING and not self._unconfirmed_serial:
             return self._write(WriteKind.ONLINE, MemberState.ONLINE, self.generation, now)
         if self.state is LeaseState.ONLINE and may_reacquire:

@@ -18,7 +18,7 @@ from hamgr.model.types import Instant, NodeName, Rejection
 
 
 class KnownMember(NamedTuple):
-    """A node's membership record, its ZooKeeper version, and when that version was first read."""
+    """A node's member record, its ZooKeeper version, and when that version was first read."""
 
     record: rec.MemberRecord
     version: int
@@ -38,7 +38,7 @@ class RecordCache:
     """The newest trusted version of each record. Version -1 means that a record does not exist."""
 
     def __init__(self, cluster_id: str, revision: int) -> None:
-        """Start with the cluster ID and the version of the group assignments last saved on disk."""
+        """Start with the cluster ID and the revision of the plan last saved on disk."""
         self.connected = False
         self.cluster_id = cluster_id
         self.revision = revision
@@ -138,7 +138,7 @@ class RecordCache:
     def invalidate(self) -> None:
         """Forget the cached ZooKeeper versions, and request that all records be read again.
 
-        The leader's group assignments are kept until others are read.
+        The plan is kept until another is read.
         """
         self.leader, self.leader_version, self.plan_version = None, -1, -1
         self._leader_read = self._plan_read = False
@@ -271,5 +271,6 @@ def _unsafe(plan: rec.Plan | None) -> Reason | None:
     Agents never write unsafe timeouts, so something else has changed the record (protocol rule
     24.6).
     """
+    # With too short a `failure_timeout`, a successor would start during the holder's lease.
     violations = timing_violations(plan.times) if plan is not None else []
     return Code.ZK_UNSAFE_TIMING(detail=violations[0][1]) if violations else None

@@ -28,10 +28,10 @@ class RejoinPolicy:
         """Return whether to rejoin with a new lease now, so that `suspecters` trust this node
         again.
 
-        These voters still consider this node failed although they reach it again. One network fault
-        often leaves several voters in this position, and they rejoin in the order of the voter
-        list. Each waits at most one `failure_timeout` per predecessor, because a predecessor may be
-        unable to rejoin. A True result starts a pause before the next rejoin (protocol rule 19.2).
+        These voters still suspect this node although they reach it again. One network fault often
+        leaves several voters in this position, and they rejoin in the order of the voter list. Each
+        waits at most one `failure_timeout` per predecessor, because a predecessor may be unable to
+        rejoin. A True result starts a pause before the next rejoin (protocol rule 19.2).
         """
         if not suspecters:
             self._suspected_since = NEVER
@@ -52,7 +52,7 @@ class RejoinPolicy:
         return True
 
     def _needs_to_refute(self, node: NodeName, now: Instant) -> bool:
-        """Return whether a peer is reachable and runs no groups, but is suspected of failure."""
+        """Return whether a peer is reachable and runs no groups, but is suspected."""
         detector = self._view.detector
         heartbeat = detector.last_heartbeat(node, now)
         return (

@@ -9,7 +9,7 @@ from hamgr.model.types import NEVER, NO_LEASE_ID, Epoch, GroupName, LeaseId, Nod
 
 
 class GroupTracker:
-    """Keeps each node's newest report on each group, and the fencing tokens used and given back.
+    """Keeps each node's newest report on each group, and the epochs used and released.
 
     The tracker ignores unknown groups, and tokens (epochs) that the leader cannot have issued, so
     that a faulty peer cannot fill memory or block a group (protocol rule 3.4).
@@ -30,10 +30,10 @@ class GroupTracker:
         self._known.update(groups)
 
     def apply_plan(self, plan: Plan) -> None:
-        """Update the tracker from the leader's new group assignments.
+        """Update the tracker from the leader's new plan.
 
-        They show which groups exist, which fencing tokens are plausible, and which failed stops
-        have been resolved.
+        It shows which groups exist, which epochs are plausible, and which failed stops have been
+        resolved.
         """
         previous = self._plan.groups if self._plan is not None else {}
         for name in {**previous, **plan.groups}:
@@ -72,12 +72,12 @@ class GroupTracker:
         self.add_release(node, incarnation, group, report.released)
 
     def observe_epoch(self, group: GroupName, epoch: Epoch) -> None:
-        """Record that a group runs with fencing token `epoch`, if that token is plausible."""
+        """Record that a group runs with `epoch`, if that epoch is plausible."""
         if group in self._known and self.epochs.get(group, 0) < epoch <= self._max_epoch(group):
             self.epochs[group] = epoch
 
     def add_release(self, node: NodeName, incarnation: int, group: GroupName, epoch: Epoch) -> None:
-        """Record that a node has given back its permissions to run a group, up to token `epoch`.
+        """Record that a node has released its grants of a group, up to `epoch`.
 
         `incarnation` identifies the run of the node's agent that did so.
         """
@@ -86,14 +86,14 @@ class GroupTracker:
             self._released[key] = max(self._released.get(key, (0, 0)), (incarnation, epoch))
 
     def released(self, node: NodeName, group: GroupName) -> tuple[int, Epoch]:
-        """Return the latest permission to run a group that a node has given back.
+        """Return the latest grant of a group that a node has released.
 
-        The result is (number of the agent run, fencing token), or (0, 0) if there is none.
+        The result is (incarnation, epoch), or (0, 0) if there is none.
         """
         return self._released.get((node, group), (0, 0))
 
     def is_stop_failure_cleared(self, group: GroupName, epoch: Epoch) -> bool:
-        """Return whether a group's stop failed under fencing token `epoch` but has since succeeded.
+        """Return whether a group's stop failed under `epoch` but has since succeeded.
 
         The node's heartbeat and the leader's record can each be older than the other. The source
         that last cleared the failure therefore wins, until a source reports the failure again
@@ -102,7 +102,7 @@ class GroupTracker:
         return epoch in self._cleared_stop_failures.get(group, ())
 
     def _max_epoch(self, group: GroupName) -> Epoch:
-        """Return the highest fencing token that a peer can plausibly report for a group.
+        """Return the highest epoch that a peer can plausibly report for a group.
 
         This is the highest token known to be issued, plus the numbers that two rebuilds of the
         ZooKeeper data would skip.

@@ -36,7 +36,7 @@ def recipients(view: ClusterView) -> list[NodeName]:
 
 
 def partners(view: ClusterView) -> set[NodeName]:
-    """Return the nodes that share a group with this node, as its current or failover node.
+    """Return the nodes that share a group with this node, as holder or successor.
 
     The nodes of groups that are linked to this node's groups by `start_after` are included.
     """
@@ -122,11 +122,10 @@ class HeartbeatTimer:
 def needs_reply(heartbeat: Heartbeat, plan: Plan | None, own: NodeName) -> bool:
     """Return whether a heartbeat must be acknowledged immediately (protocol rule 1.6).
 
-    That is the case if its sender is assigned a group, is a group's failover node, or still renews
-    its lease through ZooKeeper. Immediate replies make a lease of under three intervals workable. A
-    failover node gets no reply from the node that it would replace, because it must keep its lease
-    without that node. `own` is this node's name, or empty to disable that exception during packet
-    loss.
+    That is the case if its sender is assigned a group, is a group's successor, or still has a
+    ZooKeeper lease. Immediate replies make a lease of under three intervals workable. A successor
+    gets no reply from the node that it would replace, because it must keep its lease without that
+    node. `own` is this node's name, or empty to disable that exception during packet loss.
     """
     pairs = (
         (group.holder and group.holder.node, group.successor and group.successor.node)
@@ -194,11 +193,18 @@ class HeartbeatBuilder:
         view = self._view
         if (
             not view.is_voter
+            # A successor may already count the suspicion, and start while this ack extends the
+            # holder's lease (rule 2.1). That includes earlier generations, because a holder that
+            # has missed a generation bump still uses one (rule 8.3).
             or peer.suspected >= heartbeat.lease_id
+            # The leader may have declared this voter dead, and then counts it as suspecting every
+            # node. Its acks would sustain a lease that the leader considers ended (rules 2.2,
+            # 17.4).
             or not self._lease_manager.is_valid(now)
             or not view.detector.may_ack(peer, now)
         ):
             return False
+        # A sender with a lower epoch has been replaced, and acks would keep it running (rule 2.5).
         epochs = view.groups.epochs
         return all(
             report.epoch == 0 or report.epoch >= epochs.get(report.group, 0)
@@ -214,8 +220,8 @@ class HeartbeatBuilder:
     ) -> list[SendHeartbeat]:
         """Return the actions that send the next heartbeat to each peer in `to`.
 
-        Each heartbeat carries a receipt for the last one from that peer. A reply only needs to
-        deliver this receipt, so it consists of the first fragment.
+        Each heartbeat carries an echo of the last one from that peer. A reply only needs to deliver
+        this echo, so it consists of the first fragment.
         """
         ackers, detector = self._lease_manager.lease.ackers(now), self._view.detector
         if not self._for_voters or self._for_voters[0].ackers != ackers:
@@ -307,7 +313,7 @@ class HeartbeatBuilder:
         return tuple(report for report in reports if report is not None)
 
     def _epochs(self) -> tuple[tuple[GroupName, Epoch], ...]:
-        """Return the highest fencing token seen in use for each group, for a voter's heartbeat.
+        """Return the highest epoch seen in use for each group, for a voter's heartbeat.
 
         A restarted voter needs them to recognize outdated tokens (protocol rule 2.5). Tokens that
         this node uses itself are omitted, because its group reports contain them.
@@ -321,7 +327,7 @@ class HeartbeatBuilder:
         )
 
     def stale_suspicions(self, now: Instant) -> tuple[NodeName, ...]:
-        """Return the voters that still consider this node failed although they reach it again.
+        """Return the voters that still suspect this node although they reach it again.
 
         See protocol rule 19.1.
         """
@@ -333,7 +339,7 @@ class HeartbeatBuilder:
 
 
 def current_suspicions(detector: FailureDetector) -> tuple[Suspicion, ...]:
-    """Return a heartbeat entry for each peer that this node considers failed and not rejoined."""
+    """Return a heartbeat entry for each peer that this node suspects and that has not rejoined."""
     return tuple(
         Suspicion(peer.node, *peer.suspected)
         for peer in detector.peers.values()

@@ -468,6 +468,8 @@ class LocalService:
         exceeds the current role, so a service that was stopped after a failed demotion stays down.
         """
         stays_replica = self.spec.promotable and not self.is_orphan and not restart
+        # A replica that was stopped because its demotion failed would otherwise be started again
+        # before the group is down.
         return min(Role.STARTED if stays_replica else Role.STOPPED, self.role)
 
     def next_action(self, target: Role) -> ServiceAction | None:
@@ -550,6 +552,8 @@ class LocalService:
 
     def _end_probe(self, role: Role | None) -> None:
         """Apply the role that a probe found. If it found none, assume the highest possible role."""
+        # A failed probe confirms no stop. An instance that was started by hand may be running, and
+        # the group would start beside it on another node (rule 31.1).
         if role is None:
             self._observe(ObservationEvent.PROBE_FAILED)
             self._change_state(ServiceEvent.PROBE_FAILED)
@@ -772,6 +776,7 @@ def merge_services(
         configured.append(service)
     for orphan in previous.values():
         orphan.update_requirement(RequirementEvent.REMOVED)
+    # Orphans stay in the list, because nothing else would ever stop them (rule 11.4).
     return [*configured, *previous.values()]
 
 

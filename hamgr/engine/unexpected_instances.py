@@ -58,5 +58,6 @@ def relayed_stray(group: GroupName, view: ClusterView) -> Reason | None:
 
 def stray_wait_reason(group: GroupName, view: ClusterView, now: Instant) -> Reason | None:
     """Return a reason if a peer's stray instance forbids a start of the group, or None."""
+    # A start before the stray instance has stopped would run the service on two nodes (rule 31.5).
     nodes = stray_nodes(group, view, now, Stray.STOPPING)
     return Code.STRAY_ON(node=min(nodes)) if nodes else None

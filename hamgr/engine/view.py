@@ -43,10 +43,10 @@ PLAN_LAG_TIMEOUTS = 10
 
 
 class PlanLag:
-    """Tracks whether peers have read newer group assignments while this node lacks ZooKeeper.
+    """Tracks whether peers have read a newer plan while this node lacks ZooKeeper.
 
-    The leader may have withdrawn this node's permissions to run groups or issued new ones, and
-    other nodes may be waiting for this node to give them back (protocol rules 18.12, 18.13).
+    The leader may have revoked this node's grants or issued new ones, and other nodes may await
+    their release (rules 18.12, 18.13).
     """
 
     def __init__(self) -> None:
@@ -60,7 +60,7 @@ class PlanLag:
         self._group_down_since: Instant = NEVER
 
     def update(self, missed: bool, group_down: bool, timing: Timing, now: Instant) -> None:
-        """Track how long this node has been unable to read the newest group assignments (`missed`).
+        """Track how long this node has been unable to read the newest plan (`missed`).
 
         `group_down` means that, in addition, some group runs nowhere.
         """
@@ -194,6 +194,8 @@ class ClusterView:
         unconfirmed = peer.joined.unconfirmed if peer.joined is not None else incarnation - 1
         for report in heartbeat.groups:
             groups.add_report(sender, incarnation, report, unconfirmed)
+            # The node may become unreachable before the leader records this. No deadman guards a
+            # stray instance, so it would run beside the next holder (rule 31.6).
             if report.stray >= Stray.UNKNOWN and self.spec.group(report.group) is not None:
                 self.unrecorded_strays[report.group, sender] = heartbeat.lease_id
         if self.unrecorded_strays:
@@ -209,7 +211,7 @@ class ClusterView:
         return True
 
     def update_plan_lag(self, now: Instant) -> None:
-        """Check in the peers' heartbeats whether this node is missing newer group assignments."""
+        """Check in the peers' heartbeats whether this node is missing a newer plan."""
         missed = bool(self.records.zk_problem()) and any(
             heartbeat.zk_usable and heartbeat.revision > self.records.revision
             for heartbeat in self.detector.reachable_heartbeats(now)
@@ -244,6 +246,8 @@ class ClusterView:
     def is_replaced(self, grant: Grant) -> bool:
         """Return whether a grant's node has rejoined from another machine without leaving first."""
         member = self.records.members.get(grant.node)
+        # The former machine may only be partitioned and still run the group. The record of its
+        # replacement therefore confirms no stop (rule 26.5).
         return member is not None and grant.incarnation <= member.record.unconfirmed
 
     def may_survive_reboot(self, grant: Grant, group: GroupName) -> bool:
@@ -252,6 +256,8 @@ class ClusterView:
         That boot may run on an exact copy of the machine, so `stop_within` applies (rule 26.8).
         """
         member = self.records.members.get(grant.node)
+        # A copy has the same hardware ID. If its record confirmed the stop, the next holder would
+        # start while the partitioned original is still stopping.
         if member is None or grant.incarnation > member.record.crashed:
             return False
         incarnation, released = self.groups.released(grant.node, group)
@@ -306,12 +312,12 @@ class ClusterView:
 
     @property
     def plan(self) -> Plan | None:
-        """The leader's newest assignment of groups to nodes that this node has read, or None."""
+        """The newest plan that this node has read, or None."""
         return self.records.plan
 
     @property
     def planned(self) -> dict[GroupName, rec.GroupPlan]:
-        """The leader's node assignment for each group. Empty until read from ZooKeeper."""
+        """The plan of each group. Empty until it is read from ZooKeeper."""
         plan = self.records.plan
         return plan.groups if plan is not None else {}
 
@@ -322,7 +328,7 @@ class ClusterView:
 
     @property
     def members(self) -> Mapping[NodeName, KnownMember]:
-        """The ZooKeeper membership record of each node that has one."""
+        """The ZooKeeper member record of each node that has one."""
         return self.records.members
 
     @property
@@ -355,12 +361,10 @@ class ClusterView:
         return self.fenced.has_ended(node, lease_id)
 
     def evicted_by(self, node: NodeName, lease_id: LeaseId, now: Instant) -> tuple[NodeName, ...]:
-        """Return the nodes that consider `node` failed, if they suffice to end the given lease.
-
-        They do if the other voters form no majority to renew it. Otherwise the tuple is empty
-        (protocol rule 9).
-        """
+        """Return the nodes that suspect a lease ID if it is evicted, or else () (rule 9)."""
         suspecters = self.detector.suspecters(node, lease_id, now)
+        # This node's own suspicion is not enough. If only its link to the holder is cut, the other
+        # voters keep extending the lease, and it would start beside the holder or fence it.
         return suspecters if self.quorum.evicts(node, suspecters) else ()
 
     def end_ack_delays(self, now: Instant) -> None:
@@ -381,6 +385,8 @@ class ClusterView:
         return (
             member is not None
             and member.record.state in (MemberState.DEAD, MemberState.LEFT)
+            # The voter's last acks may still be valid. Counted as suspecting at once, it would
+            # complete the eviction of a node that has a lease (rule 17.4).
             and now - member.since >= self.timing.failure_timeout
         )
 
@@ -391,20 +397,12 @@ class ClusterView:
     # Grants
 
     def report(self, grant: Grant, group: GroupName) -> GroupReport | None:
-        """Return the newest report on a group from the node that `grant` permits to run it.
-
-        Returns None unless the report comes from the same agent run that got the permission.
-        """
+        """Return the newest report on a group from the incarnation that has `grant`, or None."""
         incarnation, report = self.groups.reports.get(group, {}).get(grant.node, (0, None))
         return report if incarnation == grant.incarnation else None
 
     def relays(self) -> tuple[Relay, ...]:
-        """Return the peers' notices of having given up a group, to forward in this node's
-        heartbeat.
-
-        A notice is forwarded while the leader still lists the peer's permission to run the group
-        (protocol rule 12.1).
-        """
+        """Return the peers' releases of grants that the plan still lists, to relay (rule 12.1)."""
         relays = []
         for name, group in self.planned.items():
             for grant in group.grants:
@@ -418,7 +416,7 @@ class ClusterView:
         return tuple(relays)
 
     def has_released(self, grant: Grant, group: GroupName, explicit: bool = False) -> bool:
-        """Return whether heartbeats show that a node has given back its permission to run a group.
+        """Return whether heartbeats show that a node has released its grant.
 
         The group is then stopped there (protocol rule 17.1). A heartbeat from a later agent in the
         same boot also counts, because an agent cleans up before its first heartbeat (protocol rule
@@ -435,11 +433,10 @@ class ClusterView:
         return incarnation == grant.incarnation and released >= grant.epoch
 
     def is_stopped_by_member_record(self, grant: Grant) -> bool:
-        """Return whether ZooKeeper proves that a group has stopped on the node permitted to run it.
+        """Return whether the member record of a grant's node proves that the group has stopped.
 
-        It does if the node's membership record shows a newer lease, an agent restart or a clean
-        shutdown. The node records these only after its groups have stopped (protocol rules 5.2,
-        21.1). An agent on another machine proves nothing (rule 26.5).
+        It does if it shows a later lease ID or `left`. The node writes these only after its groups
+        have stopped (rules 5.2, 21.1). A record from another machine proves nothing (rule 26.5).
         """
         member = self.records.members.get(grant.node)
         if member is None or self.is_replaced(grant):
@@ -450,9 +447,9 @@ class ClusterView:
 
 
 def _is_expired_and_inactive(peer: Peer, grant: Grant, group: GroupName) -> bool:
-    """Return whether a peer permitted to run a group reports it stopped and its lease expired.
+    """Return whether a grant's node reports its lease expired and the group inactive.
 
-    Expiry also ends permissions that the peer has not read yet (protocol rule 4.3).
+    Expiry also ends grants that the node has not read yet (rule 4.3).
     """
     heartbeat = peer.heartbeat
     if heartbeat is None or not heartbeat.expired or heartbeat.lease_id != grant.lease_id:
@@ -462,7 +459,7 @@ def _is_expired_and_inactive(peer: Peer, grant: Grant, group: GroupName) -> bool
 
 
 def is_stop_confirmed(grant: Grant, group: GroupName, view: ClusterView) -> bool:
-    """Return whether a group is known to have stopped on the node that was permitted to run it.
+    """Return whether a group is known to have stopped on the node that has the grant.
 
     The node reported the stop, rejoined or left the cluster, or was fenced.
     """
@@ -474,7 +471,7 @@ def is_stop_confirmed(grant: Grant, group: GroupName, view: ClusterView) -> bool
 
 
 def is_stop_failed(grant: Grant, group: GroupName, view: ClusterView) -> bool:
-    """Return whether a group failed to stop on the node that was permitted to run it.
+    """Return whether a group failed to stop on the node that has the grant.
 
     The source is that node's last heartbeat or the leader's record. A failure that has since been
     resolved does not count.
@@ -527,12 +524,11 @@ def is_confirmed_down(
 
 
 def unplanned_stop_failures(group: GroupName, view: ClusterView, now: Instant) -> tuple[Grant, ...]:
-    """Return the former permissions of nodes that failed to stop a group unnoticed by the leader.
+    """Return the grants whose stop has failed, but that the plan no longer lists.
 
-    The leader no longer lists these permissions, and may have missed the report of a node that is
-    now unreachable. Such a report counts until the group has run under a higher fencing token,
-    because the node that used that token has already waited for the stop (protocol rules 13.4,
-    13.6).
+    The leader may have missed the report of a node that is now unreachable. Such a report counts
+    until the group has run under a higher epoch, because the node that used that epoch has already
+    waited for the stop (rules 13.4, 13.6).
     """
     plan = view.planned.get(group, UNPLANNED)
     grants = []

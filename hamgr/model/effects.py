@@ -54,8 +54,7 @@ class Read(Struct, frozen=True, kw_only=True):
 
 
 class SaveClusterState(Struct, frozen=True, kw_only=True):
-    """Store the cluster ID and the revision of the plan (the assignment of groups to nodes) on
-    disk.
+    """Store the cluster ID and the revision of the plan on disk.
 
     The next agent start uses them to detect lost or outdated ZooKeeper data (protocol rule 25.1).
     """

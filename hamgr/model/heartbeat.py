@@ -40,8 +40,8 @@ REASON_MAX = 79
 class Echo(NamedTuple):
     """The part of a heartbeat that tells the receiver which of its own heartbeats arrived last.
 
-    Only regular heartbeats count, not replies. If `acked` is true, the echo is also an
-    acknowledgement that extends the receiver's lease.
+    Only regular heartbeats count, not replies. If `acked` is true, the echo is also an ack that
+    extends the receiver's lease.
     """
 
     incarnation: Number
@@ -110,8 +110,8 @@ class GroupReport(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Relay(NamedTuple):
-    """A voter's forwarded notice that another node has stopped a group and given up its permission
-    to run it (protocol rule 12.1).
+    """A voter's forwarded notice that another node has stopped a group and released its grant
+    (protocol rule 12.1).
     """
 
     node: NodeName
@@ -121,10 +121,9 @@ class Relay(NamedTuple):
 
 
 class Suspicion(NamedTuple):
-    """A voter's declaration that it considers a node failed and will no longer extend its lease.
+    """A voter's declaration that it suspects a node and will no longer extend its lease.
 
-    The promise is permanent for all lease periods of the node up to the given one (protocol rule
-    8.3).
+    The promise is permanent for all lease IDs of the node up to the given one (protocol rule 8.3).
     """
 
     node: NodeName
@@ -133,9 +132,7 @@ class Suspicion(NamedTuple):
 
     @property
     def lease_id(self) -> LeaseId:
-        """The newest lease period (incarnation and generation) of the node that this suspicion
-        covers.
-        """
+        """The newest lease ID of the node that this suspicion covers."""
         return LeaseId(self.incarnation, self.generation)
 
 
@@ -155,9 +152,7 @@ class FenceReport(NamedTuple):
 
     @property
     def lease_id(self) -> LeaseId:
-        """The newest lease period (incarnation and generation) of the fenced node that the fence
-        ends.
-        """
+        """The newest lease ID of the fenced node that the fence ends."""
         return LeaseId(self.incarnation, self.generation)
 
 
@@ -253,7 +248,7 @@ class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
 
     @property
     def lease_id(self) -> LeaseId:
-        """The sender's lease ID: its agent run (incarnation) and lease period (generation)."""
+        """The sender's lease ID: its incarnation and generation."""
         return LeaseId(self.incarnation, self.generation) if self.incarnation else NO_LEASE_ID
 
     @cached_property
@@ -362,8 +357,8 @@ number, send time, three fragment fields and three list lengths.
 def fixed_bytes(nodes: Iterable[NodeName]) -> int:
     """Return the worst-case size in bytes of a heartbeat without per-group state, for these nodes.
 
-    In the worst case, the seven longest names are voters. A node that the sender considers failed
-    is unreachable, so it is not counted again in `ackers` or `stale_suspicions`.
+    In the worst case, the seven longest names are voters. A node that the sender suspects is
+    unreachable, so it is not counted again in `ackers` or `stale_suspicions`.
     """
     names = sorted(nodes, key=len, reverse=True)
     voters = tuple(names[:VOTERS_MAX])

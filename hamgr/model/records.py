@@ -100,15 +100,14 @@ class MemberRecord(BaseRecord, frozen=True, kw_only=True):
 
     @cached_property
     def lease_id(self) -> LeaseId:
-        """The ID of the node's lease: its agent run (incarnation) and lease period (generation)."""
+        """The ID of the node's lease: its incarnation and generation."""
         return LeaseId(self.incarnation, self.generation)
 
 
 class Grant(Struct, frozen=True, kw_only=True, dict=True):
-    """A node's permission to run a group.
+    """Allows a node to run a group.
 
-    It is valid for one uninterrupted lease period of the node and carries a fencing token, the
-    epoch.
+    It is valid for one lease ID, and has a unique epoch.
     """
 
     node: NodeName
@@ -118,7 +117,7 @@ class Grant(Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def lease_id(self) -> LeaseId:
-        """The node's lease period (incarnation and generation) in which it may run the group."""
+        """The node's lease ID in which it may run the group."""
         return LeaseId(self.incarnation, self.generation)
 
 
@@ -153,9 +152,9 @@ class GroupPlan(Struct, frozen=True, kw_only=True, dict=True):
 
     holder: Grant | None = None
     successor: Grant | None = None
-    """The grant issued in advance to the node that takes over from the holder."""
+    """The grant of the node that takes over from the holder."""
     revoked: tuple[Grant, ...] = ()
-    """Grants that the leader has withdrawn but that may still be in use."""
+    """Grants that the leader has revoked but that may still be in use."""
     handover: bool = False
     """The holder must stop the group and release its grant to the successor (rule 12.1)."""
     preparation: PreparationOrder | None = None
@@ -187,9 +186,7 @@ class GroupPlan(Struct, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def grants(self) -> tuple[Grant, ...]:
-        """All permissions to run the group, in this order: that of the current node, that of the
-        node chosen to take over, and those withdrawn but possibly still in use.
-        """
+        """All grants, in this order: the holder's, the successor's and the revoked ones."""
         first = [grant for grant in (self.holder, self.successor) if grant is not None]
         return (*first, *self.revoked)
 
@@ -235,7 +232,7 @@ class FenceRecord(Struct, frozen=True, kw_only=True):
 
     @property
     def lease_id(self) -> LeaseId:
-        """The last lease period (incarnation and generation) of the node that the fencing ended."""
+        """The last lease ID of the node that the fencing ended."""
         return LeaseId(self.incarnation, self.generation)
 
 
@@ -419,8 +416,7 @@ def operation_in_progress(requests: Iterable[Request]) -> Reason | None:
 
 
 class History(BaseRecord, frozen=True, kw_only=True):
-    """A log entry for the operator about one change of the plan (the assignment of groups to
-    nodes).
+    """A log entry for the operator about one change of the plan.
 
     The znode's creation time is the time of the change.
     """
@@ -434,15 +430,15 @@ Record = Root | Leader | MemberRecord | Plan | ConfigRecord | Request | History
 
 
 def member_path(node: NodeName) -> str:
-    """Return the ZooKeeper path of a node's membership record."""
+    """Return the ZooKeeper path of a node's member record."""
     return f"{MEMBERS}/{node}"
 
 
 def bind_to_incarnation(request: Request, member: Record | None) -> Request:
     """Return a `fence` or `down` request restricted to the current run of the target node's agent.
 
-    The run number (incarnation) comes from the node's membership record. The request then cannot
-    affect the node after a restart (protocol rule 13.24). Other requests are returned unchanged.
+    The incarnation comes from the node's member record. The request then cannot affect the node
+    after a restart (protocol rule 13.24). Other requests are returned unchanged.
     """
     if request.kind in (RequestKind.FENCE, RequestKind.CONFIRM_DOWN) and isinstance(
         member, MemberRecord

@@ -28,14 +28,17 @@ class Timing(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def stable_margin(self) -> Duration:
-        """The lease time that heartbeat acknowledgements alone must still provide before a node
-        stops renewing its lease through ZooKeeper (protocol rule 7.1).
+        """The lease time that acks alone must still provide before a node stops renewing its lease
+        through ZooKeeper (protocol rule 7.1).
         """
         return self.lease * 3 // 10
 
 
 def min_failure_timeout(lease: Duration) -> Duration:
     """Return the shortest `failure_timeout` that is safe for a lease length (rule 24.2)."""
+    # A voter's acks must have expired when it begins to suspect, or the successor starts during the
+    # holder's lease. The factor covers a holder's clock that is 8% slow and a voter's that is 8%
+    # fast. The 10 ms let the deadman remove the VIPs first.
     return lease * 12 // 10 + 10 * MILLISECOND
 
 

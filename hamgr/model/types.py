@@ -30,8 +30,7 @@ class LeaseId(NamedTuple):
     """Identifies one uninterrupted lease period of a node.
 
     The incarnation numbers the runs of the node's agent, and the generation increases when the node
-    rejoins. Heartbeat acknowledgements, failure suspicions and permissions to run a group each
-    refer to one such period.
+    rejoins. Acks, suspicions and grants each refer to one such period.
     """
 
     incarnation: int

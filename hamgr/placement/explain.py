@@ -38,7 +38,7 @@ def summary(decision: Decision) -> str:
 
 
 def move_reason(decision: Decision) -> str:
-    """Return why the group moves from its current node to another node."""
+    """Return why the group moves from its holder to another node."""
     holder = _candidate(decision, decision.holder)
     is_failback = holder is not None and holder.ban is None and not holder.rejection
     return f"failback, because {_reason(decision)}" if is_failback else _reason(decision)

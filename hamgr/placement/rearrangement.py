@@ -23,7 +23,10 @@ class Rearrangement:
         self._tried: set[tuple[GroupName, NodeName]] = set()
 
     def find(self) -> Moves:
-        """Return the nodes of the group and of those that make room for it, or an empty dict."""
+        """Return a node for the unplaced group, and a new node for each group that must make room.
+
+        The result maps group names to nodes. It is empty if the search finds no such moves.
+        """
         spec = self._spec
         if any(self._context.has_transient_ban(spec, node) for node in spec.nodes):
             return {}  # That node may soon take the group without any move.

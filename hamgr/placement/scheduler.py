@@ -182,7 +182,7 @@ def _successors(
 
     Such a node starts the group without asking the leader. Last-resort nodes and the nodes of
     anti-colocated groups are therefore excluded, and a group that must be colocated with others
-    uses their failover nodes. `earlier` contains the assignments of the groups placed before this
+    uses their successors. `earlier` contains the assignments of the groups placed before this
     group.
     """
     placed = context.placed[spec.name]
@@ -228,7 +228,7 @@ def _can_take_over(context: PlacementContext, spec: GroupSpec, node: NodeName) -
 def _shared_failover_score(
     context: PlacementContext, spec: GroupSpec, node: NodeName, earlier: dict[GroupName, Assignment]
 ) -> int:
-    """Return the score bonus of `node` as this group's failover node from optional colocations.
+    """Return the score bonus of `node` as this group's successor from optional colocations.
 
     A colocation counts if the other group shares this group's node and would also fail over to
     `node`.

@@ -312,9 +312,9 @@ class NodeSelection:
                     self._members.append(context.specs[target])
 
     def _prefer_current_node(self) -> None:
-        """Keep this group and its colocated groups on their current node unless failback applies.
+        """Keep this group and its colocated groups on their holder unless failback applies.
 
-        This has no effect if the current node is no longer a candidate.
+        This has no effect if the holder is no longer a candidate.
         """
         for member in self._members:
             state = self._context.state(member.name)
@@ -334,7 +334,7 @@ class NodeSelection:
             self._narrow([holder], rejection, reason)
 
     def _apply_failback(self, member: GroupSpec, holder: NodeName, label: str) -> None:
-        """Keep as candidates the current node and better nodes whose failback delay is over."""
+        """Keep as candidates the holder and better nodes whose failback delay is over."""
         state = self._context.state(member.name)
         if holder not in state.up or state.problem:
             if holder in state.up:
@@ -419,7 +419,7 @@ class NodeSelection:
     def _avoid_displacing(self, other: GroupSpec) -> None:
         """Drop candidate nodes that anti-colocated group `other` is expected to use.
 
-        This group's current node is kept, and nothing is dropped if no candidate would remain.
+        This group's holder is kept, and nothing is dropped if no candidate would remain.
         """
         if not self._context.predicted[other.name]:
             return
@@ -450,7 +450,7 @@ class NodeSelection:
     def _best(self) -> NodeName:
         """Return the highest-scoring candidate node.
 
-        On equal scores the group's current node wins, and then the node listed first.
+        On equal scores the holder wins, and then the node listed first.
         """
         if len(self._candidates) == 1:
             if not self.reason:

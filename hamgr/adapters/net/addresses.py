@@ -346,6 +346,7 @@ class Addresses:
         self._send_probes(group)
 
     def _announce(self, name: GroupName, first: bool) -> None:
+        # A late announcement would draw the clients away from the successor, which has the VIPs.
         if not self._reconciler.is_lease_valid():
             return
         group = self._groups[name]

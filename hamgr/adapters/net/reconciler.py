@@ -106,6 +106,8 @@ class Reconciler:
 
     def is_lease_valid(self) -> bool:
         """Return whether VIPs may be added, renewed and announced now."""
+        # This reads the clock, not the engine's state. A frozen agent that resumes would otherwise
+        # add a VIP that the deadman has removed and the successor already has.
         return time.monotonic_ns() < self.deadline
 
     def reconcile(self) -> None:

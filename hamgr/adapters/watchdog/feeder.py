@@ -79,6 +79,7 @@ class Feeder:
 
     def feed(self, until: Instant) -> None:
         """Feed the device, unless the time `until` has passed while the job was queued."""
+        # A late feed would postpone the reset beyond `stop_within`, when the next holder starts.
         if self._held is None or self._clock() >= until:
             return
         device, mark = self._held

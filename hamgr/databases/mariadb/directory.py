@@ -161,7 +161,10 @@ class DataDirectory:
         return Position()
 
     def permit_bootstrap(self, position: Position) -> None:
-        """Let Galera continue from a position, or begin a new history without one."""
+        """Mark the data as safe to bootstrap, so that Galera may found a cluster at `position`.
+
+        An empty position begins a new history.
+        """
         text = f"version: 2.1\nuuid: {position.history}\nseqno: {position.number}\n"
         write_file(self._saved, f"{text}safe_to_bootstrap: 1\n".encode())
 

@@ -178,7 +178,11 @@ def cluster_address(settings: MariadbSettings, config: Configure) -> str:
 
 
 def option_file(settings: MariadbSettings, ca: Path, pem: Path) -> str:
-    """Return the member's option file. The script that transfers the state reads no arguments."""
+    """Return the text of a MariaDB option file that adds hamgr's settings to the operator's.
+
+    These settings must be in a file, because Galera's script that copies the data does not see the
+    server's command line.
+    """
     kept = (
         *(r"\.hamgr-.*", "hamgr-joining", "lost.found", r"galera\.cache", r"gcache\.page\..*"),
         *(r"grastate\.dat", "sst_in_progress", r"\.sst", r".*\.pem", r".*\.log", r".*\.pid"),

@@ -49,7 +49,11 @@ class FlushMonitor:
                 self._flushed_at = self._clock
 
     def observed(self, offset: int | None, is_waiting: bool) -> None:
-        """Record a primary's flushed offset, or None, and whether a process waits for a flush."""
+        """Record one observation of the primary's log. An offset that has grown shows progress.
+
+        `offset` is how far the log is flushed, or None if that is unknown. `is_waiting` means that
+        a process of the server waits for a flush.
+        """
         has_grown = offset is not None and self._offset is not None and offset > self._offset
         if has_grown and not self._is_check_overdue:
             self._flushed_at = self._clock

@@ -55,7 +55,7 @@ def is_guarded(service: OcfService) -> bool:
 
 
 class CrashGuard:
-    """The conditions of the instances of one service."""
+    """Records whether each instance of a service has crashed, to keep it from being promoted."""
 
     def __init__(self, service: OcfService, attributes: Attributes) -> None:
         self._service, self._attributes = service, attributes

@@ -32,7 +32,7 @@ LIVE_STATES = (MemberState.ZK_LEASE, MemberState.ONLINE)
 
 
 class Draft:
-    """The leader's next plan (the assignment of groups to nodes) while it is being computed.
+    """The leader's next plan while it is being computed.
 
     The draft also collects the other operations of the ZooKeeper transaction that will write the
     plan (protocol rules 16, 17). The leader creates a draft for each planning step. Other modules
@@ -85,8 +85,7 @@ class Draft:
     def report(self, grant: Grant, group: GroupName) -> GroupReport | None:
         """Return the group's status from the latest heartbeat of the node named in `grant`.
 
-        Return None if that node is unreachable or its agent has restarted since it was permitted to
-        run the group.
+        Return None if that node is unreachable or has a later incarnation than the grant.
         """
         heartbeat = self.heartbeat_of(grant.node)
         if heartbeat is None or heartbeat.incarnation != grant.incarnation:
@@ -94,12 +93,12 @@ class Draft:
         return heartbeat.report(group)
 
     def is_waiting(self, grant: Grant, group: GroupName) -> bool:
-        """Return whether the node permitted to run the group reports an unmet start condition."""
+        """Return whether the grant's node reports an unmet start condition."""
         report = self.report(grant, group)
         return report is not None and report.waiting
 
     def has_read(self, node: NodeName) -> bool:
-        """Return whether the node reports having read the group assignments now in ZooKeeper."""
+        """Return whether the node reports having read the plan now in ZooKeeper."""
         heartbeat = self.heartbeat_of(node)
         return heartbeat is not None and heartbeat.revision >= self.view.records.revision
 
@@ -112,7 +111,7 @@ class Draft:
         self.lines.append(str(change))
 
     def mark_plan_read(self, at: Instant) -> None:
-        """Record when all live nodes had read the group assignments now in ZooKeeper."""
+        """Record when all live nodes had read the plan now in ZooKeeper."""
         self.plan_read_at = at
 
     def mark_unplaced(self, name: GroupName) -> Instant:
@@ -163,7 +162,7 @@ class Draft:
         self.plan = replace(self.plan, fences={**self.plan.fences, node: record})
 
     def set_group(self, name: GroupName, group: GroupPlan, change: Reason) -> GroupPlan:
-        """Store the group's new node assignment in the next plan, log `change`, and return it.
+        """Store the group's new entry in the next plan, log `change`, and return it.
 
         A recorded stop failure is dropped if the assignment no longer lists the run that failed.
         """
@@ -186,14 +185,14 @@ class Draft:
         self.requests[request.id] = request
 
     def write_member(self, node: NodeName, record: MemberRecord) -> None:
-        """Add a write of the node's membership record to the ZooKeeper transaction.
+        """Add a write of the node's member record to the ZooKeeper transaction.
 
         The transaction fails if the record has changed since it was last read.
         """
         self.members[node] = (record, self.view.members[node].version)
 
     def check_member(self, node: NodeName) -> bool:
-        """Make the ZooKeeper transaction fail if the node's membership record has changed.
+        """Make the ZooKeeper transaction fail if the node's member record has changed.
 
         The comparison is with the version last read. Return False if the record has not been read.
         """
@@ -204,7 +203,7 @@ class Draft:
         return True
 
     def is_ended(self, grant: Grant, group: GroupName, maintenance: Maintenance) -> bool:
-        """Return whether a node can certainly no longer use its permission to run the group.
+        """Return whether a node can certainly no longer use its grant.
 
         If the voters have declared that node failed, this also marks it `dead` in the pending
         ZooKeeper transaction (protocol rule 17).
@@ -228,9 +227,9 @@ class Draft:
         return is_ended_by_member_record(grant, view) or self.declare_dead(grant.node)
 
     def is_released(self, grant: Grant, group: GroupName) -> bool:
-        """Return whether the node permitted to run the group has stopped it and given that up.
+        """Return whether the grant's node has released the grant.
 
-        `grant` is the permission. Its node may be the leader itself.
+        That node may be the leader itself.
         """
         if grant.node == self.own.sender:
             return grant.incarnation == self.own.incarnation and self._is_released_locally(
@@ -243,7 +242,7 @@ class Draft:
         return report is not None and report.released >= grant.epoch
 
     def declare_evicted_dead(self) -> None:
-        """Mark as `dead` every node that too many voters consider failed to keep its lease.
+        """Mark as `dead` every node that is evicted.
 
         Nodes assigned a group in maintenance are exempt (protocol rule 17). Nodes that run no group
         are included, because a dead voter counts as a vote that other nodes have failed.
@@ -258,9 +257,9 @@ class Draft:
                 self.declare_dead(node.name)
 
     def declare_dead(self, node: NodeName) -> bool:
-        """Mark the node `dead` if too many voters consider it failed for it to keep its lease.
+        """Mark the node `dead` if it is evicted.
 
-        Return whether the pending ZooKeeper transaction writes its membership record as `dead`.
+        Return whether the pending ZooKeeper transaction writes its member record as `dead`.
         """
         if node in self.members:
             return self.members[node][0].state is MemberState.DEAD
@@ -286,6 +285,8 @@ class Draft:
             return False
         if not self.write_dead(node, Code.EVICTED(voters=", ".join(suspecters))):
             return False
+        # A voter that was counted as dead may have rejoined without the leader having read it, and
+        # may acknowledge the node again. The transaction must then fail (rule 17.3).
         for voter in suspecters:
             self.check_member(voter)
         return True

@@ -95,8 +95,8 @@ class Election:
         """Return whether the leader must not be replaced, as it renews its lease in ZooKeeper.
 
         This applies only if at most two voters remain or this node reaches no majority (protocol
-        rule 15.8). If the link between two voters fails, each considers the other failed, and they
-        would otherwise replace each other as leader in turn.
+        rule 15.8). If the link between two voters fails, each suspects the other, and they would
+        otherwise replace each other as leader in turn.
         """
         view = self._view
         expiry = zk_lease_expiry(member, view)
@@ -172,9 +172,9 @@ class Election:
     ) -> Reason | None:
         """Return a reason to replace the leader if a group failed to stop on it, or None.
 
-        This applies if no node is designated to take over the group, the leader can be fenced, and
-        this node reaches an eligible node that the leader considers failed. A new leader can then
-        let that node fence the old leader and take over (protocol rule 15.7).
+        This applies if the group has no successor, the leader can be fenced, and this node reaches
+        an eligible node that the leader suspects. A new leader can then let that node fence the old
+        leader and take over (protocol rule 15.7).
         """
         view = self._view
         if not view.detector.is_reachable(leader, now) or not any(

@@ -124,7 +124,7 @@ def is_last_resort(report: GroupReport | None) -> bool:
 def successor_ineligibility(
     node: NodeName, holder: NodeName, view: ClusterView, heartbeat_of: HeartbeatLookup, now: Instant
 ) -> Reason | None:
-    """Return why `node` cannot be chosen in advance to take over from `holder`, or None.
+    """Return why `node` cannot be the successor of `holder`, or None.
 
     The node needs a lease that would survive the failure of `holder` (protocol rules 18, 19).
     """
@@ -150,7 +150,7 @@ def successor_ineligibility(
 def is_partitioned(
     node: NodeName, holder: NodeName, view: ClusterView, heartbeat_of: HeartbeatLookup
 ) -> bool:
-    """Return whether either of the two nodes considers the other failed, even if both are online.
+    """Return whether either of the two nodes suspects the other, even if both are online.
 
     `holder`, which runs a group, then cannot pass the group to `node` without the leader: it would
     not learn that `node` is ready, or `node` would not learn of the stop (protocol rule 12).
@@ -198,11 +198,11 @@ EligibleSince = dict[tuple[GroupName, NodeName], Instant]
 def effective_plan(
     view: ClusterView, heartbeat_of: HeartbeatLookup, now: Instant, plan: Plan | None = None
 ) -> Plan | None:
-    """Return the plan (the assignment of groups to nodes) updated for unrecorded failovers.
+    """Return the plan as it will be once the leader has recorded the current failovers.
 
-    These are the failovers that are under way or inevitable (protocol rule 18). The node chosen in
-    advance takes over by itself. The leader records that later, and cannot do so during a ZooKeeper
-    outage. `plan` defaults to the stored plan. Return None if no plan is known.
+    A successor takes over by itself. The leader records that later, and cannot do so during a
+    ZooKeeper outage. The result includes the failovers that are under way or inevitable (rule 18).
+    `plan` defaults to the stored plan. Return None if no plan is known.
     """
     plan = plan or view.plan
     if plan is None:
@@ -235,10 +235,10 @@ def effective_plan(
 
 
 def has_ended(grant: Grant, view: ClusterView, now: Instant) -> bool:
-    """Return whether the lease under which a node was permitted to run a group has ended.
+    """Return whether the lease of a grant has ended.
 
-    Either the node's membership record shows this, or too many voters consider the node failed and
-    it has no valid lease through ZooKeeper (protocol rule 17).
+    Either the node's member record shows this, or the node is evicted and it has no valid ZooKeeper
+    lease (protocol rule 17).
     """
     if is_ended_by_member_record(grant, view):
         return now >= view.replaced_lease_end(grant)
@@ -252,6 +252,8 @@ def zk_lease_wait(timing: Timing) -> Duration:
 
     The margin of 10% allows for clock drift (protocol rule 17.2).
     """
+    # An eviction does not end a ZooKeeper lease. Without this wait, the leader would name a new
+    # holder while the old one's last renewal is still valid (rules 6.2, 17.2).
     return timing.lease_ttl * 11 // 10
 
 
@@ -267,11 +269,11 @@ def zk_lease_expiry(member: KnownMember, view: ClusterView) -> Instant:
 def evicting_voters(
     view: ClusterView, node: NodeName, lease_id: LeaseId, now: Instant
 ) -> tuple[NodeName, ...]:
-    """Return the voters that consider the node failed, if they suffice to end its lease, or ().
+    """Return the voters that suspect the node, if they suffice to end its lease, or ().
 
     They suffice if the other voters cannot form a majority (protocol rules 9, 17.4). A `dead` or
     `left` voter is included once its record has been unchanged for the failure timeout, because its
-    last heartbeat acknowledgements have expired by then.
+    last acks have expired by then.
     """
     gone = [voter for voter in view.voters.voting if voter != node and view.is_gone(voter, now)]
     suspecters = tuple(dict.fromkeys((*view.detector.suspecters(node, lease_id, now), *gone)))
@@ -279,7 +281,7 @@ def evicting_voters(
 
 
 def is_ended_by_member_record(grant: Grant, view: ClusterView) -> bool:
-    """Return whether ZooKeeper shows that a node's permission to run a group has ended.
+    """Return whether ZooKeeper shows that a node's grant has ended.
 
     It has if the node has since rejoined, been declared dead, or left (protocol rule 17.1).
     """
@@ -333,7 +335,7 @@ class Placer:
         return list(self._all.assignments).index(group)
 
     def ranked(self, spec: GroupSpec, excluded: NodeName) -> list[NodeName]:
-        """Return the group's selected node and then its failover nodes, omitting `excluded`."""
+        """Return the group's selected node and then its possible successors, except `excluded`."""
         assignment = self.assignment(spec.name)
         return [node for node in (*assignment.nodes, *assignment.successors) if node != excluded]
 
@@ -479,7 +481,7 @@ class Placer:
     def _unfenced(self, spec: GroupSpec, group: GroupPlan) -> tuple[NodeName, Instant]:
         """Return a node that may still run the group and must be fenced before the next start.
 
-        The result is (node, time at which its membership record last changed), or ("", 0).
+        The result is (node, time at which its member record last changed), or ("", 0).
         """
         for grant in group.unclean if spec.fencing_required or group.stop_failed else ():
             member = self._view.members.get(grant.node)

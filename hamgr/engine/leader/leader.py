@@ -78,7 +78,7 @@ class _Transaction(NamedTuple):
 
 
 class Leadership:
-    """Takes part in the leader election and, as leader, writes the assignment of groups to nodes.
+    """Takes part in the leader election and, as leader, writes the plan.
 
     At most one ZooKeeper transaction is awaited at a time. `next_write_id` numbers the writes.
     `new_cluster_id` is used if this node has to create the cluster.
@@ -123,7 +123,7 @@ class Leadership:
 
     @property
     def is_leader(self) -> bool:
-        """Whether ZooKeeper, as last read, names the current run of this agent as the leader."""
+        """Whether ZooKeeper, as last read, names this incarnation as the leader."""
         leader = self._view.leader
         return (
             leader is not None
@@ -361,7 +361,7 @@ class Leadership:
         return now < due
 
     def _draft(self, own: OwnHeartbeat, now: Instant) -> Draft:
-        """Compute and return the next assignment of groups to nodes, without writing it.
+        """Compute and return the next plan, without writing it.
 
         Operator requests and rebalancing are applied first. Then each group advances by one step.
         """
@@ -409,7 +409,7 @@ class Leadership:
     def _node_to_bump(self, draft: Draft, now: Instant) -> NodeName:
         """Return the node that should now get a new lease number (generation), or "".
 
-        The new number makes voters that had considered the node failed acknowledge it again. A node
+        The new generation makes voters that had suspected the node acknowledge it again. A node
         gets one at most once in ten failure timeouts (protocol rule 19.7).
         """
         pause = 10 * self._view.timing.failure_timeout
@@ -423,9 +423,8 @@ class Leadership:
     def _required_voter_due(self, draft: Draft, pause: Duration) -> NodeName:
         """Return a voter whose lease the leader should now renumber, or "" (protocol rule 19.6).
 
-        Another node's lease depends on this voter, and a peer has wrongly considered the voter
-        failed for the duration `pause`. The delay lets the voter rejoin by itself, which it usually
-        does.
+        Another node's lease depends on this voter, and a peer has wrongly suspected the voter for
+        the duration `pause`. The delay lets the voter rejoin by itself, which it usually does.
         """
         node = reconfigure.required_suspected_voter(draft)
         if not node:
@@ -496,7 +495,7 @@ class Leadership:
     def _write_plan(
         self, plan: rec.Plan, extra: tuple[Op, ...], lines: tuple[str, ...]
     ) -> list[Effect]:
-        """Return the ZooKeeper transaction that stores the assignment of groups to nodes.
+        """Return the ZooKeeper transaction that stores the plan.
 
         It fails if the leader or the stored assignment has changed meanwhile (protocol rule 16).
         """

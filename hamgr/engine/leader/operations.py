@@ -24,7 +24,7 @@ def admit(draft: Draft, request: Request) -> None:
 
 
 def cancel(draft: Draft, request: Request) -> None:
-    """Tell an operation to undo itself, or end it at once if the request is confirmed (35.4)."""
+    """Tell an operation to undo itself. A forced request ends it at once instead (rule 35.4)."""
     target = _current(draft, request.parent)
     if target is None or target.operation is None or target.state != RequestState.OPEN:
         refusal = Code.OPERATION_ENDED(operation=request.parent)

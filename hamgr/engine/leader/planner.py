@@ -146,8 +146,8 @@ def planned_groups(draft: Draft) -> list[GroupSpec]:
     """Return the specs of the groups that the leader assigns to nodes: all except clones.
 
     A group that was removed from the configuration gets a placeholder without nodes, so it is not
-    assigned again. Its fencing tokens and unconfirmed stops stay on record in case it is configured
-    again (protocol rule 17.5).
+    assigned again. Its epochs and unconfirmed stops stay on record in case it is configured again
+    (protocol rule 17.5).
     """
     specs = [spec for spec in draft.view.spec.groups if not spec.clone]
     names = {spec.name for spec in specs}
@@ -192,6 +192,9 @@ def plan_group(draft: Draft, spec: GroupSpec, wanted: NodeName, frozen: bool) ->
 def _stop_for_order(draft: Draft, spec: GroupSpec, group: GroupPlan, cause: Reason) -> None:
     """Revoke the successor, and then have the holder release the group to no node (rule 34.2)."""
     holder = group.holder
+    # The grants stay in the plan until they have ended. A holder that misses the order keeps
+    # running, and a later start would otherwise name a second holder (rule 34.2). No new grant is
+    # issued, because a failover would start the group against the order.
     if group.successor is not None:
         revoke_successor(draft, spec, cause)
     elif holder is not None and not group.revoked:
@@ -201,7 +204,7 @@ def _stop_for_order(draft: Draft, spec: GroupSpec, group: GroupPlan, cause: Reas
 
 
 def _clear_unclean(draft: Draft, spec: GroupSpec, group: GroupPlan, holder: Grant) -> GroupPlan:
-    """Forget unconfirmed stops on the group's former nodes, and return its updated assignment.
+    """Forget unconfirmed stops on the group's former nodes, and return its updated plan.
 
     Call this once the group is active on its new node, which has waited for those nodes. A stop
     failure that was reported too late for that wait is kept, because its node must still be fenced.
@@ -221,7 +224,7 @@ def _clear_unclean(draft: Draft, spec: GroupSpec, group: GroupPlan, holder: Gran
 
 
 def _record_stop_failures(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
-    """Record on which nodes the group failed to stop, and return its updated assignment.
+    """Record on which nodes the group failed to stop, and return its updated plan.
 
     Nodes that missed the original report learn of it from this record (protocol rule 13).
     """
@@ -248,6 +251,8 @@ def _record_stop_failures(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gr
 
 def _record_strays(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
     """Record the nodes that failed to stop a stray instance, and return the assignment (31.6)."""
+    # The plan keeps a stray instance while its node is unreachable. No deadman guards it, so it
+    # would otherwise run beside the next holder (rule 31.6).
     found = stray_nodes(spec.name, draft.view, draft.now, Stray.UNKNOWN, draft.own)
     strays = {node: lease for node, lease in found.items() if node not in draft.confirmed_down}
     if strays == group.strays:
@@ -258,7 +263,7 @@ def _record_strays(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan
 
 
 def _has_failed_to_stop(draft: Draft, spec: GroupSpec, grant: Grant) -> bool:
-    """Return whether the group failed to stop on the node that `grant` permitted to run it.
+    """Return whether the group failed to stop on the node that has `grant`.
 
     If that node is unreachable, its last known state is used.
     """
@@ -271,7 +276,7 @@ def _has_failed_to_stop(draft: Draft, spec: GroupSpec, grant: Grant) -> bool:
 def _apply_confirmations(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
     """Treat the group as stopped on former nodes that an operator has confirmed to be down.
 
-    Return the group's updated assignment.
+    Return the group's updated plan.
     """
     confirmed = [grant for grant in group.unclean if grant.node in draft.confirmed_down]
     if not confirmed:
@@ -285,10 +290,10 @@ def _apply_confirmations(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
 
 
 def _record_takeover(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
-    """Record that another node has taken over the group, and return its updated assignment.
+    """Record that another node has taken over the group, and return its updated plan.
 
-    A node has taken over if it reports the group active under a higher fencing token (epoch) than
-    that of the recorded node (protocol rule 18.2).
+    A node has taken over if it reports the group active under a higher epoch than that of the
+    recorded node (protocol rule 18.2).
     """
     holder_epoch = group.holder.epoch if group.holder is not None else 0
     for grant in (group.successor, *group.revoked):
@@ -316,8 +321,8 @@ def _record_takeover(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPl
 def is_reported_active(draft: Draft, grant: Grant, group: GroupName, *, up: bool = False) -> bool:
     """Return whether the node permitted by `grant` to run the group reports it as active.
 
-    The report must carry the fencing token (epoch) of that permission. With `up`, the group must
-    also have started completely.
+    The report must carry the epoch of that grant. With `up`, the group must also have started
+    completely.
     """
     own = draft.own
     is_own = (grant.node, grant.incarnation) == (own.sender, own.incarnation)
@@ -326,11 +331,12 @@ def is_reported_active(draft: Draft, grant: Grant, group: GroupName, *, up: bool
 
 
 def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
-    """Remove permissions to run the group that have ended, and return its updated assignment.
+    """Remove the group's grants that have ended, and return its updated plan.
 
-    If the permission of the group's current node has ended, the node chosen in advance to take over
-    replaces it (protocol rules 17, 18).
+    If the grant of the holder has ended, the successor replaces it (protocol rules 17, 18).
     """
+    # A node that has not read the revocation can still start under its grant. If the plan dropped
+    # that grant, the leader would name another node that starts too (rule 18.8).
     revoked = tuple(
         grant for grant in group.revoked if not draft.is_ended(grant, spec.name, group.maintenance)
     )
@@ -368,6 +374,8 @@ def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
     if (reason := reported_ineligibility(report)) and not is_last_resort(report):
         # The successor will not start the group, so it must not become the holder.
         return revoke_successor(draft, spec, reason)
+    # The successor may have taken over already without the leader seeing it. Any other holder would
+    # start beside it (rule 18.3).
     changed = replace(
         _record_unclean(draft, spec, group, [holder]),
         holder=successor,
@@ -425,10 +433,10 @@ def _holder_end_cause(
 
 
 def _successor_never_started(draft: Draft, spec: GroupSpec, group: GroupPlan) -> bool:
-    """Return whether the node chosen to take over the group certainly has not started it.
+    """Return whether the successor certainly has not started the group.
 
-    This is known if the leader itself still holds the group, and the chosen node has no lease
-    without the leader's heartbeat acknowledgements.
+    This is known if the leader itself still holds the group, and the successor has no lease
+    without the leader's acks.
     """
     holder, successor, own = group.holder, group.successor, draft.own
     return (
@@ -447,8 +455,8 @@ def _record_unclean(
 ) -> GroupPlan:
     """Return the group's assignment with a record of the nodes on which it may still be running.
 
-    `ended` lists permissions to run the group that have ended. Those without a confirmed stop are
-    recorded if the next node has to wait for `stop_within` or for fencing (protocol rules 13, 14).
+    `ended` lists grants that have ended. Those without a confirmed stop are recorded if the next
+    node has to wait for `stop_within` or for fencing (protocol rules 13, 14).
     """
     unconfirmed = tuple(
         grant
@@ -466,7 +474,7 @@ def _record_unclean(
 def _has_stopped(draft: Draft, spec: GroupSpec, grant: Grant) -> bool:
     """Return whether the group is known to have stopped on the node that was allowed to run it.
 
-    The evidence is the node's own report, its membership record in ZooKeeper, or completed fencing.
+    The evidence is the node's own report, its member record in ZooKeeper, or completed fencing.
     """
     view = draft.view
     return (
@@ -477,9 +485,9 @@ def _has_stopped(draft: Draft, spec: GroupSpec, grant: Grant) -> bool:
 
 
 def _assign_holder(draft: Draft, spec: GroupSpec, group: GroupPlan) -> GroupPlan:
-    """Assign the group to the best available node, and return its possibly updated assignment.
+    """Assign the group to the best available node, and return its possibly updated plan.
 
-    Nothing changes while another node still has permission to run the group (protocol rule 18.4).
+    Nothing changes while another node still has a grant (protocol rule 18.4).
     """
     if group.successor is not None or group.revoked or not spec.nodes or must_wait(draft, spec):
         return group
@@ -554,7 +562,7 @@ def _awaits_rejoin(draft: Draft, spec: GroupSpec, nodes: Collection[NodeName]) -
 def is_last_resort_node(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
     """Return whether the node may run the group only if no other node can.
 
-    A service of the group has failed on such a node, so it is never chosen in advance for failover.
+    A service of the group has failed on such a node, so it is never a successor.
     """
     heartbeat = draft.heartbeat_of(node)
     is_excluded = node in draft.members or node_ineligibility(
@@ -566,7 +574,7 @@ def is_last_resort_node(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
 def draft_ineligibility(draft: Draft, spec: GroupSpec, node: NodeName) -> Reason | None:
     """Return why the node cannot be given the group now, or None if it can.
 
-    Unlike `ineligibility`, this also excludes a node whose membership record the leader is about to
+    Unlike `ineligibility`, this also excludes a node whose member record the leader is about to
     rewrite, for example to declare it dead.
     """
     if node in draft.members:
@@ -608,6 +616,8 @@ def _new_grant(draft: Draft, node: NodeName, group: GroupPlan) -> Grant:
         node=node,
         incarnation=lease_id.incarnation,
         generation=lease_id.generation,
+        # A release covers all epochs up to its own, and a holder stops only for a higher one.
+        # Neither could tell two grants with the same epoch apart (rule 18.1).
         epoch=group.max_epoch + 1,
     )
 
@@ -615,7 +625,7 @@ def _new_grant(draft: Draft, node: NodeName, group: GroupPlan) -> Grant:
 def _plan_successor(
     draft: Draft, spec: GroupSpec, group: GroupPlan, wanted: NodeName, frozen: bool
 ) -> None:
-    """Choose or withdraw the node that would take over the group, or start or cancel a move to it.
+    """Name or revoke the group's successor, or start or cancel a move to it.
 
     `wanted` is the node to which the group should move, or "". If `frozen` is set, no node may be
     designated to take over (protocol rules 12, 18).
@@ -704,9 +714,9 @@ def unfenced_grantee_reason(draft: Draft, name: GroupName) -> Reason | None:
 
 
 def revoke_successor(draft: Draft, spec: GroupSpec, reason: Reason) -> GroupPlan:
-    """Withdraw the advance permission to take over the group, and return the updated assignment.
+    """Revoke the successor's grant, and return the updated plan.
 
-    The permission stays listed in `revoked` until its node can certainly no longer use it.
+    The grant stays listed in `revoked` until its node can certainly no longer use it.
     """
     group = draft.plan.groups[spec.name]
     successor = group.successor
@@ -738,7 +748,7 @@ def _targets_follow(
     """Return whether all groups that this group must be colocated with are on or bound for `node`.
 
     A group is bound for the node if it would fail over to it. Clones are ignored. So is a group
-    with no failover node, unless this group is to move `at_once`.
+    with no successor, unless this group is to move `at_once`.
     """
     for target in draft.view.spec.colocation_targets(spec):
         group = draft.plan.groups.get(target.name)
@@ -751,7 +761,7 @@ def _targets_follow(
 
 
 def best_successor(draft: Draft, spec: GroupSpec, holder: NodeName, wanted: NodeName) -> NodeName:
-    """Return the best node to choose in advance to take over the group from `holder`, or "".
+    """Return the best successor for `holder`, or "".
 
     If `wanted` is given, only that node is considered. Otherwise the node needs a lease that does
     not depend on `holder`, and a node with a working link to `holder` is preferred.
@@ -773,7 +783,7 @@ def best_successor(draft: Draft, spec: GroupSpec, holder: NodeName, wanted: Node
 
 
 def _eligible_alternatives(draft: Draft, spec: GroupSpec, holder: NodeName) -> list[NodeName]:
-    """Return the nodes that could be given the group now, best first, except its current node."""
+    """Return the nodes that could be given the group now, best first, except its holder."""
     return [
         node
         for node in draft.placer.ranked(spec, holder)
@@ -786,11 +796,11 @@ def _eligible_alternatives(draft: Draft, spec: GroupSpec, holder: NodeName) -> l
 
 
 def _lacks_voters_for_successor(draft: Draft, group: GroupPlan) -> bool:
-    """Return whether too few voters remain to choose a failover node for the group in advance.
+    """Return whether too few voters remain to choose a successor for the group.
 
-    The group's node then renews its lease through ZooKeeper, so missed heartbeats would not justify
-    a takeover (protocol rule 18.9). The result is False while a move is under way or a withdrawn
-    permission to run the group is outstanding.
+    The holder then has a ZooKeeper lease, so missed heartbeats would not justify a takeover
+    (protocol rule 18.9). The result is False while a move is under way or a revoked grant is
+    outstanding.
     """
     view = draft.view
     remaining = view.remaining_voters(draft.now)
@@ -800,7 +810,7 @@ def _lacks_voters_for_successor(draft: Draft, group: GroupPlan) -> bool:
 def _release_without_successor(
     draft: Draft, spec: GroupSpec, group: GroupPlan, wanted: NodeName
 ) -> None:
-    """Order the group's node to stop it for a move, although no next node is designated yet.
+    """Order the holder to stop the group for a move, although there is no successor yet.
 
     This happens only if the group must move and another node can run it. A later planning step
     assigns the new node (protocol rule 18.9).
@@ -824,27 +834,30 @@ def _successor_ineligibility(draft: Draft, node: NodeName, holder: NodeName) -> 
 
 
 def _may_have_successor(draft: Draft, group: GroupPlan) -> bool:
-    """Return whether the leader may designate a node in advance to take over the group.
+    """Return whether the leader may name a successor for the group (rule 18.6).
 
-    No withdrawn permission to run the group may be outstanding, and the group's current node must
-    be `online` with the same lease under which it was given the group.
+    No revoked grant may remain, and the holder must be `online` with the lease ID of its grant.
     """
     holder = group.holder
     member = draft.view.members.get(holder.node) if holder is not None else None
     return (
+        # A revoked successor that has missed the plan would start on the same eviction as the new
+        # one (rule 18.6).
         not group.revoked
         and holder is not None
         and member is not None
         and member.record.lease_id == holder.lease_id
+        # An eviction does not end a ZooKeeper lease, so a successor would start while such a holder
+        # keeps running (rule 18.9).
         and member.record.state is MemberState.ONLINE
     )
 
 
 def _assign_successor(draft: Draft, spec: GroupSpec, group: GroupPlan, node: NodeName) -> None:
-    """Permit `node` in advance to take over the group, under the next fencing token (epoch).
+    """Make `node` the successor, under the next epoch.
 
-    Both `node` and the group's current node must be `online`. The ZooKeeper transaction fails if
-    either membership record has changed (protocol rule 18.6).
+    Both `node` and the holder must be `online`. The ZooKeeper transaction fails if either member
+    record has changed (rule 18.6).
     """
     holder = group.holder
     assert holder is not None and not group.revoked
@@ -864,7 +877,7 @@ def _assign_successor(draft: Draft, spec: GroupSpec, group: GroupPlan, node: Nod
 
 
 def _is_ready_to_take_over(draft: Draft, successor: Grant) -> bool:
-    """Return whether the node chosen to take over a group knows this and has a valid lease."""
+    """Return whether the successor has read the plan and has a valid lease."""
     heartbeat = draft.heartbeat_of(successor.node)
     return (
         heartbeat is not None

@@ -130,7 +130,7 @@ class Rebalancer:
         return draft.now < self._clones_settled_at
 
     def replace_successors(self, draft: Draft, moves: dict[GroupName, NodeName]) -> None:
-        """Withdraw each group's designated failover node if another has ranked higher for long.
+        """Revoke each group's successor if another has ranked higher for long.
 
         The group itself does not move (protocol rule 18.8).
         """
@@ -214,9 +214,8 @@ def _partitioned_handovers(
 ) -> dict[GroupName, NodeName]:
     """Return {group: target node} for groups that cannot leave an ineligible node unaided.
 
-    The leader must order such a move if the node has lost contact with the node chosen to take
-    over. Groups that must be colocated with another group are excluded, because they follow that
-    group.
+    The leader must order such a move if the node has lost contact with the successor. Groups that
+    must be colocated with another group are excluded, because they follow that group.
     """
     cluster, handovers = draft.view.spec, {}
     for heartbeat in (draft.own, *draft.view.detector.reachable_heartbeats(draft.now)):
@@ -296,7 +295,7 @@ def _groups_to_leave_first(draft: Draft, spec: GroupSpec) -> list[GroupSpec]:
 
 
 def _better_successor(draft: Draft, spec: GroupSpec, is_scored: bool) -> NodeName:
-    """Return a better failover node for the group than the one now designated, or ""."""
+    """Return a better successor for the group than the one now designated, or ""."""
     group = draft.plan.groups.get(spec.name, UNPLANNED)
     holder, successor = group.holder, group.successor
     if (

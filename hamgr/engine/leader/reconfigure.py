@@ -50,9 +50,9 @@ class Answer(NamedTuple):
 def nodes_to_bump(draft: Draft) -> list[NodeName]:
     """Return the nodes that run groups and need a new lease number (generation) from the leader.
 
-    A node needs one if a voter that receives its heartbeats again still considers it failed
-    (protocol rule 19.4), or if its lease depends on an idle voter that is shutting down (protocol
-    rule 21.6). While a renumbering is in progress, return only that node.
+    A node needs one if a voter that receives its heartbeats again still suspects it (protocol rule
+    19.4), or if its lease depends on an idle voter that is shutting down (protocol rule 21.6).
+    While a renumbering is in progress, return only that node.
     """
     if draft.plan.generation_bump:
         return [draft.plan.generation_bump]
@@ -68,10 +68,10 @@ def nodes_to_bump(draft: Draft) -> list[NodeName]:
 
 
 def required_suspected_voter(draft: Draft) -> NodeName:
-    """Return an idle voter that is wrongly considered failed but that another node needs, or "".
+    """Return an idle voter that is wrongly suspected but that another node needs, or "".
 
-    The other node runs a group and would lose its lease if the voter paused its heartbeat
-    acknowledgements to rejoin. The leader renumbers the voter's lease instead (protocol rule 19.6).
+    The other node runs a group and would lose its lease if the voter paused its acks to rejoin. The
+    leader renumbers the voter's lease instead (protocol rule 19.6).
     """
     return next(
         (
@@ -117,10 +117,10 @@ def _required_ackers(draft: Draft, holder: Heartbeat) -> Iterator[Heartbeat]:
 def bump_generation(draft: Draft, node: NodeName) -> None:
     """Take the next step in giving the node a new lease number (generation) while its groups run.
 
-    Voters that had considered the node failed then acknowledge it again (protocol rule 19.4). First
-    the failover nodes of its groups are withdrawn. Then the node is permitted to renew its lease
-    through ZooKeeper. Finally, one transaction raises the number in its membership record and in
-    its group assignments.
+    Voters that had suspected the node then acknowledge it again (protocol rule 19.4). First the
+    successors of its groups are revoked. Then the node is permitted to renew its lease through
+    ZooKeeper. Finally, one transaction raises the generation in its member record and in its
+    grants.
     """
     member, heartbeat = draft.view.members.get(node), draft.heartbeat_of(node)
     granted = {
@@ -159,6 +159,8 @@ def _write_new_generation(draft: Draft, node: NodeName, granted: dict[str, Group
     draft.write_member(node, record)
     if not granted:
         draft.note(Code.BUMPED(node=node, generation=new.generation))
+    # A grant that kept the old generation would count as ended (rule 17.1). The leader would name
+    # another holder while this node still runs that group.
     for name, group in granted.items():
         holder = group.holder
         if holder is not None and (holder.node, holder.lease_id) == (node, old):
@@ -191,6 +193,8 @@ def _check_holders_online(draft: Draft) -> bool:
         for group in draft.plan.groups.values()
         if group.holder is not None and group.successor is not None
     ]
+    # Once the fallback ends, successors start on an eviction again. A holder that still has a
+    # ZooKeeper lease would keep running beside its successor (rule 20.6).
     return all(
         (member := draft.view.members.get(holder.node)) is not None
         and member.record.state is MemberState.ONLINE
@@ -203,8 +207,7 @@ def change_voters(draft: Draft, request: Request) -> Answer:
     """Take the next step towards the requested set of voting nodes, and return the progress.
 
     The new voters first acknowledge heartbeats without being counted, until every node would keep
-    its lease with them. The new set takes effect once no node has advance permission to take over a
-    group (protocol rule 23).
+    its lease with them. The new set takes effect once no group has a successor (protocol rule 23).
     """
     voters, requested = draft.plan.voters, request.voters
     if voters.outgoing:
@@ -220,6 +223,8 @@ def change_voters(draft: Draft, request: Request) -> Answer:
             Code.VOTERS_PENDING(voters=", ".join(requested)),
         )
         return Answer(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
+    # The set changes in steps. Otherwise a holder that has not read the change could keep a
+    # majority of the old voters while the new ones evict it (rule 23).
     if not all_have_read(draft, voters=voters.number):
         return Answer(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
     at_risk = _node_without_quorum(draft, Quorum(requested))
@@ -303,6 +308,8 @@ def change_timing(draft: Draft, request: Request) -> Answer:
         return Answer(RequestState.REFUSED, join(errors))
     if times == target:
         return Answer(RequestState.DONE, _describe_timing(times))
+    # Each step waits for all live nodes. Otherwise a voter with the shorter `failure_timeout` could
+    # suspect a holder that uses the longer lease (rules 24.3, 24.4).
     if not all_have_read(draft, revision=draft.view.records.revision):
         return Answer(RequestState.OPEN, Code.AWAIT_TIMING_READ())
     if times.failure_timeout < target.failure_timeout:
@@ -330,7 +337,7 @@ def _describe_timing(timing: Timing) -> Reason:
 def all_have_read(draft: Draft, revision: int = 0, voters: int = 0) -> bool:
     """Return whether all live nodes have read the given versions of the leader's data, or newer.
 
-    `revision` is a version of the group assignments, and `voters` of the set of voting nodes.
+    `revision` is a revision of the plan, and `voters` the number of a voter set.
     """
     for node in _live_nodes(draft):
         heartbeat = draft.heartbeat_of(node)

@@ -130,10 +130,10 @@ It must be less than REQUEST_TIMEOUT.
 def maintenance_on(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """Advance an operator's request to put groups into maintenance (protocol rule 22.1).
 
-    Each group's designated failover node is withdrawn first. Maintenance is recorded once the
-    group's node has read that change. That node then disarms its deadman, the process that kills
-    the group on lease expiry. A group in state `ending` returns to `on` directly, because it may
-    still be running on an unreachable node.
+    Each group's successor is revoked first. Maintenance is recorded once the holder has read that
+    change. That node then disarms its deadman, the process that kills the group on lease expiry. A
+    group in state `ending` returns to `on` directly, because it may still be running on an
+    unreachable node.
     """
     names = requested_groups(draft, request)
     waits = []
@@ -170,9 +170,9 @@ def maintenance_on(draft: Draft, request: Request, changes: RequestedChanges) ->
 
 
 def _is_stepping_down(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
-    """Return whether the group's node is stopping it so that the failover node can take over.
+    """Return whether the holder is stopping the group so that the successor can take over.
 
-    Withdrawing the failover node now would leave the group stopped for the whole maintenance.
+    Revoking the successor now would leave the group stopped for the whole maintenance.
     """
     heartbeat = draft.heartbeat_of(group.holder.node) if group.holder is not None else None
     report = heartbeat.report(name) if heartbeat is not None else None
@@ -204,7 +204,7 @@ def _holder_knows_state(draft: Draft, group: GroupPlan, name: GroupName) -> bool
 
 
 def _armed(draft: Draft, group: GroupPlan, name: GroupName) -> bool | None:
-    """Return whether the group's node is set to kill the group on lease expiry; None if unknown."""
+    """Return whether the holder is set to kill the group on lease expiry; None if unknown."""
     heartbeat = draft.heartbeat_of(group.holder.node) if group.holder is not None else None
     report = heartbeat.report(name) if heartbeat is not None else None
     return report.armed if report is not None else None
@@ -337,6 +337,8 @@ def _unverified_nodes(
             continue
         heartbeat, member = draft.heartbeat_of(node), view.members.get(node)
         report = heartbeat.report(name) if heartbeat is not None else None
+        # An operator may have started the service on an unreachable node during maintenance. It
+        # would run beside the holder's instance (rule 31.4).
         if heartbeat is None:
             is_off = member is not None and (
                 view.is_fenced(node, member.record.lease_id)
@@ -380,7 +382,7 @@ def _is_holder_replaced(draft: Draft, name: GroupName, group: GroupPlan) -> bool
 def _holder_confirmed_down(
     draft: Draft, name: GroupName, group: GroupPlan, request: Request
 ) -> NodeName:
-    """Return the group's node if the operator's request declares it down, or else "".
+    """Return the holder if the operator's request declares it down, or else "".
 
     Also return "" if the leader or another voter may still be receiving its heartbeats.
     """
@@ -395,8 +397,8 @@ def _holder_confirmed_down(
 def end_maintenance(draft: Draft) -> None:
     """Complete the exit from maintenance for groups in state `ending` (protocol rules 22.8, 22.9).
 
-    The exit is complete when the group's node is again set to kill the group on lease expiry, has
-    stopped and given up the group, has been fenced, or is confirmed to be down.
+    The exit is complete when the holder is again set to kill the group on lease expiry, has
+    released its grant, has been fenced, or is confirmed to be down.
     """
     for name, group in draft.plan.groups.items():
         if group.maintenance is not Maintenance.ENDING:
@@ -711,7 +713,7 @@ def _supersedes(later: Request, earlier: Request) -> bool:
 def _switchover(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """Advance a switchover request, and answer it once the group has started on the new node.
 
-    If the request names no node, the group moves to the node chosen in advance for failover.
+    If the request names no node, the group moves to the successor.
     """
     spec = draft.view.spec.group(request.group)
     if spec is None:
@@ -1102,7 +1104,7 @@ def _confirm_down_without_quorum(draft: Draft, request: Request) -> Reason | Non
 
 
 def _groups_to_drain(draft: Draft) -> dict[GroupName, tuple[NodeName, NodeName]]:
-    """Return (current node, target node) for each group that must leave a standby node.
+    """Return (holder, target node) for each group that must leave a standby node.
 
     The target is "" if no other node can take the group.
     """
