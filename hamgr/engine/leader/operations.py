@@ -25,13 +25,15 @@ def admit(draft: Draft, request: Request) -> None:
 
 def cancel(draft: Draft, request: Request) -> None:
     """Tell an operation to undo itself. A forced request ends it at once instead (rule 35.4)."""
-    target = _current(draft, request.parent)
+    # The fields of a request are shared by all kinds, and their names are stored in ZooKeeper.
+    target_id, is_forced = request.parent, request.confirmed
+    target = _current(draft, target_id)
     if target is None or target.operation is None or target.state != RequestState.OPEN:
-        refusal = Code.OPERATION_ENDED(operation=request.parent)
+        refusal = Code.OPERATION_ENDED(operation=target_id)
         return draft.answer(request, RequestState.REFUSED, refusal)
     by = request.by or "an operator"
     reason = Code.OPERATION_CANCELLED(operator=by)
-    if request.confirmed:
+    if is_forced:
         _set_state(draft, target, OperationState.CANCELLED, reason)
     else:
         draft.write_request(replace(target, operation=replace(target.operation, cancelled_by=by)))
