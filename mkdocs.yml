@@ -103,6 +103,7 @@ nav:
       - explanation/fencing.md
       - explanation/security.md
       - explanation/architecture.md
+      - explanation/design.md
       - explanation/simulator.md
       - explanation/models.md
       - explanation/performance.md
