@@ -6,6 +6,7 @@ s, plus up to 1.25 s until the kernel checks it.
 """
 
 import json
+import signal
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -150,6 +151,21 @@ def test_failing_holder_removes_vips_before_takeover(
     record = harness.finish()
     assert record.nodes == [holder, target]
     assert record.outage().ms < harness.max_failover_ms
+
+
+@pytest.mark.ci("One holder at a time")
+def test_agent_removes_vips_at_lease_expiry_without_the_deadman(harness: Harness) -> None:
+    """Otherwise the deadman would hide an agent that keeps its VIPs."""
+    holder = harness.client.served_by
+    node = harness.lab.nodes[holder]
+    deadman = node.deadman_pid()
+    node.cgroup.signal(deadman, signal.SIGSTOP)
+    try:
+        harness.lab.isolate(holder)
+        harness.wait_moved_from(holder)
+    finally:
+        node.cgroup.signal(deadman, signal.SIGCONT)
+    assert harness.shared() == 0
 
 
 @pytest.mark.ci

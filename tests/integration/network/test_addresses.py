@@ -137,6 +137,15 @@ def test_removal_resets_only_connections_to_the_vips(lan):
     server.kill()
 
 
+@pytest.mark.ci
+def test_vips_are_removed_although_their_connections_are_kept(lan):
+    a = VipHost(lan, "a", g=[V4, V6])
+    a.add()
+    a.call("remove", "g", 1, True)
+    a.event("AddressesRemoved", ok=True)
+    assert not lan.has("a", V4[0]) and not lan.has("a", V6[0])
+
+
 def test_own_removal_is_not_reported_as_external(lan):
     a = VipHost(lan, "a", g=[V4, V6])
     a.add()
