@@ -23,7 +23,6 @@ OFFSET_NOTE_S = 1.0
 SPACE = 32 << 20
 """Recommended free space in bytes: twice the flight recorder's 16 MiB."""
 SPACE_MIN = 1 << 20
-UNIT = "hamgr.service"
 
 
 def clock_rate(clock: Clock) -> Iterator[Finding]:

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import logging
 import os
 import re
 import shutil
@@ -69,8 +68,6 @@ from hamgr.model.types import SECOND, Duration, ObservedState, ServiceAction
 from hamgr.options.issues import Issues
 from hamgr.options.values import TimeSpan
 from hamgr.ports import ServiceDetails
-
-log = logging.getLogger(__name__)
 
 HANDLER = "hamgr.drivers.balancer.worker:BalancerHandler"
 OBSERVE_INTERVAL_S = 0.05
