@@ -3,7 +3,6 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from hamgr.model.outage import Gap, ProbeResult
 from hamgr.model.types import MILLISECOND, Instant
 from tests.bench.metrics import (
     Run,
@@ -17,6 +16,7 @@ from tests.bench.metrics import (
 )
 from tests.bench.settings import Setting
 from tests.bench.stalls import Stall
+from tests.lab.outage import Gap, ProbeResult
 from tests.lab.spec import VIP
 from tests.lab.timeline import Failover, analyze_failover, arrival, format_timeline
 from tests.lab.vip_history import Tenure

@@ -12,9 +12,9 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from hamgr.model.outage import SHORTEST_GAP, Acknowledged
 from hamgr.model.types import MILLISECOND, Duration, Instant
 from tests.bench.stalls import Stall, stall_time
+from tests.lab.outage import SHORTEST_GAP, Acknowledged
 from tests.lab.vip_history import Tenure, overlap_duration
 
 

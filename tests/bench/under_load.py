@@ -23,7 +23,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hamgr.model.outage import SHORTEST_GAP, Acknowledged
 from hamgr.model.types import MILLISECOND, NEVER, SECOND, Instant
 from tests.bench import keepalived, loads
 from tests.bench.cpu_load import CpuTimes
@@ -43,6 +42,7 @@ from tests.bench.settings import (
 from tests.bench.stalls import Stall, StallMonitor
 from tests.lab.lab import Lab
 from tests.lab.node import RESPONDER, ZOOKEEPER
+from tests.lab.outage import SHORTEST_GAP, Acknowledged
 from tests.lab.spec import VIP, VIP6
 from tests.lab.vip_history import AddressWatch, Tenure
 

@@ -5,10 +5,10 @@ import time
 
 from msgspec import Struct
 
-from hamgr.model.outage import ProbeResult
 from hamgr.model.types import SECOND, Instant
 from tests.lab import netns, responder, vip_history
 from tests.lab.lab import Lab, Progress
+from tests.lab.outage import ProbeResult
 from tests.lab.probe import Probe
 from tests.lab.spec import GROUP, VIP, VIP6, LabError, LabSpec
 from tests.lab.timeline import Entries, Failover, analyze_failover, format_timeline

@@ -7,10 +7,10 @@ import time
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from hamgr.model.outage import Acknowledged, ProbeResult
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.lab import probe_client
 from tests.lab.json_lines import JsonLinesProcess, Line
+from tests.lab.outage import Acknowledged, ProbeResult
 from tests.lab.programs import module_command
 
 

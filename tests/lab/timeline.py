@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct, convert
 
-from hamgr.model.outage import Gap
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.types import MILLISECOND, Duration, Instant
+from tests.lab.outage import Gap
 from tests.lab.vip_history import Tenure
 
 Entries = list[dict[str, Any]]

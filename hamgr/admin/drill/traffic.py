@@ -12,11 +12,11 @@ import struct
 import threading
 import time
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import NamedTuple
 
 from hamgr.adapters.net.icmp import Echo
 from hamgr.model.drill import LoadResult
-from hamgr.model.outage import Acknowledged, ProbeResult
 from hamgr.model.types import MILLISECOND, SECOND, Instant
 
 RATE_MAX = 1000
@@ -27,6 +27,14 @@ _RESET_ABOVE_RATE = 100
 """Above this rate, connections end with a reset. An orderly close occupies a local port for a
 minute (TIME_WAIT), so the node would run out of ports for its own connections to the VIP."""
 _LINGER_RESET = struct.pack("ii", 1, 0)
+
+
+class _Reply(NamedTuple):
+    """The reply to the request with this number."""
+
+    number: int
+    sent: Instant
+    at: Instant
 
 
 class Endpoint(NamedTuple):
@@ -64,7 +72,7 @@ class Traffic:
     def __init__(self, endpoint: Endpoint, rate: int, limit_s: float) -> None:
         self._endpoint, self._rate, self._limit_s = endpoint, min(rate, RATE_MAX), limit_s
         self._sent = 0
-        self._replies: list[Acknowledged] = []
+        self._replies: list[_Reply] = []
         self.stopping = threading.Event()
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         # A certificate rarely names the VIP, and the requests contain nothing secret.
@@ -84,8 +92,14 @@ class Traffic:
         replies = [reply for reply in self._replies if reply.at < until]
         if not replies:
             return (until - since) / SECOND
-        end = Acknowledged(self._sent, until, until, "")
-        return round(ProbeResult(self._sent, [*replies, end]).outage(since).ms / 1000, 3)
+        times, newest = [], 0
+        for reply in replies:
+            # A restored link can deliver old replies, which do not show that the VIP serves now.
+            if reply.number >= newest:
+                newest = reply.number
+                times.append(reply.at)
+        longest = max(end - start for start, end in pairwise([*times, until]) if end > since)
+        return round(longest / MILLISECOND / 1000, 3)
 
     def load_result(self) -> LoadResult:
         """Return the counts and the latency percentiles (nearest rank)."""
@@ -125,7 +139,7 @@ class Traffic:
         with contextlib.suppress(OSError, ValueError):
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 await (self._connect() if self._endpoint.port else _ping(self._endpoint.address))
-            self._replies.append(Acknowledged(number, sent, time.monotonic_ns(), ""))
+            self._replies.append(_Reply(number, sent, time.monotonic_ns()))
 
     async def _connect(self) -> None:
         address, port, path, tls = self._endpoint

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from hamgr.model.outage import ProbeResult
 from hamgr.model.reasons import Code
 from hamgr.model.timing import timing_for_interval
 from hamgr.model.types import MILLISECOND, NEVER, Instant
 from tests.integration.lab.leftovers import leftovers
 from tests.lab import vip_history
 from tests.lab.lab import Lab
+from tests.lab.outage import ProbeResult
 from tests.lab.probe import Probe
 from tests.lab.spec import GROUP, LabSpec
 from tests.lab.timeline import AgentLog, agent_logs

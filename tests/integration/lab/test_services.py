@@ -14,7 +14,6 @@ from threading import Thread
 import pytest
 
 from hamgr.client.agent import explain
-from hamgr.model.outage import Acknowledged, ProbeResult
 from hamgr.model.types import NEVER, SECOND, Instant
 from tests.integration.lab.harness import (
     Harness,
@@ -55,6 +54,7 @@ from tests.integration.lab.services import (
 from tests.lab import responder
 from tests.lab.hook import FAIL, HANG
 from tests.lab.lab import Lab
+from tests.lab.outage import Acknowledged, ProbeResult
 from tests.lab.spec import CLIENT, VIP
 
 pytestmark = pytest.mark.nightly

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 from msgspec import to_builtins
 
-from hamgr.model.outage import Acknowledged, ProbeResult
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER
 from tests.bench import batches, idle
@@ -29,6 +28,7 @@ from tests.bench.metrics import (
 from tests.bench.report import text
 from tests.bench.scenarios import SCENARIOS
 from tests.bench.settings import HAMGR, KEEPALIVED, SETTINGS, TUNED, Setting, select_settings
+from tests.lab.outage import Acknowledged, ProbeResult
 from tests.lab.spec import VIP, VIP6
 from tests.lab.vip_history import Tenure
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from hamgr.model.outage import Acknowledged
 from hamgr.model.types import MILLISECOND
 from tests.bench.metrics import RunTimes, down_ms, outage_ms, reply_gaps, still_ms
 from tests.bench.stalls import Stall, merged, stall_time
+from tests.lab.outage import Acknowledged
 
 pytestmark = pytest.mark.quick
 

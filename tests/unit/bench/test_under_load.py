@@ -2,11 +2,11 @@
 
 import pytest
 
-from hamgr.model.outage import Acknowledged
 from hamgr.model.types import MILLISECOND, NEVER
 from tests.bench.metrics import down_ms
 from tests.bench.stalls import Stall
 from tests.bench.under_load import failovers, outages
+from tests.lab.outage import Acknowledged
 from tests.lab.vip_history import Tenure
 
 pytestmark = pytest.mark.quick

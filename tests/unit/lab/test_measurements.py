@@ -10,13 +10,13 @@ from unittest import mock
 import pytest
 from msgspec import to_builtins
 
-from hamgr.model.outage import Acknowledged, Gap, ProbeResult
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, NEVER
 from tests.lab import demo, probe, probe_client, readiness, vip_history, vip_watcher
 from tests.lab.cleanup import abandoned
 from tests.lab.lab import Lab
 from tests.lab.network import HEARTBEATS, ruleset
+from tests.lab.outage import Acknowledged, Gap, ProbeResult
 from tests.lab.spec import GROUP, Faults, LabError, LabSpec, LabState, OwnerProcess, load, save
 from tests.lab.timeline import analyze_failover, format_timeline
 
