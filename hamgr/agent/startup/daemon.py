@@ -59,7 +59,7 @@ def run(startup: StartupConfig) -> int:
     lock.take()
     store = create_store(startup)
     _check_maintenance(startup, store)
-    check_upgrade(startup, store)
+    check_upgrade(startup)
     lock.stop_previous_deadman()
     registry.preload()
     realtime = become_realtime()

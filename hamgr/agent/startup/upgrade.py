@@ -1,4 +1,4 @@
-"""Refuses to start on what version 0.2 has left, because an upgrade must go through version 0.3.
+"""Refuses to start beside a server of version 0.2, because an upgrade must go through 0.3.
 
 The Debian package refuses such an upgrade earlier, but pip runs no script.
 """
@@ -10,14 +10,16 @@ from pathlib import Path
 from hamgr import __version__
 from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.client import cgroup_name
-from hamgr.adapters.store import DirectoryStore
 from hamgr.agent.startup.startup import StartupConfig
 from hamgr.config.specs import service_configs
 from hamgr.drivers.units.processes import members
 from hamgr.files import write_file
 
 MARKER = "upgrade-checked"
-"""A file in the state directory. Version 0.2 has none, and version 0.3 leaves it empty."""
+"""A file in the state directory whose content says that the check has passed.
+
+Its absence proves nothing: a full disk would then keep the agent from starting again.
+"""
 _PROGRAMS = {
     "postgresql": "postgres",
     "mysql": "mysqld",
@@ -30,23 +32,17 @@ _PROGRAMS = {
 log = logging.getLogger(__name__)
 
 
-def check_upgrade(startup: StartupConfig, store: DirectoryStore) -> None:
-    """Raise OSError if this node has the state of version 0.2, or a server that it started."""
+def check_upgrade(startup: StartupConfig) -> None:
+    """Raise OSError if this node runs a server that version 0.2 has started."""
     marker = startup.state_dir / MARKER
     if marker.exists() and marker.stat().st_size:
         return
-    override = f"If that is not so, run `echo checked > {marker}`"
-    cluster_id, _ = store.revision()
-    if cluster_id and not marker.exists():
-        raise OSError(
-            "this node last ran version 0.2, which cannot be upgraded directly; install version "
-            f"0.3 and start its agent on all nodes first. {override}"
-        )
     # Such a server is in no unit, so the driver would take it for stopped.
     if group := _group_with_old_server(startup):
         raise OSError(
             f"a server of {group} has been running since version 0.2; install version 0.3 again, "
-            f"and restart the group with it before you upgrade. {override}"
+            f"and restart the group with it before you upgrade. If that is not so, run "
+            f"`echo checked > {marker}`"
         )
     try:
         write_file(marker, f"{__version__}\n".encode())

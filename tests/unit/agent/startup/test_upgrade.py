@@ -22,24 +22,12 @@ def node(tmp_path, monkeypatch):
     monkeypatch.setattr(cgroup, "mount_point", lambda: tmp_path)
     monkeypatch.setattr(cgroup, "current", lambda: "agent")
     startup = load_startup_config(EXAMPLE, lambda config: "n1", tmp_path, tmp_path, files=False)
-    return startup, DirectoryStore(tmp_path)
+    return startup
 
 
-def test_state_of_version_0_2_is_refused_until_version_0_3_has_run(node, tmp_path):
-    startup, store = node
-    store.save_revision("cluster", 1)
-    for _ in range(2):
-        with pytest.raises(OSError, match=r"0\.2"):
-            check_upgrade(startup, store)
-    (tmp_path / MARKER).touch()
-    check_upgrade(startup, store)
-
-
-def test_new_node_starts_again(node):
-    startup, store = node
-    check_upgrade(startup, store)
-    store.save_revision("cluster", 1)
-    check_upgrade(startup, store)
+def test_node_starts_although_its_marker_was_never_written(node, tmp_path):
+    DirectoryStore(tmp_path).save_revision("cluster", 1)
+    check_upgrade(node)
 
 
 def test_server_of_version_0_2_is_refused_but_a_process_of_a_hook_is_not(node, tmp_path):
@@ -53,6 +41,6 @@ def test_server_of_version_0_2_is_refused_but_a_process_of_a_hook_is_not(node, t
     ):
         processes.write_text(f"{hook.pid}\n{server.pid}\n")
         with pytest.raises(OSError, match="crm"):
-            check_upgrade(*node)
+            check_upgrade(node)
         processes.write_text(f"{hook.pid}\n")
-        check_upgrade(*node)
+        check_upgrade(node)
