@@ -91,10 +91,18 @@ class WhatIf:
         is_active = node in (row.active or ())
         if is_active and any(each.on_failure is OnFailure.FENCE for each in spec.services):
             return self.node_fails(node)
+        effects = [
+            effect
+            for (owner, service), summary in database_summaries(self._agent, node).items()
+            if owner == group
+            for effect in self._database_effects(f"{group}/{service}", summary, node)
+        ]
         # A group that has no other node is started again where it is.
         if not is_active or spec.nodes == (node,):
-            return [Outcome(Health.HEALTHY, f"{node} restarts the service.")]
-        return self.group_leaves(group, node)
+            effects.append(Outcome(Health.HEALTHY, f"{node} restarts the service."))
+        else:
+            effects += self.group_leaves(group, node)
+        return sorted(effects, key=_rank)
 
     def node_enters_standby(self, node: NodeName) -> list[Outcome]:
         """Return what a standby does to a node's groups. A group that cannot move may stay."""

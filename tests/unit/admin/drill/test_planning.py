@@ -260,6 +260,7 @@ def test_drill_is_refused_if_the_state_of_a_database_is_unknown():
     cluster = observation()
     agent = replace(cluster.agent, expected=Expectations(databases=(("crm", "db"),)))
     assert is_refused("isolate", cluster._replace(agent=agent))
+    assert is_refused("kill-service", cluster._replace(agent=agent))
 
 
 def test_service_that_has_its_node_fenced_counts_as_the_loss_of_the_node():
