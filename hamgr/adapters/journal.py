@@ -15,7 +15,7 @@ from contextlib import suppress
 from hamgr.adapters import systemd
 
 WAITING_MAX = 256
-"""The number of entries that can wait for journald. Further ones are dropped."""
+"""The number of entries that can wait for journald. Further ones are dropped and counted."""
 FLUSH_S = 1.0
 _POLL_S = 0.01
 
@@ -29,14 +29,19 @@ class QueuedJournalHandler(logging.Handler):
         self.setFormatter(systemd.EscapingFormatter("%(message)s"))
         self._sendv, self._probe = sendv, probe
         self._entries: queue.Queue[list[bytes]] = queue.Queue(WAITING_MAX)
+        self._dropped = 0
         threading.Thread(target=self._send_entries, daemon=True, name="journal").start()
 
     def emit(self, record: logging.LogRecord) -> None:
         """Queue one entry."""
-        fields = systemd.entry_fields(record, self.format(record), "hamgr")
+        note = f" ({self._dropped} earlier entries were dropped)" if self._dropped else ""
+        fields = systemd.entry_fields(record, self.format(record) + note, "hamgr")
         entry = [f"{name}={value}".encode(errors="replace") for name, value in fields.items()]
-        with suppress(queue.Full):
+        try:
             self._entries.put_nowait([field[: systemd.LONGEST] for field in entry])
+            self._dropped = 0
+        except queue.Full:
+            self._dropped += 1
 
     def flush(self) -> None:
         """Wait up to FLUSH_S until the entries are sent. `logging` calls this at exit."""
