@@ -233,7 +233,7 @@ def test_drain_finishes_requests_and_closes_idle_connections(balancer, listen, k
         delayed = pool.submit(request, listen)
         assert not drain.done()
         proceed.set()
-        assert (drain.result(), running.result().error) == ("", "")
+        assert (drain.result(), running.result().error) == (None, "")
         balancer.up["n1"] = False  # The group has left.
         assert delayed.result().error == ""
     wait_until(lambda: not get(listen)[0].will_close, "connections are kept alive again")
@@ -278,7 +278,7 @@ def test_drain_tells_clients_to_close_although_the_reload_fails(balancer, listen
         with pytest.raises(TimeoutError):
             drain.result(2)
         wait_until(response_announces_close, "a response announces the close")
-        assert drain.result() == ""
+        assert drain.result() is None
     release(balancer)
 
 
