@@ -21,8 +21,7 @@ EXAMPLE = Path(__file__).parents[4] / "etc/examples/postgresql.toml"
 def node(tmp_path, monkeypatch):
     monkeypatch.setattr(cgroup, "mount_point", lambda: tmp_path)
     monkeypatch.setattr(cgroup, "current", lambda: "agent")
-    startup = load_startup_config(EXAMPLE, lambda config: "n1", tmp_path, tmp_path, files=False)
-    return startup
+    return load_startup_config(EXAMPLE, lambda config: "n1", tmp_path, tmp_path, files=False)
 
 
 def test_node_starts_although_its_marker_was_never_written(node, tmp_path):
